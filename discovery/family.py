@@ -151,11 +151,11 @@ class Family:
 
     def _start_worker(self, child: Child) -> subprocess.Popen[bytes]:
         index = self.workers.index(child)
-        # One says SERVFAIL for all until there is something to say; the others join it when all of them have that.
+        # One speaks for all, at first with SERVFAIL if it must; the others join it when all of them know what to say.
         # Among those named as being on the port may be one that has just died.
         on_port = any(worker.pid in self.serving for worker in self.workers)
         first = index == 0 and not self.ready and not on_port
-        return launch.spawn(*self._launch.worker(index, join="now" if first else "synced"))
+        return launch.spawn(*self._launch.worker(index, join="first" if first else "synced"))
 
     def _start_helper(self, child: Child) -> subprocess.Popen[bytes]:
         return launch.spawn(*self._launch.helpers()[child.name])

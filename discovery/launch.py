@@ -176,7 +176,7 @@ class Launch:
 
         Args:
             index: of the worker, from 0.
-            join: ``now`` for the first worker of a first start (SERVFAIL until the first sync), else ``synced``.
+            join: ``first`` for the first worker of a first start (SERVFAIL if the sync takes long), else ``synced``.
         """
         fds = tuple(sock.fileno() for sock in self.sockets.dns)
         settings = self.settings() | {"cookie_fd": self._cookie_fd}

@@ -45,9 +45,10 @@ class View:
 
     Attributes:
         history, revision: of what is answered now; ``""`` and 0 before the first sync.
-        bound: whether the worker is on its port, told to every node.
+        bound: whether the worker is on its port, or will be before it acknowledges anything; told to every node.
         counted: whether a node acknowledges no write without this worker: then it may join its port.
         views: how many whole views were taken.
+        taken: called after each of them, before it is acknowledged.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class View:
         self.bound = False
         self.counted = False
         self.views = 0
+        self.taken: Callable[[], None] = lambda: None
         self._loop = loop
         self._path = path
         self._index = index
@@ -125,8 +127,8 @@ class View:
 
     def join(self) -> None:
         """The worker is on its port."""
-        self.bound = True
-        if self._sock is not None:
+        known, self.bound = self.bound, True
+        if self._sock is not None and not known:
             self._tell(feed.Bound())
 
     def report(self, samples: tuple[feed.Sample, ...]) -> None:
@@ -306,6 +308,7 @@ class View:
         self.views += 1
         log.info("synced", extra={"history": self.history, "revision": self.revision})
         self._owes_ack = True
+        self.taken()
 
     def _resume(self, frame: feed.Resume) -> None:
         if self._zone is None or (frame.history, frame.revision) != (self.history, self.revision):

@@ -1,8 +1,8 @@
 """A DNS worker process: ``python -m discovery.dns.worker``, started and watched by the supervisor.
 
-It joins the port at once (``--join now``: SERVFAIL until the first sync; one of a node) or only when it, and whoever is
-on the port, knows what to answer (``--join synced``: all others, and replacements). It ends with its parent, and on
-SIGTERM after answering what has arrived.
+One of a node (``--join first``) joins the port once it knows what to answer, or after ``SYNC_S_MAX`` to say SERVFAIL;
+all others, and replacements, when whoever is on the port knows it too (``--join synced``). It ends with its parent, and
+on SIGTERM after answering what has arrived.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 log: Final = logging.getLogger("discovery.dns.worker")  # not __main__
 
 REPORT_S: Final = 1.0
+SYNC_S_MAX: Final = 3.0  # a closed port has clients ask elsewhere or again; after SERVFAIL nginx and others give up
 FORWARD_LINGER_S: Final = 1.0  # for answers of other servers, once this worker is to go
 COOKIE_SECRET_BYTES: Final = 32
 _COLLECT_AFTER: Final = (
@@ -97,13 +98,15 @@ class Worker:
         self.udp: list[UdpSocket] = []
         self._stopping = False
         self._report_at = time.monotonic() + REPORT_S
+        self._join_at = float("inf")
+        if options.join == "first":
+            self._join_at = time.monotonic() + SYNC_S_MAX
+            self.view.bound, self.view.taken = True, self._join  # no write counts as visible before that
         self._wake, self._waker = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def run(self) -> None:
         """Serve until SIGTERM, or until the parent is gone."""
         self._catch_signals()
-        if self.options.join == "now":
-            self._join()
         gc.set_threshold(_COLLECT_AFTER, 50, 100)
         self._pulse.beat()
         frozen = -1
@@ -133,13 +136,15 @@ class Worker:
             wait_s = min(wait_s, self.forwarding.tick())
         if self.notifier is not None and self.view.zone is not None:
             wait_s = min(wait_s, self.notifier.tick(self.view.zone.serial))
+        if not self.udp:
+            wait_s = min(wait_s, max(0.0, self._join_at - time.monotonic()))
         busy = self.view.pending or (self.signed is not None and self.signed.pending)
         self.loop.poll(0 if busy else min(wait_s, self._report_at - time.monotonic()))
         if self.view.pending:
             self.view.work()
         if self.signed is not None:
             self.signed.work()
-        if not self.udp and self.view.counted:
+        if not self.udp and (self.view.counted or time.monotonic() >= self._join_at):
             self._join()
         if time.monotonic() >= self._report_at:
             self._report_at = time.monotonic() + REPORT_S
@@ -155,7 +160,9 @@ class Worker:
             self.view.report(self._samples())
 
     def _join(self) -> None:
-        """Take part in the ports."""
+        """Take part in the ports, unless that is done."""
+        if self.udp:
+            return
         batched = self.responder.settings.udp_batches
         for host, port in self.options.listen:
             later = self.signed or self.forwarding
@@ -246,7 +253,7 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--zone", required=True)
     parser.add_argument("--settings", default="{}", help="JSON, see dns/settings.py")
     parser.add_argument("--pulse", default="", help="inherited page of memory and slot for signs of life, FD:SLOT")
-    parser.add_argument("--join", choices=("now", "synced"), default="now")
+    parser.add_argument("--join", choices=("first", "synced"), default="first")
     return parser.parse_args(arguments)
 
 

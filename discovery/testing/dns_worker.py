@@ -128,7 +128,7 @@ class DnsWorker:
         host: str = "127.0.0.1",
         zone: str = "cluster.local",
         settings: dict[str, object] | None = None,
-        join: str = "now",
+        join: str = "first",
         index: int = 0,
         listener: socket.socket | None = None,
         certificate: Files | None = None,

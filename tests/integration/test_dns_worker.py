@@ -102,9 +102,19 @@ def test_without_batches_it_does_the_same(node: FeedNode) -> None:
             assert len(addresses(worker)) == revision + 2
 
 
-def test_before_the_first_sync_it_fails_rather_than_denies(node: FeedNode) -> None:
+def test_its_port_is_closed_until_it_knows_what_to_answer(node: FeedNode) -> None:
+    """After SERVFAIL some clients give up at once; from a closed port they go on to ask elsewhere, or again."""
     with DnsWorker(node.path) as worker:
-        assert node.accept().bound, "it joined the port at once"
+        assert node.accept().bound, "no write counts as visible without it"
+        with pytest.raises(ConnectionRefusedError):
+            worker.ask(question(WEB))
+        node.sync(records(1))
+        assert addresses(worker) == {"10.0.0.0"}
+
+
+def test_when_the_first_sync_takes_long_it_fails_rather_than_denies(node: FeedNode) -> None:
+    with DnsWorker(node.path) as worker:
+        node.accept()
         reply = parsed(worker.ask_until(question(WEB, edns=1232), bool))
         assert reply.header.rcode == codes.SERVFAIL
         assert reply.ar[0].rdata[0].data == codes.EDE_NOT_READY.to_bytes(2, "big")

@@ -53,7 +53,7 @@ def test_whatever_is_accepted_fits_on_the_command_lines_of_the_children(launched
     fits = next(count for count in range(3000, 0, -50) if _is_accepted(dns_rate_exempt=networks(count)))
     start = launched(dns_rate_exempt=networks(fits))
     assert 90 * 1024 < max(map(len, start.node(99)[0])) < 128 * 1024
-    assert max(map(len, start.worker(0, "now")[0])) < 128 * 1024
+    assert max(map(len, start.worker(0, "first")[0])) < 128 * 1024
 
 
 def _is_accepted(**flags: Any) -> bool:
@@ -86,7 +86,7 @@ def test_a_worker_gets_every_dns_address_with_its_tcp_listener(launched: Any) ->
 
 
 def test_the_apex_name_server_has_the_advertised_address(launched: Any) -> None:
-    arguments, _ = launched(dns_advertise="10.0.0.9").worker(0, "now")
+    arguments, _ = launched(dns_advertise="10.0.0.9").worker(0, "first")
     assert json.loads(arguments[arguments.index("--settings") + 1])["ns_addresses"] == ["10.0.0.9"]
 
 
@@ -94,7 +94,7 @@ def test_the_secret_itself_is_on_no_command_line(launched: Any, tmp_path: Path) 
     secret = tmp_path / "secret"
     secret.write_text("a very secret secret\n")
     start = launched(raft_secret_file=str(secret))
-    lines = [*start.node(99)[0], *start.worker(0, "now")[0]]
+    lines = [*start.node(99)[0], *start.worker(0, "first")[0]]
     assert not any("very secret" in argument for argument in lines)
 
 

@@ -142,18 +142,18 @@ def restarted(supervisor: Supervisor, spawned: Spawned) -> tuple[str, int, str]:
     return spawned.started[-1]
 
 
-def test_while_nobody_is_on_the_port_the_first_worker_joins_it_at_once_also_after_a_crash(
+def test_while_nobody_is_on_the_port_the_first_worker_speaks_for_all_also_after_a_crash(
     stage: Stage, spawned: Spawned
 ) -> None:
     supervisor = stage.supervisor()
     turn(supervisor)
-    assert spawned.started == [("worker", 0, "now"), ("worker", 1, "synced"), ("node", 0, "")]
+    assert spawned.started == [("worker", 0, "first"), ("worker", 1, "synced"), ("node", 0, "")]
     supervisor._family._on_message({"serving": [supervisor._family.workers[0].pid]})
-    assert restarted(supervisor, spawned) == ("worker", 0, "now")
+    assert restarted(supervisor, spawned) == ("worker", 0, "first")
     supervisor._family._on_message({"serving": [supervisor._family.workers[1].pid]})
     assert restarted(supervisor, spawned) == ("worker", 0, "synced")
     supervisor._family._on_message({"serving": []})
-    assert restarted(supervisor, spawned) == ("worker", 0, "now")
+    assert restarted(supervisor, spawned) == ("worker", 0, "first")
     supervisor._family._on_message({"ready": True})
     assert restarted(supervisor, spawned) == ("worker", 0, "synced")
     close(supervisor)
