@@ -16,9 +16,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from discovery.testing.cluster import Cluster, Node, alive, eventually
+from discovery.testing.cluster import Cluster, Node, eventually
 from discovery.testing.engine_api import EngineError
 from discovery.testing.engine_base import Container, Engine
+from discovery.testing.processes import alive, freeze
 
 PATIENCE_S: Final = 60.0
 ANSWERED_S_MAX: Final = 30.0  # shorter than the minute in which a list of all containers mends what events missed
@@ -99,7 +100,7 @@ class Agent:
     def paused(self) -> Iterator[None]:
         """Let it hang for the length of a block."""
         assert self.process is not None, "it does not run"
-        os.kill(self.process.pid, signal.SIGSTOP)
+        freeze(self.process.pid)
         try:
             yield
         finally:

@@ -18,10 +18,11 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from discovery.testing.cluster import children, eventually
+from discovery.testing.cluster import eventually
 from discovery.testing.engine_room import groups
 from discovery.testing.hosts import standing_in
 from discovery.testing.needs import require_root, require_tool
+from discovery.testing.processes import children
 
 ROOT: Final = Path(__file__).parents[2]
 UNITS: Final = ROOT / "deploy/systemd"

@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from discovery.testing.ask import DnsAnswer, ask
+from discovery.testing.processes import alive, children
 
 HOST: Final = "127.0.0.1"
 PORTS: Final = range(12_000, 32_000)
@@ -76,26 +77,6 @@ def _lock_port(folder: Path, port: int) -> bool:
         return False
     _held_ports[port] = fd
     return True
-
-
-def children(pid: int) -> list[int]:
-    """The living children of a process (zombies are dead)."""
-    found = []
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdecimal():
-            with contextlib.suppress(OSError):
-                state, parent = (entry / "stat").read_text().rpartition(")")[2].split()[:2]
-                if int(parent) == pid and state != "Z":
-                    found.append(int(entry.name))
-    return sorted(found)
-
-
-def alive(pid: int) -> bool:
-    """Whether a process exists and is no zombie."""
-    try:
-        return (Path("/proc") / str(pid) / "stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
-    except OSError:
-        return False
 
 
 @dataclass(frozen=True)

@@ -17,6 +17,7 @@ from discovery.testing import busybox
 from discovery.testing.cluster import eventually
 from discovery.testing.engine_api import EngineApi
 from discovery.testing.engine_room import PATIENCE_S, Room
+from discovery.testing.processes import freeze
 
 IMAGE: Final = "bb:1"
 KEEPERS: Final = ("conmon", "containerd-shim-runc-v2")
@@ -239,7 +240,7 @@ class Engine:
     def paused(self) -> Iterator[None]:
         """Let the API's process hang for the length of a block: it takes connections and answers nothing."""
         assert self.service is not None, "it does not run"
-        self.service.send_signal(signal.SIGSTOP)
+        freeze(self.service.pid)
         try:
             yield
         finally:

@@ -24,8 +24,9 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from discovery.testing.cluster import alive, eventually
+from discovery.testing.cluster import eventually
 from discovery.testing.needs import require_root, require_tool
+from discovery.testing.processes import alive
 
 GROUPS: Final = Path("/sys/fs/cgroup")
 PATIENCE_S: Final = 60.0

@@ -17,9 +17,10 @@ from pathlib import Path
 from typing import Any
 
 from discovery.containers.records import Folder
-from discovery.testing.cluster import Node, alive, eventually
+from discovery.testing.cluster import Node, eventually
 from discovery.testing.hosts import cluster_on, hosts
 from discovery.testing.needs import require_root, require_tool
+from discovery.testing.processes import alive
 
 PATIENCE_S = 30.0
 

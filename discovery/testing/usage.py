@@ -8,7 +8,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from discovery.testing.cluster import Node, children
+from discovery.testing.cluster import Node
+from discovery.testing.processes import children
 
 _TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 

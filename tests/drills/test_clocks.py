@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from discovery.testing.clocks import Dial, build
-from discovery.testing.cluster import Cluster, Node, children, eventually
+from discovery.testing.cluster import Cluster, Node, eventually
+from discovery.testing.processes import children
 from discovery.testing.promises import Doomed, Promises
 
 Say = Callable[[str], None]

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from discovery.testing.agents import Agent, Scene, watched
-from discovery.testing.cluster import Cluster, Node, alive, eventually
+from discovery.testing.cluster import Cluster, Node, eventually
 from discovery.testing.engines import Docker, docker, podman
+from discovery.testing.processes import alive
 
 WAITS = "trap 'while test ! -e /tmp/go; do sleep 0.1; done; exit 0' TERM; sleep 1000000 & wait"
 GREEDY = "while test ! -e /tmp/go; do sleep 0.1; done; exec tail /dev/zero"

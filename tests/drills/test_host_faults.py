@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import Cluster, Node, alive, children, eventually
+from discovery.testing.cluster import Cluster, Node, eventually
+from discovery.testing.processes import alive, children
 from discovery.testing.promises import Promises, until
 
 Say = Callable[[str], None]

@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 from discovery.testing import busybox
-from discovery.testing.cluster import alive, eventually
+from discovery.testing.cluster import eventually
 from discovery.testing.engine_api import EngineError
 from discovery.testing.engine_base import Engine
 from discovery.testing.engine_room import Room, groups
 from discovery.testing.engines import Docker, Podman, docker, podman
+from discovery.testing.processes import alive
 from discovery.testing.runtimes import runtime
 
 Make = Callable[[], contextlib.AbstractContextManager[Engine]]

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from discovery.testing.ask import ask
-from discovery.testing.cluster import HOST, alive, eventually, free_port
+from discovery.testing.cluster import HOST, eventually, free_port
+from discovery.testing.processes import alive
 
 ROOT = Path(__file__).parents[2]
 NAME = "hello.default.svc.cluster.local"

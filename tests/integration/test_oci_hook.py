@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import alive, eventually
+from discovery.testing.cluster import eventually
 from discovery.testing.engines import podman
 from discovery.testing.hooked import PATIENCE_S, Host, host
+from discovery.testing.processes import alive
 from discovery.testing.runtimes import Bundle, Runtime, runtime
 
 WEB = {"discovery.service": "web", "discovery.port.http": "8080", "discovery.ttl": "60s"}

@@ -15,7 +15,8 @@ import pytest
 
 from discovery.child import RESTART_S_MAX, STEADY_S, Backoff
 from discovery.supervisor import HASTEN_AFTER_S
-from discovery.testing.cluster import alive, children, eventually
+from discovery.testing.cluster import eventually
+from discovery.testing.processes import alive, children
 
 STAND_INS = Path(__file__).with_name("stand_ins")
 SEARCHED = os.pathsep.join([str(STAND_INS), *filter(None, [os.environ.get("PYTHONPATH")])])

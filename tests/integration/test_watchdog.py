@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import Cluster, Node, alive, eventually
+from discovery.testing.cluster import Cluster, Node, eventually
+from discovery.testing.processes import alive
 
 IMPATIENT = Path(__file__).with_name("stand_ins") / "impatient.py"
 PATIENCE_S = 60

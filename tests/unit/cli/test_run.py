@@ -18,7 +18,8 @@ import pytest
 
 from discovery.cli.run import NEVER, Ending
 from discovery.testing import needs
-from discovery.testing.cluster import alive, children, eventually
+from discovery.testing.cluster import eventually
+from discovery.testing.processes import alive, children
 
 LEASE = {"lease": {"id": "00aa", "ttl": 1.0, "remaining": 1.0}, "ttl": 1.0}
 SHOW_SIGNALS = """
