@@ -157,7 +157,7 @@ def test_an_edge_that_never_heard_of_a_node_says_so(tmp_path: Path) -> None:
         eventually(lambda: edge.request("GET", "/healthz").status == 200, 60, "its API")
         refused = edge.request("GET", "instances")
         assert (refused.status, "told this edge the state" in refused.json()["detail"]) == (503, True)
-        assert edge.ask(WEB).rcode == "SERVFAIL"
+        assert eventually(lambda: edge.ask(WEB).rcode, 30, "its DNS port") == "SERVFAIL"
         assert edge.request("GET", "/readyz?for=dns").status == 503
         eventually(lambda: "waiting for a node that tells the state" in edge.log(), 30, "what it waits for")
         assert edge.terminate() == 0
