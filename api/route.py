@@ -121,20 +121,20 @@ class Router:
         """
         node = self._root
         parameters: dict[str, str] = {}
-        segments = path.split("/")
-        for position in range(1, len(segments)):
-            segment = segments[position]
-            child = node.children.get(segment)
-            if child is None and node.rest is not None:
+        is_plain = "%" not in path and path.isascii()
+        segments = iter(path.split("/")[1:])
+        for segment in segments:
+            if segment in node.children:
+                node = node.children[segment]
+            elif node.rest is not None:
                 name, route = node.rest
-                parameters[name] = "/".join(segments[position:])
+                parameters[name] = "/".join([segment, *segments])
                 return route, parameters
-            if child is None:
-                child = node.under
-                if child is None or not segment:
-                    return None
-                parameters[child.parameter] = percent_decode(child.parameter, segment)
-            node = child
+            elif node.under is not None and segment:
+                node = node.under
+                parameters[node.parameter] = segment if is_plain else percent_decode(node.parameter, segment)
+            else:
+                return None
         return None if node.route is None else (node.route, parameters)
 
 

@@ -15,7 +15,7 @@ import asyncio
 import ipaddress
 import itertools
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol
 
 from aiohttp import web
@@ -24,6 +24,7 @@ from aiohttp.http_exceptions import LineTooLong
 from aiohttp.web_protocol import RequestHandler
 
 from discovery import limits
+from discovery.api.kept import Handler, Kept
 from discovery.api.problem import BadRequest, HeadersTooLarge, RequestTimeout, unexpected
 from discovery.errors import Overloaded, RegistryError
 from discovery.raft.status import CertificateStatus
@@ -68,7 +69,7 @@ def client_of(address: str) -> str:
     return str(ip.ipv4_mapped or ipaddress.IPv6Network((int(ip) >> 64 << 64, 64)))
 
 
-class Connection(RequestHandler):
+class Connection(Kept):
     """One client connection."""
 
     __slots__ = ("follower", "head_bytes", "peer", "server", "stream")
@@ -182,12 +183,7 @@ class Server(web.Server):
         now: monotonic seconds.
     """
 
-    def __init__(
-        self,
-        handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
-        pages: Pages,
-        now: Callable[[], float],
-    ) -> None:
+    def __init__(self, handler: Handler, pages: Pages, now: Callable[[], float]) -> None:
         super().__init__(
             handler,
             access_log=None,

@@ -89,10 +89,16 @@ async def until(condition: Any) -> None:
         (b"PUT /api/v1/kv/a HTTP/1.1\r\nHost: localhost\r\nExpect: tea\r\nContent-Length: 5\r\n\r\n", 417),
     ],
 )
+@pytest.mark.parametrize("good_ones", [0, 2])
 async def test_what_is_no_good_request_gets_a_problem_and_the_connection_ends(
-    client: Any, sent: bytes, status: int
+    client: Any, dial: Dial, sent: bytes, status: int, good_ones: int
 ) -> None:
-    answer = await client.raw(sent)
+    first, *more = [GET.replace(b"Connection: close\r\n", b"")] * good_ones + [sent]
+    reader, writer = await dial(first)
+    for request in more:
+        await reader.readuntil(b'{"status":"ok"}')
+        writer.write(request)
+    answer = await ended(reader)
     assert answer.startswith((b"HTTP/1.1 %d " % status, b"HTTP/1.0 %d " % status)), answer
     if status != 200:
         assert PROBLEM in answer
