@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, cast, get_args
+from typing import Annotated, Final, get_args
 
 import msgspec
 from aiohttp import web
@@ -40,17 +40,20 @@ BATCH: Final = Body(
     }
 )
 _Name = tuple[str, str, str]
+_LeaseText = Annotated[str, msgspec.Meta(pattern=r"\A(?!0{16})[0-7][0-9a-f]{15}\Z")]  # as we show it
 
 
 class _Names(msgspec.Struct, forbid_unknown_fields=True):
     instances: list[_Name]
 
 
-class _Batch(msgspec.Struct, forbid_unknown_fields=True):
-    instances: list[list[str]]
+class _Held(msgspec.Struct, forbid_unknown_fields=True):
+    instances: list[tuple[str, str, str, _LeaseText]]
 
 
-_BY_TYPE: Final = (msgspec.json.Decoder(_Names), msgspec.json.Decoder(_Batch))
+_names_of: Final = msgspec.json.Decoder(_Names).decode
+_held_of: Final = msgspec.json.Decoder(_Held).decode
+_UNUSUAL: Final = contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError)
 
 
 def _names(call: Call) -> _Name:
@@ -141,8 +144,7 @@ async def heartbeat(call: Call) -> web.StreamResponse:
 
 async def heartbeats(call: Call) -> web.StreamResponse:
     """``POST /api/v1/heartbeats``: renew many leases at once."""
-    items = _batch(call.body)
-    named, records = _known(call.store, items) or (_judged(call.store, items), None)
+    named, records = _batch(call.store, call.body)
     if call.access is not rights.FULL:
         for what in {What(namespace, service) for namespace, service, *_ in named}:
             call.need("register", what)
@@ -151,46 +153,48 @@ async def heartbeats(call: Call) -> web.StreamResponse:
     return call.renewed(shown)
 
 
-def _batch(body: bytes) -> Sequence[object]:
-    """The ``instances`` of a batch.
-
-    A well-formed one, with its only name once and no escapes, is decoded by its type in a fifteenth of the time that
-    the strict way takes; whatever that refuses is left to the strict way, which names the fault.
-    """
-    few = body.count(b"[") <= limits.HEARTBEATS_PER_REQUEST_MAX + 1
-    if few and body.count(b'"instances"') == 1 and b"\\" not in body:
-        for decoder in _BY_TYPE:
-            with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):
-                return codec.array("instances", decoder.decode(body).instances, limits.HEARTBEATS_PER_REQUEST_MAX)
-    return cast(Sequence[object], BATCH.read(body)["instances"])
-
-
-def _known(store: Store, items: Sequence[object]) -> tuple[list[Beat], Records] | None:
-    """The batch with its records, if it was decoded as three names each, and the store knows them all."""
-    if not items or type(items[0]) is not tuple:
-        return None
-    beats = [(namespace, service, id, 0) for namespace, service, id in cast(Sequence[_Name], items)]
+def _batch(store: Store, body: bytes) -> tuple[list[Beat], Records]:
+    """The ``instances`` of a batch, and their records. Names that the store knows need no other judgement."""
+    beats = _usual_batch(body)
+    if beats is None:
+        beats = [_beat(position, item) for position, item in enumerate(BATCH.read(body)["instances"])]
     records = store.records(beats)
-    return (beats, records) if all(records) else None
+    if all(records):
+        return beats, records
+    beats = [beat if records[position] else _judged(position, beat) for position, beat in enumerate(beats)]
+    return beats, store.records(beats)
 
 
-def _judged(store: Store, items: Sequence[object]) -> list[Beat]:
-    return [_beat(store, position, item) for position, item in enumerate(items)]
+def _usual_batch(body: bytes) -> list[Beat] | None:
+    """A well-formed batch in which none or all name their lease, decoded by its type in a fifteenth of the time.
+
+    It has its only name once, and no escapes. Whatever else is ``None``, and left to the strict way.
+    """
+    most = limits.HEARTBEATS_PER_REQUEST_MAX
+    many = len(body) > most and body.count(b"[") > most + 1
+    if many or body.count(b'"instances"') != 1 or b"\\" in body:
+        return None
+    with _UNUSUAL:
+        return [(namespace, service, id, 0) for namespace, service, id in _names_of(body).instances]
+    with _UNUSUAL:
+        return [(namespace, service, id, int(lease, 16)) for namespace, service, id, lease in _held_of(body).instances]
+    return None
 
 
-def _beat(store: Store, position: int, item: object) -> Beat:
-    """One item of a batch. Names that the store knows need no other judgement."""
+def _beat(position: int, item: object) -> Beat:
     match item:
         case [str() as namespace, str() as service, str() as id]:
-            holder = 0
+            return namespace, service, id, 0
         case [str() as namespace, str() as service, str() as id, lease]:
-            holder = codec.lease_id(f"instances[{position}][3]", lease)
-        case _:
-            codec.refuse(f"instances[{position}]", 'must be ["namespace", "service", "id"] or with a lease id', item)
-    if store.instance(namespace, service, id) is None:
-        namespace, service = codec.lowered(namespace), codec.lowered(service)
-        codec.refuse_all(_placed(validate.names(namespace, service, id), position))
-    return namespace, service, id, holder
+            return namespace, service, id, codec.lease_id(f"instances[{position}][3]", lease)
+    codec.refuse(f"instances[{position}]", 'must be ["namespace", "service", "id"] or with a lease id', item)
+
+
+def _judged(position: int, beat: Beat) -> Beat:
+    """With its names as the state would know them. Raises InvalidInput."""
+    names = codec.lowered(beat[0]), codec.lowered(beat[1]), beat[2]
+    codec.refuse_all(_placed(validate.names(*names), position))
+    return (*names, beat[3])
 
 
 def _placed(faults: list[FieldError], position: int) -> Iterator[FieldError]:

@@ -12,7 +12,7 @@ from typing import Final
 
 
 class Gathering:
-    """Those who come join; the work is done for all of them.
+    """Those who come join; the work is done for all of them. Made in the running loop.
 
     Args:
         work: done in a turn of the loop of its own, after whatever came in the same one.
@@ -21,6 +21,7 @@ class Gathering:
     """
 
     def __init__(self, work: Callable[[], None], between_s: float, enough: int) -> None:
+        self._loop: Final = asyncio.get_running_loop()
         self._work: Final = work
         self._between_s: Final = between_s
         self._enough: Final = enough
@@ -30,7 +31,7 @@ class Gathering:
 
     def join(self, count: int = 1) -> None:
         """So many more."""
-        loop = asyncio.get_running_loop()
+        loop = self._loop
         before, self._count = self._count, self._count + count
         if before < self._enough <= self._count:
             if self._handle is not None:
@@ -46,7 +47,7 @@ class Gathering:
         self._handle.cancel()
         self._handle = None
         lone, self._count = self._count <= 1, 0
-        self._next = float("-inf") if lone else asyncio.get_running_loop().time() + self._between_s
+        self._next = float("-inf") if lone else self._loop.time() + self._between_s
 
     def _begin(self) -> None:
         self.done()

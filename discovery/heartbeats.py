@@ -31,8 +31,8 @@ PERMANENT: Final = 0
 MISSING: Final = -1
 CONFLICT: Final = -2
 
-BATCH_S: Final = 0.003  # from one message to the leader to the next, unless enough heartbeats wait for it
-ROUND_S: Final = 0.01  # the same of the leader's rounds, which cost more
+BATCH_S: Final = 0.01  # from one message to the leader to the next, unless enough heartbeats wait for it
+ROUND_S: Final = 0.01  # the same of the leader's rounds
 ENOUGH: Final = 32
 KIND: Final = "heartbeat"
 
@@ -64,7 +64,7 @@ class Heartbeats(msgspec.Struct, frozen=True):
 
 def summary(items: Sequence[Beat], answers: Sequence[int]) -> Heartbeats:
     """Answers for the one who asked."""
-    if min(answers, default=0) > 0:  # as nearly always
+    if answers and min(answers) > 0:  # as nearly always
         return Heartbeats(len(answers), [], [], list(answers))
     missing = [item[:3] for item, answer in zip(items, answers, strict=True) if answer == MISSING]
     conflict = [item[:3] for item, answer in zip(items, answers, strict=True) if answer == CONFLICT]
@@ -99,6 +99,7 @@ class HeartbeatService:
         evictions: Evictions,
         checkpoints: Checkpoints,
     ) -> None:
+        self._loop = asyncio.get_running_loop()  # once: to ask for it is a system call
         self._raft = raft
         self._lead = lead
         self._store = store
@@ -141,10 +142,9 @@ class HeartbeatService:
     def _note(self, items: Sequence[Beat], records: Records | None = None) -> _Noted:
         """Renew in the clocks, now; what is told to the callers comes later."""
         lessor, now = self._lead.lessor, self._lead.now()
-        renew, open_leases = lessor.renew, lessor.held or lessor.checkpointed or lessor.braked
         if records is None:
             records = self._store().records(items)
-        if not open_leases and (ttls := _renewed(lessor, now, items, records)) is not None:
+        if (ttls := _renewed(lessor, now, items, records)) is not None:
             return _Noted(self._lead.term, ttls)
         answers: list[int] = []
         noted = _Noted(self._lead.term, answers)
@@ -161,9 +161,8 @@ class HeartbeatService:
             elif item[0]:
                 answers.append(MISSING)
                 continue
-            ttl_ms = renew(lease, now)
-            if open_leases:
-                self._note_open(noted, lease, item)
+            ttl_ms = lessor.renew(lease, now)
+            self._note_open(noted, lease, item)
             answers.append(MISSING if ttl_ms is None else ttl_ms)
         return noted
 
@@ -209,12 +208,12 @@ class HeartbeatService:
         for (place, _), answer in zip(gone, answers, strict=True):
             noted.answers[place] = answer
 
-    async def _confirmed(self, count: int) -> int:
+    def _confirmed(self, count: int) -> Awaitable[int]:
         """The term of a leadership round that begins after this call; all calls until it begins share it."""
-        waiter: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        waiter: asyncio.Future[int] = self._loop.create_future()
         self._unconfirmed.append(waiter)
         self._round.join(count)
-        return await waiter
+        return waiter
 
     async def _confirm(self) -> None:
         waiters, self._unconfirmed = self._unconfirmed, []
@@ -254,7 +253,7 @@ class HeartbeatService:
             raise Overloaded("too many heartbeats wait for the leader")
         if len(self._batch.items) + len(items) > limits.HEARTBEATS_PER_REQUEST_MAX:
             self.flush()
-        answer: asyncio.Future[list[int]] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[list[int]] = self._loop.create_future()
         self._batch.owners.append((len(self._batch.items), len(items), answer))
         self._batch.items.extend(items)
         self._message.join(len(items))
@@ -293,17 +292,17 @@ class HeartbeatService:
                 owner.set_result(answers[start : start + count])
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(work)
+        task = self._loop.create_task(work)
         self._sending[task] = None
         task.add_done_callback(lambda done: self._sending.pop(done, None))
 
 
 def _renewed(lessor: Lessor, now: float, items: Sequence[Beat], records: Records) -> list[int] | None:
-    """The TTLs of a batch in which each instance is there and has a lease, and nobody names his: as nearly always."""
-    if any(map(_HOLDER, items)):
-        return None
+    """The TTLs of a batch in which each instance has a lease, that nobody names or all rightly: as nearly always."""
     leases = [record.lease for record in records if record is not None]
-    return lessor.renew_all(leases, now) if len(leases) == len(items) else None
+    if len(leases) != len(items) or (any(map(_HOLDER, items)) and list(map(_HOLDER, items)) != leases):
+        return None
+    return lessor.renew_all(leases, now)
 
 
 def _fail(batch: _Batch, error: NotApplied) -> None:

@@ -31,6 +31,7 @@ SLOTS_PER_S: Final = 50
 SLOT_S: Final = 1 / SLOTS_PER_S
 STALL_S: Final = 0.2
 WORK_PER_CALL_MAX: Final = 5_000
+SLOT_LEASES: Final = 1_000  # moved in about a millisecond
 CHECKPOINT_AFTER_S_MAX: Final = 300.0
 CHECKPOINT_STEP_S: Final = 15.0
 _NOWHERE: Final = 0
@@ -123,7 +124,7 @@ class Lessor:
     def promote(self, now: float, leases: Mapping[int, Timed]) -> None:
         """Start the clocks of all leases, by id: this node leads and has applied the no-op of its term.
 
-        All at once, or a heartbeat in between would find no lease: 25 ms for 100,000.
+        All at once, or a heartbeat in between would find no lease: 50 ms for 100,000.
         """
         self.demote()
         self.active = True
@@ -148,7 +149,16 @@ class Lessor:
                 if remaining_ms is not None:
                     self.checkpointed.add(id)
         for _, slot, alike_ids in alike.values():
-            self._wheel.add(slot, alike_ids)
+            self._spread(alike_ids, slot, now)
+
+    def _spread(self, ids: list[int], last: int, now: float) -> None:
+        """Many of one deadline wait in the slots before it: the living are out of the way when the dead are due."""
+        slots = max(1, (last - _slot_now(now)) // 2)  # by half its TTL, who lives has mostly said so
+        for number, start in enumerate(range(0, len(ids), SLOT_LEASES)):
+            slot, some = last - number % slots, ids[start : start + SLOT_LEASES]
+            self._wheel.add(slot, some)
+            for id in some:
+                self._clocks[id].slot = slot
 
     def demote(self) -> None:
         """Drop all clocks: this node does not lead (any more)."""
@@ -205,15 +215,19 @@ class Lessor:
         clock.renewed = now
         return clock.ttl_ms
 
-    def renew_all(self, ids: Iterable[int], now: float) -> list[int] | None:
-        """:meth:`renew` of many; ``None`` when one of them is not there, and then some may have been renewed."""
-        find, ttls = self._clocks.get, []
-        for id in ids:
-            clock = find(id)
-            if clock is None:
+    def renew_all(self, ids: Sequence[int], now: float) -> list[int] | None:
+        """:meth:`renew` of many; ``None`` when one is missing, held, checkpointed or braked (some may be renewed)."""
+        for unsettled in (self.held, self.checkpointed, self.braked):
+            if unsettled and not unsettled.isdisjoint(ids):
                 return None
-            clock.renewed = now
-            ttls.append(clock.ttl_ms)
+        clocks, ttls = self._clocks, []
+        try:
+            for id in ids:
+                clock = clocks[id]
+                clock.renewed = now
+                ttls.append(clock.ttl_ms)
+        except KeyError:
+            return None
         return ttls
 
     def remaining_ms(self, id: int, now: float) -> int | None:

@@ -7,7 +7,7 @@ gone stands in ``gone`` for as long as the change log remembers it, and afterwar
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -65,15 +65,13 @@ class Catalog:
         state = self.find(namespace, service)
         return None if state is None else state.instances.get(instance_id)
 
-    def records(self, names: Iterable[tuple[str, str, str, Any]]) -> list[InstanceRecord | None]:
+    def records(self, names: Sequence[tuple[str, str, str, Any]]) -> list[InstanceRecord | None]:
         """:meth:`instance` of many, named by the first three of each: batches of heartbeats ask for nothing else."""
-        found: list[InstanceRecord | None] = []
         namespaces = self.namespaces
-        for namespace, service, instance_id, _ in names:
-            parent = namespaces.get(namespace)
-            state = None if parent is None else parent.services.get(service)
-            found.append(None if state is None else state.instances.get(instance_id))
-        return found
+        try:
+            return [namespaces[namespace].services[service].instances[id] for namespace, service, id, _ in names]
+        except KeyError:
+            return [self.instance(namespace, service, id) for namespace, service, id, _ in names]
 
     def all_services(self) -> Iterator[ServiceState]:
         """Every service, in no particular order."""

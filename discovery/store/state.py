@@ -180,7 +180,7 @@ class Store:
         """The instance, or ``None``."""
         return self._tables.catalog.instance(namespace, service, instance_id)
 
-    def records(self, names: Iterable[tuple[str, str, str, Any]]) -> list[InstanceRecord | None]:
+    def records(self, names: Sequence[tuple[str, str, str, Any]]) -> list[InstanceRecord | None]:
         """:meth:`instance` of many, named by the first three of each."""
         return self._tables.catalog.records(names)
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from discovery import limits
-from discovery.leases import CHECKPOINT_STEP_S, SLOT_S, Due, LeaseClock, Lessor
+from discovery.leases import CHECKPOINT_STEP_S, SLOT_LEASES, SLOT_S, Due, LeaseClock, Lessor
 from discovery.model import Lease
 
 EPSILON_S = 1e-6
@@ -315,6 +315,31 @@ def test_a_look_at_many_long_leases_that_are_well_is_made_in_slices():
     assert looks == 10
     assert not clocks.checks_due(54.9)
     assert clocks.checks_due(55.0)
+
+
+def test_after_an_election_the_dead_are_found_together_without_a_walk_over_all_the_living():
+    clocks = lessor(*(Lease(id, 10_000) for id in range(1, 20_001)))
+    dead = list(range(1, 20_001, 100))
+    for id in set(range(1, 20_001)).difference(dead):
+        clocks.heartbeat(id, 3.0)
+    clocks.forget(dead.pop())
+    found = []
+    while not found:
+        now = clocks.next_due()
+        found = clocks.due(now, work_max=SLOT_LEASES + len(dead))
+        assert clocks.next_due() > now, "one slot is little work"
+    assert ids(found) == dead
+    assert 10.0 <= now <= 10.0 + 2 * SLOT_S + EPSILON_S
+
+
+@pytest.mark.parametrize("unsettled", ["held", "checkpointed", "braked"])
+def test_many_are_renewed_at_once_unless_something_is_open_about_one_of_them(unsettled):
+    clocks = lessor(Lease(1, 10_000), Lease(2, 20_000), Lease(3, 30_000))
+    getattr(clocks, unsettled).add(3)
+    assert clocks.renew_all([2, 1], 5.0) == [20_000, 10_000]
+    assert clocks.remaining_ms(1, 5.0) == 10_000
+    assert clocks.renew_all([1, 3], 5.0) is None
+    assert clocks.renew_all([1, 4], 5.0) is None
 
 
 def test_lease_time_runs_with_the_clock_while_someone_looks():

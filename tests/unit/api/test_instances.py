@@ -267,6 +267,17 @@ async def test_a_batch_of_heartbeats_sorts_its_items(client: Any) -> None:
     assert (await client.ask("POST", "/api/v1/heartbeats", {"instances": []})).json["renewed"] == 0
 
 
+async def test_a_batch_in_which_all_name_their_lease_is_judged_by_them(client: Any) -> None:
+    lease = (await client.ask("PUT", FIRST, BODY)).json["lease"]["id"]
+    beats = [
+        ["default", "web", "web-0", lease],
+        ["Default", "WEB", "web-0", lease],
+        ["default", "web", "web-0", "1" * 16],
+    ]
+    answer = await client.ask("POST", "/api/v1/heartbeats", {"instances": beats})
+    assert answer.json == {"renewed": 2, "missing": [], "conflict": [["default", "web", "web-0"]]}
+
+
 async def test_a_batch_holds_ten_thousand_heartbeats(client: Any) -> None:
     beats = [["n" * 63, "s" * 63, f"{number:0128d}", "0" * 15 + "1"] for number in range(10_000)]
     answer = await client.ask("POST", "/api/v1/heartbeats", {"instances": beats})

@@ -156,6 +156,14 @@ async def test_a_follower_hands_its_batch_over_before_it_answers_a_round(
     await asyncio.gather(*waiting)
 
 
+async def test_holders_are_judged_also_where_every_instance_is_there(node, register):
+    await node.registry.write(register("a", 10_000, lease=7))
+    await node.registry.write(register("b", 20_000, lease=8))
+    assert (await node.registry.heartbeat([beat("a", 7), beat("b", 8)])).ttls == [10_000, 20_000]
+    assert (await node.registry.heartbeat([beat("a", 8), beat("b", 7)])).ttls == [None, None]
+    assert (await node.registry.heartbeat([beat("a"), beat("b", 7)])).ttls == [10_000, None]
+
+
 async def test_more_than_the_limit_is_refused_as_overload(cluster, followers):
     follower = followers(await cluster(3))[0]
     follower.registry._beats._waiting = limits.HEARTBEATS_WAITING_MAX
