@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, cast
 
@@ -107,7 +108,7 @@ class Pace:
     """
 
     def __init__(self, clients: Sequence[Client], per_s: float) -> None:
-        self._idle = list(clients)
+        self._idle = deque(clients)  # in turn: else the node that answers soonest would get most
         self._per_s = per_s
         self._count = len(clients)
         self._all = asyncio.Event()
@@ -127,7 +128,7 @@ class Pace:
             await self._all.wait()
 
     def _send(self, number: int, due: float, raw: bytes, told: Callable[[int, float, int], None]) -> None:
-        client, sent = self._idle.pop(), time.monotonic()
+        client, sent = self._idle.popleft(), time.monotonic()
 
         def answered(status: int) -> None:
             self._idle.append(client)

@@ -46,7 +46,9 @@ WATCHED, WATCHED_TURN, WATCHED_FROM = 300, 50, 100 * PER_NAMESPACE
 DYING, DYING_TTL_S, DYING_STEP_S, DYING_FROM = 40, 3, 0.05, 101 * PER_NAMESPACE
 QUIET_S = 0.2
 KILLS, WRITE_EVERY_S, WRITE_S_MAX = 5, 0.01, 10.0
-LIVING_TTL_S, LIVING_PERIOD_S, LIVING_S, LIVING_CLIENTS, LIVING_STEP = 10, 9.0, 60.0, 192, 5000
+LIVING_TTL_S, LIVING_PERIOD_S, LIVING_S, LIVING_STEP = 10, 9.0, 60.0, 5000
+LIVING_CLIENTS = 600  # as many heartbeats are due in 54 ms: with fewer, they wait for a connection and not for a node
+PROBE, PROBES_PER_S = Ask("GET", "/healthz"), 100
 IDLE_S = 5.0
 
 RATES = "As many requests as it takes, at the leader"
@@ -95,6 +97,7 @@ class Bench:
 
     def __init__(self, stack: ExitStack, report: Report) -> None:
         self.report = report
+        self._stack = stack
         self.ours = stack.enter_context(ours())
         other = stack.enter_context(etcd())
         self.all: list[Contender] = [self.ours, *([other] if other else [])]
@@ -232,7 +235,8 @@ class Bench:
     # Many
 
     def memory(self) -> None:
-        """Each alone with 100,000 instances; ours goes on to live with them."""
+        """Each alone with 100,000 instances; ours goes on to live with them. The last row: it ends both clusters."""
+        self._stack.close()
         self.report.judge("a node process's memory, empty", Range.of([self.empty_mib]), EMPTY_MOST_MIB, " MiB")
         with etcd() as other:
             if other is not None:
@@ -250,21 +254,23 @@ class Bench:
     async def _living(self, cluster: Ours) -> None:
         """Every instance beats before its TTL is over, one request each."""
         life = await Life(cluster).begin()
+        await life.run(LIVING_TTL_S + 1)  # until their deadlines are spread as their heartbeats are
         pids, began = {pid: on_cpu_s([pid]) for pid in cluster.pids()}, time.monotonic()
-        await life.run(LIVING_S)
+        waits, *probes = await asyncio.gather(life.run(LIVING_S), *(probed(port, LIVING_S) for port in cluster.ports))
         took = time.monotonic() - began
         busiest = max(100 * (on_cpu_s([pid]) - before) / took for pid, before in pids.items())
         mib, report = self._remember(cluster), self.report
-        waits = life.pace.waits
+        stalls = list(itertools.chain(*probes))
         title = f"{MANY:,} instances, {len(waits) / took:,.0f} heartbeats/s, from when one was due to its answer"
         self._times(title, {"ours": waits})
+        self._times(f"meanwhile {PROBE.path}, which waits for the loop alone", {"ours": stalls})
         void = f"{life.late} heartbeats came after their TTL, the machine is too busy" if life.late else ""
         say("living", f"{life.evicted} evicted, busiest node {busiest:.0f} % of a core; {void}")
         report.judge("a node process's memory, 100,000 instances", Range.of([mib]), MEMORY_MOST_MIB, " MiB")
         report.judge("evictions of the living", Range.of([float(life.evicted)]), 0, void=void)
         report.judge("busiest node meanwhile, of a core", Range.of([busiest]), CORE_MOST, " %", void=void)
-        longest = Range.of([1000 * max(waits)])
-        report.judge("longest wait of a heartbeat meanwhile", longest, STALL_MOST_MS, " ms", void=void)
+        for what, seconds in (("wait for a node's loop", stalls), ("wait of a heartbeat", waits)):
+            report.judge(f"longest {what} meanwhile", Range.of([1000 * max(seconds)]), STALL_MOST_MS, " ms", void=void)
 
     def idle(self) -> None:
         """What it costs to do nothing."""
@@ -282,6 +288,16 @@ async def fill(one: Contender, numbers: Sequence[int]) -> None:
         await send_all(clients, (one.leased(number)[turn] for number in numbers))
     for client in clients:
         client.close()
+
+
+async def probed(port: int, seconds: float) -> list[float]:
+    """How long questions took that cost a node nothing: the stalls of its loop, and those of ours on top."""
+    [client] = await crew([port], 1)
+    took: list[float] = []
+    probes = itertools.repeat(PROBE.raw())
+    await Pace([client], PROBES_PER_S).run(seconds, probes, lambda _, sent, __: took.append(time.monotonic() - sent))
+    client.close()
+    return took
 
 
 def followers(one: Contender) -> list[int]:
@@ -364,13 +380,13 @@ class Life:
 
     def __init__(self, cluster: Ours) -> None:
         self._cluster = cluster
-        self._raws = [cluster.heartbeat(number).raw() for number in range(MANY)]
+        self._raws = itertools.cycle([cluster.heartbeat(number).raw() for number in range(MANY)])
         self._sent = array("d", bytes(8 * MANY))
-        self.evicted = self.late = 0
+        self.evicted = self.late = self._before = 0
 
     async def begin(self) -> Life:
         """Register all, keeping those alive that are."""
-        clients = await crew(self._cluster.ports, LIVING_CLIENTS)
+        clients = self._clients = await crew(self._cluster.ports, LIVING_CLIENTS)
         for start in range(0, MANY, LIVING_STEP):
             asks = (self._cluster.leased(number, LIVING_TTL_S)[0] for number in range(start, start + LIVING_STEP))
             began = time.monotonic()
@@ -378,7 +394,6 @@ class Life:
             for number in range(start, start + LIVING_STEP):
                 self._sent[number] = began
             await self._beat_all(clients, start + LIVING_STEP)
-        self.pace = Pace(clients, MANY / LIVING_PERIOD_S)
         return self
 
     async def _beat_all(self, clients: Sequence[Client], count: int) -> None:
@@ -388,12 +403,15 @@ class Life:
         for number in range(count):
             self._sent[number] = began
 
-    async def run(self, seconds: float) -> None:
-        """One heartbeat after the other."""
-        await self.pace.run(seconds, itertools.cycle(self._raws), self._told)
+    async def run(self, seconds: float) -> list[float]:
+        """One heartbeat after the other, from where the last run ended; how long each waited, seconds."""
+        pace = Pace(self._clients, MANY / LIVING_PERIOD_S)
+        await pace.run(seconds, self._raws, self._told)
+        self._before += len(pace.waits)
+        return pace.waits
 
     def _told(self, number: int, sent: float, status: int) -> None:
-        place = number % MANY
+        place = (self._before + number) % MANY
         if status == 200:
             self._sent[place] = sent
         elif sent - self._sent[place] < LIVING_TTL_S:
