@@ -8,12 +8,13 @@ aiohttp, whose version is pinned for that (``docs/decisions/033``).
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 
 from aiohttp import web
 from aiohttp.http import RawRequestMessage, StreamWriter
 from aiohttp.web_protocol import RequestHandler
+
+from discovery.api.whole import Whole
 
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
@@ -26,28 +27,29 @@ class Kept(RequestHandler):
     async def _handle_request(
         self, request: web.BaseRequest, start_time: float | None, request_handler: Handler
     ) -> tuple[web.StreamResponse, bool]:
-        """Answer this request and the usual ones after it; the last answer, and whether the client has gone."""
-        answer, task = super()._handle_request, request.task
+        """Answer this request and the usual ones after it; an answer for aiohttp, and whether the client has gone."""
+        answer = super()._handle_request
         response, gone = await answer(request, start_time, request_handler)
-        if not request.content.is_eof():
-            return response, gone
-        while not gone and response.keep_alive and self._is_idle():
+        is_whole = request.content.is_eof()
+        while is_whole and not gone and response.keep_alive and self._is_idle():
             try:
                 await self._arrival()
             finally:
                 self._waiter = None
             if not self._next_is_usual():
                 break
-            response, gone = await answer(self._take(task), start_time, request_handler)
-        return response, gone
+            response, gone = await answer(self._take(), start_time, request_handler)
+        # aiohttp asks only whether the connection goes on, but would keep the body for as long as the next task runs.
+        return Whole() if response.keep_alive else response, gone
 
-    def _take(self, task: asyncio.Task[None]) -> web.BaseRequest:
+    def _take(self) -> web.BaseRequest:
+        """The next request. No frame that waits may name it or its task: cancelled, they would form a cycle."""
         message, payload = self._messages.popleft()
-        assert self._parser and self._manager and self._request_factory  # noqa: PT018 - they go with the connection
+        assert self._parser and self._manager and self._request_factory and self._task_handler  # noqa: PT018
         assert isinstance(message, RawRequestMessage)
         self._parser.message_consumed()
         self._manager.requests_count += 1
-        return self._request_factory(message, payload, self, StreamWriter(self, self._loop), task)
+        return self._request_factory(message, payload, self, StreamWriter(self, self._loop), self._task_handler)
 
     def _is_idle(self) -> bool:
         return not (self._messages or self._close or self._force_close or self._buffer_paused or self._upgraded)

@@ -254,7 +254,8 @@ class Bench:
     async def _living(self, cluster: Ours) -> None:
         """Every instance beats before its TTL is over, one request each."""
         life = await Life(cluster).begin()
-        await life.run(LIVING_TTL_S + 1)  # until their deadlines are spread as their heartbeats are
+        first = await life.run(LIVING_TTL_S + 1)  # until their deadlines are spread as their heartbeats are
+        self._times(f"{MANY:,} instances renewed in one go: heartbeats in the TTL after that", {"ours": first})
         pids, began = {pid: on_cpu_s([pid]) for pid in cluster.pids()}, time.monotonic()
         waits, *probes = await asyncio.gather(life.run(LIVING_S), *(probed(port, LIVING_S) for port in cluster.ports))
         took = time.monotonic() - began

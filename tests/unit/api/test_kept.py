@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import re
 import tomllib
+import weakref
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -29,13 +31,16 @@ class Echo:
     writer: asyncio.StreamWriter
 
     def __init__(self) -> None:
-        self.tasks: list[object] = []
+        self.tasks: list[str] = []
+        self.answers: list[weakref.ref[web.Response]] = []
         self.asked = asyncio.Event()
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
-        self.tasks.append(asyncio.current_task())
+        self.tasks.append(asyncio.current_task().get_name())
         self.asked.set()
-        return web.Response(body=b"unread" if request.path == "/unread" else await request.read())
+        answer = web.Response(body=b"unread" if request.path == "/unread" else await request.read())
+        self.answers.append(weakref.ref(answer))
+        return answer
 
     async def ask(self, data: bytes = b"") -> bytes:
         self.writer.write(data)
@@ -81,6 +86,7 @@ async def test_a_body_may_come_after_its_head(echo: Echo) -> None:
     await echo.asked.wait()
     assert await echo.ask(b"te") == b"late"
     assert await echo.ask(put(b"after")) == b"after"
+    assert echo.answers[0]() is None, "aiohttp's loop keeps what it was given last"
 
 
 async def test_a_large_body_that_nobody_reads_is_passed_over(echo: Echo) -> None:
@@ -106,12 +112,16 @@ async def test_it_ends_when_it_is_idle_for_too_long(echo: Echo) -> None:
     assert await echo.ends()
 
 
-async def test_its_task_ends_with_the_client(echo: Echo) -> None:
-    [task] = echo.tasks
-    assert isinstance(task, asyncio.Task)
-    echo.writer.close()
-    await asyncio.wait([task], timeout=PATIENCE_S)
-    assert task.done()
+async def test_its_last_answer_goes_with_the_client_and_waits_for_no_collection(echo: Echo) -> None:
+    await echo.ask(put(b"last"))
+    gc.disable()
+    try:
+        echo.writer.close()
+        async with asyncio.timeout(PATIENCE_S):
+            while echo.answers[-1]() is not None:
+                await asyncio.sleep(0.005)
+    finally:
+        gc.enable()
 
 
 def test_no_other_aiohttp_is_installed_with_us_than_the_one_that_is_tested() -> None:
