@@ -71,6 +71,7 @@ async def test_one_task_answers_more_requests_than_the_queue_of_the_parser_holds
     for number in range(100):
         assert await echo.ask(put(b"%d" % number)) == b"%d" % number
     assert len(set(echo.tasks)) == 1
+    assert [await echo.ask(put(b"") + put(b"b")), await echo.ask()] == [b"", b"b"]
 
 
 async def test_pipelined_requests_keep_their_order_and_let_the_loop_turn(echo: Echo) -> None:
