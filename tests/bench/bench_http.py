@@ -13,6 +13,7 @@ etcd and wrk come from Debian (etcd-server, wrk).
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
 import re
 import shutil
@@ -242,6 +243,7 @@ class Bench:
             if other is not None:
                 uvloop.run(fill(other, range(MANY)))
                 self._remember(other)
+        gc.disable()  # a collection stops this client for up to 50 ms, which would count against the nodes
         with ours() as cluster:
             uvloop.run(self._living(cluster))
 
