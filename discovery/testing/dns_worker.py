@@ -19,6 +19,7 @@ from typing import Final, TypeVar
 from discovery import feed
 from discovery.credentials import Files
 from discovery.model import InstanceRecord, ServiceRecord
+from discovery.testing.cluster import POLL_S, free_port
 
 WAIT_S_MAX: Final = 10.0
 _Frame = TypeVar("_Frame", bound=feed.FromWorker)
@@ -134,7 +135,8 @@ class DnsWorker:
         certificate: Files | None = None,
     ) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self.listener = listener or _listener(family, host)
+        # No port of those that the kernel hands out: while it is closed a client could get it, and hear himself.
+        self.listener = listener or socket.create_server((host, free_port()), family=family)
         self.host = host
         self.port: int = self.listener.getsockname()[1]
         listen = f"[{host}]:{self.port}" if ":" in host else f"{host}:{self.port}"
@@ -199,6 +201,7 @@ class DnsWorker:
                 return reply
             if time.monotonic() > end:
                 raise TimeoutError(f"no good reply; the last was {reply.hex()}")
+            time.sleep(POLL_S)
 
     def udp(self) -> socket.socket:
         """A socket connected to the worker's port."""
@@ -234,18 +237,3 @@ def _exactly(sock: socket.socket, count: int) -> bytes:
             raise EOFError(f"{len(data)} of {count} bytes")
         data += part
     return data
-
-
-def _listener(family: int, host: str) -> socket.socket:
-    """A TCP listener on a port that is free for UDP too."""
-    while True:
-        sock = socket.socket(family, socket.SOCK_STREAM)
-        sock.bind((host, 0))
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            try:
-                probe.bind(sock.getsockname())
-            except OSError:
-                sock.close()
-                continue
-        sock.listen(1024)
-        return sock
