@@ -136,7 +136,7 @@ class DnsWorker:
     ) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         # No port of those that the kernel hands out: while it is closed a client could get it, and hear himself.
-        self.listener = listener or socket.create_server((host, free_port()), family=family)
+        self.listener = listener or socket.create_server((host, free_port()), family=family, backlog=1024)
         self.host = host
         self.port: int = self.listener.getsockname()[1]
         listen = f"[{host}]:{self.port}" if ":" in host else f"{host}:{self.port}"
