@@ -1,7 +1,7 @@
 """The death of processes, as the kernel tells it: a descriptor for each that becomes readable when it ends.
 
 ``pidfd_open(2)`` (Linux 5.3) knows no engine: it sees what engines miss when they are down or their helpers are killed.
-How a process ended is asked by ``PIDFD_GET_INFO`` (Linux 6.15), which tells it to others than the parent too.
+How a process ended stands in ``/proc`` until its parent reaps it; from then on ``PIDFD_GET_INFO`` (Linux 6.15) tells.
 """
 
 from __future__ import annotations
@@ -46,19 +46,40 @@ def see_processes_of(path: str) -> bool:
 def exit_code(fd: int) -> int | None:
     """Exit code of the process behind a pidfd as shells write it (137: killed by signal 9).
 
-    ``None`` while it has not been reaped, or the kernel does not tell.
+    ``None`` while it lives, or when the kernel does not tell.
     """
-    if fd < 0:
+    if fd < 0 or not _ended(fd):
         return None
+    for ask in (_status_of_zombie, _status_of_reaped):  # in this order: it may be reaped between the two
+        if (status := ask(fd)) is not None:
+            return 128 + os.WTERMSIG(status) if os.WIFSIGNALED(status) else os.WEXITSTATUS(status)
+    return None
+
+
+def _status_of_zombie(fd: int) -> int | None:
+    """Field 52 of its ``stat`` (proc(5)), in the form of waitpid(2)."""
+    try:
+        folder = _folder(fd)
+        (folder / "ns/pid").readlink()  # refused to just those whom ``stat`` would show a 0 instead of the truth
+        status = int((folder / "stat").read_bytes().rpartition(b")")[2].split()[49])
+        return status if _folder(fd) == folder else None  # once it is reaped, the pid may be another's
+    except (OSError, IndexError):
+        return None
+
+
+def _folder(fd: int) -> Path:
+    """Where ``/proc`` shows the process behind a pidfd: at -1, which is nowhere, once it is reaped."""
+    return Path("/proc", Path(f"/proc/self/fdinfo/{fd}").read_text().partition("\nPid:")[2].split()[0])
+
+
+def _status_of_reaped(fd: int) -> int | None:
     buffer = bytearray(_INFO.pack(_INFO_EXIT, *[0] * 13).ljust(_SIZE, b"\0"))
     try:
         fcntl.ioctl(fd, _GET_INFO, buffer)
     except OSError:
         return None
     mask, *_, status = _INFO.unpack_from(buffer)
-    if not mask & _INFO_EXIT:
-        return None
-    return 128 + os.WTERMSIG(status) if os.WIFSIGNALED(status) else os.WEXITSTATUS(status)
+    return int(status) if mask & _INFO_EXIT else None
 
 
 def foreign(pid: int, id: str, started_at: str) -> bool:

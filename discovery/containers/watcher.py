@@ -35,7 +35,7 @@ LOOKS_AT_ONCE: Final = 6
 AGAIN_S: Final = 1.0  # after an inspection that failed; twice as long each time it fails again
 RESULT_AFTER_S: Final = (0.0, 0.1, 0.3, 1.0, 3.0, 10.0)  # pauses before looks for the result of a health check
 DRAIN_S_MIN: Final = 60.0  # for which a container that was told to stop is not ready, if it lives on
-EXIT_CODE_S_MAX: Final = 0.03  # for the kernel to tell how a process ended: its parent must have asked first
+EXIT_CODE_S_MAX: Final = 0.03  # for the kernel to tell how a process ended: its parent may have to ask first
 CAUSE_S_MAX: Final = 0.04  # for the engine to tell more; a death is not held back longer
 POLL_S: Final = 0.003
 KILLED: Final = 128 + signal.SIGKILL
@@ -320,6 +320,7 @@ class Watcher:
             found = await self._told(container)
             if found is not None:
                 code, oom = found.exit_code if code is None else code, oom or found.oom_killed
+            oom = oom or (code in (None, KILLED) and container.id in self._oom)  # the event may have come meanwhile
         known = self.living.get(container.id)
         if known is not None and known.life == container.life:
             del self.living[container.id]
@@ -364,7 +365,7 @@ def _sees(path: str) -> bool:
 
 
 async def _exit_code(watch: pids.Watch) -> int | None:
-    """The exit code, once the parent has reaped the process; ``None`` when it does not in time."""
+    """The exit code, once the kernel tells it; ``None`` when it does not in time."""
     for _ in range(round(EXIT_CODE_S_MAX / POLL_S)):
         code = pids.exit_code(watch.fd)
         if code is not None:

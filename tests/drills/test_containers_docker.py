@@ -50,10 +50,11 @@ def test_a_container_that_is_told_to_stop_leaves_dns_before_it_dies(scene: Scene
 def test_a_container_killed_for_want_of_memory_is_gone_and_the_event_says_why(scene: Scene) -> None:
     web = scene.run("web", "sh", "-c", GREEDY, host=MEMORY)
     scene.up(web)
-    web.execute("touch", "/tmp/go")
-    scene.gone("web")
-    assert web.inspect()["State"]["OOMKilled"]
-    assert "137" in scene.event("web", "container_died")["detail"]
+    pid = web.pid
+    with scene.engine.paused():  # Docker is no witness: it may remove the control group first, and miss the kill
+        scene.engine.enter(pid, "touch", "/tmp/go")
+        scene.gone("web")
+    assert "exit 137, OOM killed" in scene.event("web", "container_died")["detail"]
     eventually(lambda: scene.agent.says("web", "OOM"), 60, "a word about memory")
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from discovery.containers import memory, pids
+from discovery.testing.needs import require_root
 
 
 def process(code: str = "import signal; signal.pause()") -> subprocess.Popen[bytes]:
@@ -56,16 +57,28 @@ async def test_who_has_ended_is_gone_although_nobody_asked_how_yet() -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "expected"), [("raise SystemExit(3)", 3), ("import os; os.kill(os.getpid(), 9)", 137)]
+    ("code", "expected"), [("", 0), ("raise SystemExit(3)", 3), ("import os; os.kill(os.getpid(), 9)", 137)]
 )
-def test_the_exit_code_is_known_once_the_parent_asked_for_it(code: str, expected: int) -> None:
+def test_the_exit_code_is_known_before_and_after_the_parent_asked_for_it(code: str, expected: int) -> None:
     child = process(code)
     fd = os.pidfd_open(child.pid)
     os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
-    assert pids.exit_code(fd) is None
+    assert pids.exit_code(fd) == expected
     child.wait()
     assert pids.exit_code(fd) in (expected, None)  # None: a kernel before 6.15
     os.close(fd)
+
+
+def test_who_may_not_look_into_a_process_does_not_take_its_death_for_a_success() -> None:
+    require_root()
+    child = process("raise SystemExit(3)")
+    fd = os.pidfd_open(child.pid)
+    os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+    code = f"import os; from discovery.containers import pids; os.setuid(65534); print(pids.exit_code({fd}))"
+    said = subprocess.check_output([sys.executable, "-P", "-c", code], pass_fds=[fd], text=True)
+    child.wait()
+    os.close(fd)
+    assert said == "None\n"
 
 
 def test_of_a_closed_watch_and_a_living_process_no_exit_code_is_known() -> None:

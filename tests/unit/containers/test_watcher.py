@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import subprocess
 import sys
@@ -15,6 +16,7 @@ import pytest
 
 from discovery.containers import desk as desk_room
 from discovery.containers import engine as engine_room
+from discovery.containers import memory
 from discovery.containers import watcher as room
 from discovery.containers.book import NO_CAUSE, Cause
 from discovery.containers.claims import Claim, Options
@@ -163,6 +165,23 @@ async def test_a_death_is_told_while_the_engine_is_silent(stage: Stage) -> None:
     stage.processes[0].send_signal(signal.SIGTERM)
     stage.processes[0].wait()
     await stage.says("container_died: exit")
+
+
+async def test_a_want_of_memory_counts_that_is_told_while_the_engine_is_asked_for_the_cause(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(room, "CAUSE_S_MAX", 30.0)
+    monkeypatch.setattr(memory, "ROOT", Path(os.devnull))  # as if its control group were removed already
+    stage.put()
+    await stage.start()
+    stage.processes[0].kill()
+    stage.processes[0].wait()
+    await stage.until(lambda: stage.engine.asked.count(f"/containers/{ID}/json") > 5)
+    await stage.engine.say("oom", ID)
+    await stage.until(lambda: ID in stage.watcher._oom)
+    stage.change(Status="exited", Pid=0, ExitCode=137)
+    await stage.says("container_died")
+    assert "exit 137, OOM killed" in stage.desk.said[ID]
 
 
 async def test_a_container_whose_process_is_gone_is_dead_although_the_engine_lists_it(stage: Stage) -> None:
