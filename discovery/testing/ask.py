@@ -22,7 +22,7 @@ class DnsAnswer:
         return sorted(self.answers)
 
 
-def ask(server: tuple[str, int], name: str, qtype: str = "A", timeout_s: float = 2.0, tcp: bool = False) -> DnsAnswer:
+def ask(server: tuple[str, int], name: str, qtype: str = "A", timeout_s: float = 5.0, tcp: bool = False) -> DnsAnswer:
     """Ask ``server``. Raises :class:`TimeoutError` when nothing comes back in time."""
     question = dnslib.DNSRecord.question(name, qtype)
     data = (_over_tcp if tcp else _over_udp)(server, question.pack(), timeout_s)

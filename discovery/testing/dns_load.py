@@ -136,6 +136,7 @@ class Probe:
     def __init__(self, port: int, questions: Sequence[bytes]) -> None:
         self._sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self._sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
+        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2**22)  # after a pause all answers come at once
         self._sock.connect(("127.0.0.1", port))
         self._questions = questions
         self._sent: dict[int, float] = {}
@@ -202,6 +203,13 @@ def latencies(
         generator.close()
         probe.close()
     return sorted(probe.times), probe.lost
+
+
+def usual_latencies(port: int, questions: Sequence[bytes]) -> tuple[list[float], int]:
+    """Of three seconds the one with the middle p99, and what was lost in all: a pause of the machine spoils one."""
+    rounds = [latencies(port, questions, 1.0, probes_per_s=500) for _ in range(3)]
+    ranked = sorted((times for times, _ in rounds), key=lambda one: quantile(one, 0.99) if len(one) > 100 else _LATE_S)
+    return ranked[1], sum(lost for _, lost in rounds)
 
 
 def quantile(ordered: Sequence[float], share: float) -> float:

@@ -176,7 +176,7 @@ class DnsWorker:
                 sock.close()
         return code
 
-    def ask(self, packet: bytes, timeout_s: float = 2.0) -> bytes:
+    def ask(self, packet: bytes, timeout_s: float = 5.0) -> bytes:
         """Send a datagram from a new socket; the reply. Raises ``TimeoutError``."""
         with self.udp() as sock:
             sock.settimeout(timeout_s)

@@ -67,6 +67,8 @@ class Container:
     def kill(self, number: signal.Signals = signal.SIGKILL) -> int:
         """Signal its main process from outside, past the engine; returns its pid."""
         pid = self.pid
+        if not pid:  # which would mean our own process group
+            raise ProcessLookupError(f"{self.name} does not run")
         os.kill(pid, number)
         return pid
 

@@ -32,3 +32,8 @@ def freeze(pid: int) -> None:
     """Stop a child of ours by SIGSTOP; returns when each of its threads has stopped: until then it may answer."""
     os.kill(pid, signal.SIGSTOP)
     os.waitid(os.P_PID, pid, os.WSTOPPED)
+
+
+def traced(pid: int) -> bool:
+    """Whether a tracer has attached to every thread of a process: it takes them one by one. Raises OSError."""
+    return all("TracerPid:\t0" not in (one / "status").read_text() for one in Path(f"/proc/{pid}/task").iterdir())

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from discovery.testing.cluster import Cluster, Node, eventually
+from discovery.testing.processes import traced
 
 Say = Callable[[str], None]
 Need = Callable[..., None]
@@ -209,7 +210,7 @@ def injected(strace: str, pid: int, fault: str) -> Iterator[None]:
     line = [strace, "-f", "-qq", "-p", str(pid), "-o", os.devnull, "-e", "trace=fdatasync"]
     tracer = subprocess.Popen([*line, "-e", f"inject=fdatasync:{fault}"], stderr=subprocess.DEVNULL)
     try:
-        eventually(lambda: "TracerPid:\t0" not in Path(f"/proc/{pid}/status").read_text(), what="strace to attach")
+        eventually(lambda: traced(pid), what="strace to attach")
         yield
     finally:
         tracer.send_signal(signal.SIGINT)

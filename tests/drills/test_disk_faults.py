@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from discovery.testing.cluster import Node, eventually
+from discovery.testing.processes import traced
 
 Need = Callable[..., object]
 VALUE = os.urandom(400_000)
@@ -43,7 +44,7 @@ def injected(strace: str, pid: int, call: str, fault: str, *files: Path) -> Iter
     line += [word for file in files for word in ("-P", str(file))]
     tracer = subprocess.Popen([*line, "-e", f"inject={call}:{fault}"], stderr=subprocess.DEVNULL)
     try:
-        eventually(lambda: "TracerPid:\t0" not in Path(f"/proc/{pid}/status").read_text(), what="strace to attach")
+        eventually(lambda: traced(pid), what="strace to attach")
         yield
     finally:
         tracer.send_signal(signal.SIGINT)

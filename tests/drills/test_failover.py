@@ -193,17 +193,16 @@ async def test_killing_all_nodes_at_once_loses_no_acknowledged_write(cluster: Cl
 
 async def test_leases_restart_with_their_full_ttl_after_all_nodes_died(cluster: Cluster) -> None:
     node = cluster.nodes[0]
-    body = {"address": "10.9.9.9", "ttl": 4}
+    body = {"address": "10.9.9.9", "ttl": 12}
     path = "namespaces/default/services/lonely/instances/one"
     assert node.request("PUT", path, body).status == 201
-    await asyncio.sleep(2.5)  # most of the TTL passes without a heartbeat
+    await asyncio.sleep(7)  # most of the TTL passes without a heartbeat
     await asyncio.gather(*(asyncio.to_thread(node.kill) for node in cluster))
     for other in cluster:
         other.start()
     await asyncio.gather(*(asyncio.to_thread(node.wait_ready) for node in cluster))
-    remaining = node.request("GET", path).json()["lease"]["remaining"]
-    assert remaining is not None
-    assert remaining > 1.5 + 0.1, "the clock went on from before the crash"
+    remaining = eventually(lambda: node.request("GET", path).json()["lease"]["remaining"], what="the leader's clock")
+    assert remaining > 5 + 0.1, "the clock went on from before the crash"
 
 
 @pytest.mark.timeout(600)

@@ -98,8 +98,8 @@ def elections(log: str) -> list[float]:
 async def kill_leader(cluster: Cluster, now: Round) -> Node:
     leader = await asyncio.to_thread(cluster.leader)
     now.dead = leader.id
-    await asyncio.to_thread(leader.kill)
     killed = time.monotonic()
+    await asyncio.to_thread(leader.kill)
 
     def elected() -> float:
         since = elections(cluster.leader().log())[-1:]

@@ -97,9 +97,17 @@ def compact(node: Node) -> None:
         eventually(lambda ops=ops: node.request("POST", "txn", {"then": ops}).status == 200, 60, "a large write")
 
 
+def still(node: Node, nodes: int) -> bool:
+    """Whether the catalog no longer changes by itself: brief leases have ended, every node has announced itself."""
+    found = node.request("GET", "instances?limit=10000&consistency=strong").json().get("instances", [])
+    brief = any(one["lease"] and one["lease"]["ttl"] == 1 for one in found)
+    return not brief and sum(one["namespace"] == "system" for one in found) >= nodes
+
+
 def settle(cluster: Cluster, clients: list[tuple[WatchClient, dict[str, str]]]) -> None:
     """Let everybody see the last change of all, and compare what each has come to with what there is."""
     node = cluster.leader()
+    eventually(lambda: still(node, len(cluster.running)), 60, "a catalog at rest")
     eventually(lambda: node.register("web", "last", "10.0.0.9", ttl=None).status in (200, 201), 60, "a last instance")
     eventually(lambda: node.request("PUT", "kv/k/last", b"last").status == 200, 60, "a last key")
     for client, query in clients:

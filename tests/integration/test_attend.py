@@ -116,7 +116,7 @@ def test_a_farewell_is_said_until_a_server_takes_it(
 def test_a_cluster_of_older_versions_is_told_without_a_cause(
     server: stub.Server, folder: Folder, attend: Callable[[], Container], container: Container, refusal: tuple[int, Any]
 ) -> None:
-    server.will_answer(CREATED)
+    server.will_answer((201, {"lease": {"id": "00aa", "ttl": 600.0}}))  # no heartbeat takes the refusal
     attend()
     tell.tell(folder, "oci-a", record(server, container))
     eventually(lambda: folder.leases("oci-a"), PATIENCE_S)

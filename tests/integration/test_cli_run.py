@@ -31,7 +31,7 @@ def run(tmp_path: Path) -> Iterator[Run]:
     started: list[subprocess.Popen[bytes]] = []
 
     def start(
-        servers: list[str], service: str, *command: str, ttl: float = 2, options: tuple[str, ...] = ()
+        servers: list[str], service: str, *command: str, ttl: float = 6, options: tuple[str, ...] = ()
     ) -> subprocess.Popen[bytes]:
         line = [
             sys.executable,
@@ -92,24 +92,26 @@ def test_all_nodes_answer_address_and_service_records_while_it_runs(cluster: Clu
 
 
 def test_heartbeats_keep_it_beyond_its_ttl(cluster: Cluster, run: Run) -> None:
-    run(cluster.urls, "kept", "sleep", "60", ttl=1)
+    run(cluster.urls, "kept", "sleep", "60", ttl=3)
     everywhere(cluster, "kept", True)
-    watched_until = time.monotonic() + 2.5
+    watched_until = time.monotonic() + 6
     while time.monotonic() < watched_until:
         assert all(known(node, "kept") for node in cluster)
     assert events(cluster.nodes[0], "kept") == ["registered"]
 
 
-def test_a_command_that_ends_leaves_dns_at_once(cluster: Cluster, run: Run) -> None:
-    process = run(cluster.urls, "ending", "sh", "-c", "read line < /dev/null; sleep 1; exit 7", ttl=60)
+def test_a_command_that_ends_leaves_dns_at_once(cluster: Cluster, run: Run, tmp_path: Path) -> None:
+    end = tmp_path / "end"
+    process = run(cluster.urls, "ending", "sh", "-c", f"until [ -e {end} ]; do sleep 0.05; done; exit 7", ttl=60)
     everywhere(cluster, "ending", True)
+    end.touch()
     assert process.wait(60) == 7
     everywhere(cluster, "ending", False)
     assert events(cluster.nodes[0], "ending")[-1] in ("deregistered", "drained")
 
 
 def test_kill_9_of_wrapper_and_command_leaves_dns_with_the_ttl(cluster: Cluster, run: Run) -> None:
-    process = run(cluster.urls, "killed", "sleep", "60", ttl=1)
+    process = run(cluster.urls, "killed", "sleep", "60", ttl=3)
     everywhere(cluster, "killed", True)
     os.killpg(process.pid, signal.SIGKILL)
     everywhere(cluster, "killed", False)
@@ -137,7 +139,7 @@ def test_sigterm_takes_it_out_of_dns_before_the_command_hears_of_it(cluster: Clu
 
 
 def test_after_its_lease_was_lost_it_registers_again_by_itself(cluster: Cluster, run: Run) -> None:
-    run(cluster.urls, "lost", "sleep", "60", ttl=1)
+    run(cluster.urls, "lost", "sleep", "60", ttl=3)
     everywhere(cluster, "lost", True)
     first = lease(cluster.nodes[0], "lost")
     assert cluster.nodes[0].request("DELETE", f"leases/{first}").status == 204
@@ -147,10 +149,10 @@ def test_after_its_lease_was_lost_it_registers_again_by_itself(cluster: Cluster,
 
 
 def test_a_successor_with_the_same_id_is_left_alone(cluster: Cluster, run: Run) -> None:
-    first = run(cluster.urls, "same", "sleep", "60", ttl=1)
+    first = run(cluster.urls, "same", "sleep", "60", ttl=3)
     everywhere(cluster, "same", True)
     before = lease(cluster.nodes[0], "same")
-    run(cluster.urls, "same", "sleep", "60", ttl=1)
+    run(cluster.urls, "same", "sleep", "60", ttl=3)
     eventually(lambda: lease(cluster.nodes[0], "same") != before, 60, "the successor")
     successor = lease(cluster.nodes[0], "same")
     first.send_signal(signal.SIGTERM)
@@ -180,7 +182,7 @@ def test_it_starts_before_any_node_and_survives_the_death_of_the_one_it_talks_to
 def test_a_cluster_that_lost_everything_is_told_again(tmp_path: Path, run: Run) -> None:
     with running_cluster(tmp_path, 1) as cluster:
         [node] = cluster
-        run(cluster.urls, "told", "sleep", "60", ttl=1)
+        run(cluster.urls, "told", "sleep", "60", ttl=3)
         everywhere(cluster, "told", True)
         node.kill()
         shutil.rmtree(node.data)

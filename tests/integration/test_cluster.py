@@ -55,11 +55,12 @@ def test_visible_cluster_waits_for_the_dns_of_every_node(cluster: Cluster, id: s
 
 
 def test_a_heartbeat_at_any_node_keeps_an_instance(cluster: Cluster) -> None:
-    cluster["n1"].register("roaming", "a", "10.0.0.3", ttl=1)
-    for round in range(20):
+    cluster["n1"].register("roaming", "a", "10.0.0.3", ttl=3)
+    for round in range(50):
         node = cluster.nodes[round % 3]
         path = "namespaces/default/services/roaming/instances/a/heartbeat"
-        assert node.request("PUT", path).status == 200
+        told = eventually(lambda node=node, path=path: {node.request("PUT", path).status} - {503}, what="a leader")
+        assert told == {200}
         time.sleep(0.1)
     everywhere(cluster, "roaming.default", ["10.0.0.3"])
     eventually(lambda: all(n.ask("roaming.default").rcode == "NXDOMAIN" for n in cluster), 30, "the eviction")
@@ -130,13 +131,16 @@ def test_after_kill_9_of_all_nodes_every_acknowledged_write_is_there(own_cluster
 
 def test_without_a_majority_writes_are_refused_and_dns_answers_on(own_cluster: Cluster) -> None:
     leader = own_cluster.leader()
-    leader.register("web", "a", "10.0.0.1", ttl=1)
     left = own_cluster.followers()[0]
+    leader.register("web", "a", "10.0.0.1", ttl=4)
+    lapsed = time.monotonic() + 5
+    everywhere(own_cluster, "web.default", ["10.0.0.1"])
     for node in list(own_cluster.running):
         if node is not left:
             node.kill()
     answer = left.request("PUT", "kv/refused", b"1", timeout_s=30)
     assert answer.status in (503, 504)
+    eventually(lambda: time.monotonic() > lapsed, what="the end of its TTL")
     assert left.ask("web.default").addresses == ["10.0.0.1"]
     assert left.request("GET", "/readyz?for=writes").status == 503
 

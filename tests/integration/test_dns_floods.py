@@ -14,7 +14,7 @@ import pytest
 from discovery import limits
 from discovery.testing.cluster import eventually
 from discovery.testing.dns_case import instance, instance_record, question
-from discovery.testing.dns_load import Generator, latencies, quantile, rss_mib
+from discovery.testing.dns_load import Generator, latencies, quantile, rss_mib, usual_latencies
 from discovery.testing.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
 WEB = "web.default.svc.cluster.local"
@@ -132,7 +132,7 @@ def test_two_thousand_idle_and_slow_connections_move_no_datagram(worker: DnsWork
     assert (lost, len(calm) > 100) == (0, True)
     before = rss_mib((pid,))
     with connections(worker, CONNECTIONS):
-        crowded, lost = latencies(worker.port, MANY, 1.5, probes_per_s=500)
+        crowded, lost = usual_latencies(worker.port, MANY)
         assert lost == 0
         bound = max(CALM_FACTOR_MAX * quantile(calm, 0.99), quantile(calm, 0.99) + CALM_MORE_S_MAX)
         assert quantile(crowded, 0.99) < bound

@@ -115,7 +115,8 @@ def test_garbage_ends_only_its_own_connection(worker: DnsWorker) -> None:
 
 
 def test_no_client_gets_more_than_his_share_of_connections(worker: DnsWorker) -> None:
-    socks = [worker.tcp() for _ in range(limits.DNS_TCP_CONNECTIONS_PER_CLIENT_MAX + 10)]
+    count, source = limits.DNS_TCP_CONNECTIONS_PER_CLIENT_MAX + 10, ("127.0.0.8", 0)  # no other test's address
+    socks = [socket.create_connection((worker.host, worker.port), 30, source) for _ in range(count)]
     refused = 0
     for sock in socks:
         try:

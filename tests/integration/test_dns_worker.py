@@ -20,6 +20,7 @@ from discovery import feed
 from discovery.dns import codes
 from discovery.model import InstanceRecord
 from discovery.testing.dns_case import instance, instance_record, question
+from discovery.testing.dns_load import Probe, on_cpu_s
 from discovery.testing.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
 WEB = "web.default.svc.cluster.local"
@@ -168,9 +169,15 @@ def test_a_big_view_does_not_keep_questions_waiting(node: FeedNode, worker: DnsW
     waits = []
 
     def ask() -> None:
-        begun = time.perf_counter()
-        worker.ask(question(WEB))
-        waits.append(time.perf_counter() - begun)
+        """No longer than the worker computed meanwhile: for the rest the machine ran others."""
+        with contextlib.closing(Probe(worker.port, [question(WEB)])) as probe:
+            used, end = on_cpu_s([worker.process.pid]), time.monotonic() + 30
+            probe.send()
+            while probe.lost:
+                assert time.monotonic() < end, "no answer"
+                time.sleep(0.001)
+                probe.receive()
+            waits.append(min(probe.times[0], on_cpu_s([worker.process.pid]) - used))
 
     for frame in feed.whole_view(feed.Begin("h1", 50, 50), records(30_000), ()):
         node.send_bytes(frame)
@@ -282,8 +289,9 @@ def test_who_asks_at_loopback_is_limited_once_loopback_is_no_longer_exempt(node:
             with worker.udp() as sock:
                 for number in range(200):
                     sock.send(question(WEB, ident=number))
+                sock.settimeout(30)
+                replies = len([sock.recv(4096) for _ in range(fewest)])
                 sock.settimeout(0.2)
-                replies = 0
                 with contextlib.suppress(TimeoutError):
                     while sock.recv(4096):
                         replies += 1

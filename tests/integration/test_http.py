@@ -19,7 +19,7 @@ import pytest
 from discovery import limits
 from discovery.testing.cluster import HOST, Answer, Node, eventually
 from discovery.testing.dns_case import question
-from discovery.testing.dns_load import latencies, quantile
+from discovery.testing.dns_load import latencies, quantile, usual_latencies
 
 PROBLEM = "application/problem+json"
 WEB = "namespaces/default/services/web/instances/web-0"
@@ -216,7 +216,7 @@ def test_two_thousand_slow_and_as_many_idle_clients_hold_up_neither_a_good_one_n
             begun = time.monotonic()
             assert node.request("GET", "/healthz").status == 200
             assert time.monotonic() - begun < 10  # the goal is 1 s
-        crowded, lost = latencies(node.dns_port, questions, 1.0, probes_per_s=500)
+        crowded, lost = usual_latencies(node.dns_port, questions)
         assert (lost, len(crowded) > 100) == (0, True)
         assert quantile(crowded, 0.99) < max(30 * quantile(calm, 0.99), 0.1)
         assert memory_kib(node) - used < 128 * 1024

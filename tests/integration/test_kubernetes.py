@@ -149,7 +149,8 @@ def test_another_process_goes_on_without_a_gap_and_removes_what_went_meanwhile(
     before = node.request("GET", "namespaces/default/services/kept/instances").json()["instances"][0]
     lease = f"leases/{before['lease']['id']}"
     first.kill()
-    left_s = node.request("GET", lease).json()["remaining"]
+    left_s = 27  # of 30: a renewal shows for three seconds
+    eventually(lambda: node.request("GET", lease).json()["remaining"] < left_s, WAIT_S, "its lease running down")
     api.delete("endpointslices", "old-abc12")
     first.start()
     shows(node, "old.default")

@@ -102,7 +102,7 @@ def stays_outside(cluster: Cluster, node: Node, options: tuple[str, ...], word: 
 
 
 def test_a_cluster_is_founded_and_serves(cluster: Cluster) -> None:
-    assert whole(cluster)
+    eventually(lambda: whole(cluster), WITHIN_S, "all nodes together")
     for node in cluster:
         assert node.register(f"of-{node.id}", "a", "10.0.0.1", ttl=None).status == 201
         for other in cluster:

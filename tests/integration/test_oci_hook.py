@@ -81,7 +81,7 @@ def test_it_starts_at_once_while_the_registry_is_away_and_is_registered_later(he
 
 
 def test_the_same_lease_goes_on_under_the_next_attendant(here: Host, runc: Runtime) -> None:
-    first, _ = start(here, runc, "first", ttl="3s")
+    first, _ = start(here, runc, "first", ttl="15s")
     eventually(lambda: here.addresses("first"), PATIENCE_S)
     before = lease(here, "first", first.id)
     here.kill_attendant()
@@ -89,9 +89,13 @@ def test_the_same_lease_goes_on_under_the_next_attendant(here: Host, runc: Runti
     eventually(lambda: here.addresses("second"), PATIENCE_S)
     assert lease(here, "first", first.id) == before
     beats = eventually(lambda: remaining(here, "first", first.id), PATIENCE_S)
-    eventually(
-        lambda: remaining(here, "first", first.id) > beats or remaining(here, "first", first.id) > 2.5, PATIENCE_S
-    )
+
+    def renewed() -> bool:
+        nonlocal beats
+        former, beats = beats, remaining(here, "first", first.id)
+        return 0 < former < beats
+
+    eventually(renewed, PATIENCE_S, "a heartbeat of the next attendant")
     assert here.events("first") == ["registered"]
     for one in (first, second):
         one.delete(force=True)

@@ -239,8 +239,8 @@ def play(story: Story, stage: Stage) -> None:
     stage.die("c")
     story.note("c left")
     story.all_do("leave c", leaves("c"), LATE_S_MAX)
-    stage.remove("a")
     story.note("a left")
+    stage.remove("a")
     story.all_do("leave a", lambda name, traffic: name in KEEPS_THE_LAST or leaves("a")(name, traffic), LATE_S_MAX)
 
     story.note("d came")

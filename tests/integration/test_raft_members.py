@@ -222,7 +222,7 @@ async def test_who_was_replaced_is_told_so_when_it_is_switched_on_again(cluster,
 async def test_who_takes_the_place_of_one_that_cannot_be_stopped_is_the_one_that_is_added(cluster, tmp_path):
     """The others dial n3, and their connections to the old one stand."""
     if await cluster.elected() == "n3":
-        cluster.rafts["n3"].transfer("n1")
+        await cluster.admin("n3").lead("n1", 30.0)
     await eventually(lambda: cluster.leader() in ("n1", "n2"))
     old = cluster.rafts.pop("n3")
     cluster.sockets["n3"].close()

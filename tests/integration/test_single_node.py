@@ -67,20 +67,20 @@ def test_every_one_of_a_hundred_registrations_and_deregistrations_shows_at_once(
 
 
 def test_what_stops_heartbeating_leaves_dns_after_its_ttl_and_not_before(node: Node) -> None:
-    node.register("mortal", "a", "10.0.0.8", ttl=1)
-    eventually(lambda: heartbeat(node, "mortal", "a") == 200)
+    node.register("mortal", "a", "10.0.0.8", ttl=3)
     last = time.monotonic()
+    assert heartbeat(node, "mortal", "a") == 200
     eventually(lambda: node.ask("mortal.default").rcode == "NXDOMAIN", 30, "the eviction")
     lived = time.monotonic() - last
-    assert 0.98 <= lived <= 1.0 + 10 * SLACK_S
+    assert 3.0 <= lived <= 3.0 + 10 * SLACK_S
     events = node.request("GET", "events?namespace=default&service=mortal").json()["events"]
     assert [event["kind"] for event in events] == ["registered", "expired"]
     assert events[-1]["last_heartbeat"] is not None
 
 
 def test_heartbeats_keep_an_instance_beyond_its_ttl(node: Node) -> None:
-    node.register("lively", "a", "10.0.0.9", ttl=1)
-    end = time.monotonic() + 2.5
+    node.register("lively", "a", "10.0.0.9", ttl=3)
+    end = time.monotonic() + 6
     while time.monotonic() < end:
         assert heartbeat(node, "lively", "a") == 200
         assert node.ask("lively.default").addresses == ["10.0.0.9"]

@@ -104,8 +104,8 @@ def test_one_worker_joins_first_and_the_others_and_replacements_when_they_are_sy
     assert not supervised.notes("worker 1 first")
     os.kill(supervised.pids("worker 0 first")[0], signal.SIGKILL)
     supervised.until_noted("worker 0 synced")
+    supervised.until(lambda: "node workers 1" in supervised.notes("node workers"))
     supervised.until(lambda: supervised.notes("node workers")[-1] == "node workers 0 1")
-    assert "node workers 1" in supervised.notes("node workers")
     assert len(supervised.notes("node starts")) == 1
 
 
@@ -180,10 +180,10 @@ def test_while_the_node_drains_new_connections_are_refused_not_kept_waiting(star
 def test_a_second_signal_hastens_the_end(start: Start) -> None:
     supervised = start("deaf")
     supervised.until_ready()
-    first = time.monotonic()
     supervised.process.terminate()
     supervised.process.send_signal(signal.SIGINT)  # the echo of the first through another way counts for nothing
     supervised.until(lambda: "draining" in supervised.text("err"))
+    first = time.monotonic()
     supervised.until(lambda: time.monotonic() > first + 2 * HASTEN_AFTER_S)
     assert "again" not in supervised.text("err")
     supervised.process.terminate()

@@ -5,6 +5,8 @@ Times are printed with ``-s``; their bounds are ten times the goals.
 
 from __future__ import annotations
 
+import os
+import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,6 +20,7 @@ from discovery.model import Instance, Port
 from discovery.store import Store, backup
 from discovery.testing.cluster import Node, eventually
 from discovery.testing.needs import require_npm, require_package, require_tool
+from discovery.testing.processes import freeze
 
 SERVICES, EACH = 100, 100
 LIVE_S_MAX = 10.0  # the goal is 1 s
@@ -380,8 +383,12 @@ def test_a_hidden_tab_holds_no_connection_and_misses_nothing(page: Any, node: No
 
 
 def test_a_node_that_goes_is_named_and_the_page_goes_on_when_it_is_back(page: Any, node: Node) -> None:
-    node.kill_node_process()
-    page.locator("#notice", has_text="n1 does not answer").wait_for()
+    freeze(node.supervisor)  # nobody starts it again until the page has said so
+    try:
+        node.kill_node_process()
+        page.locator("#notice", has_text="n1 does not answer").wait_for()
+    finally:
+        os.kill(node.supervisor, signal.SIGCONT)
     page.locator("#live[data-state=live]").wait_for()
     node.register("after", "after-0", "10.0.2.1", ttl=None)
     page.locator("#services .entry", has_text="after").wait_for()

@@ -61,7 +61,7 @@ async def test_the_dead_leave_on_time_with_reason_and_last_heartbeat(node, regis
     assert 1.0 <= time.monotonic() - begin <= 1.0 + 10 * 0.25  # ten times the goal, for a busy machine
     event = node.registry.store.events()[-1]
     assert (event.kind, event.id) == ("expired", "a")
-    assert event.last_heartbeat_ms == pytest.approx(wall, abs=500)
+    assert wall - 50 <= event.last_heartbeat_ms <= time.time() * 1000 - 950, "a TTL before its end"
     assert node.registry.store.lease(7) is None
 
 
