@@ -193,6 +193,8 @@ class UdpSocket:
         if self.sock.fileno() < 0:
             return
         self._loop.remove(self.sock.fileno())
+        with contextlib.suppress(OSError):  # a connected socket keeps what waits; new questions go to the others
+            self.sock.connect(self.sock.getsockname())
         for _ in range(LAST_BATCHES_MAX):
             if not self._turn():
                 break

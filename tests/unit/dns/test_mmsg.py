@@ -187,6 +187,31 @@ def test_who_is_told_to_leave_answers_what_has_arrived(opened: list[Any], batche
     assert len([one.take() for _ in range(200)]) == 200
 
 
+@WAYS
+@pytest.mark.parametrize(
+    ("bound", "asked"), [("127.0.0.1",) * 2, ("0.0.0.0", "127.0.0.5"), ("::1",) * 2, ("::", "::1")]
+)
+def test_what_is_asked_after_the_last_look_of_who_leaves_goes_to_who_stays(
+    opened: list[Any], bound: str, asked: str, batched: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leaves = listen(opened, bound, batched)
+    stays = UdpSocket(Loop(), bound, leaves.sock.getsockname()[1], server(), batched=batched)
+    opened.append(stays)
+    clients, turn = [client(opened, leaves, asked) for _ in range(30)], leaves.exchange.turn
+
+    def ask() -> int:
+        for one in clients:
+            one.ask(question(WEB))
+        return 0
+
+    ask()
+    monkeypatch.setattr(leaves.exchange, "turn", lambda: turn() or ask())
+    leaves.close()
+    while stays.exchange.turn():
+        pass
+    assert {one.take()[1][0] for one in clients * 2} == {asked}
+
+
 def test_a_reply_that_cannot_be_sent_costs_that_one_only(opened: list[Any]) -> None:
     """Port 0 stands for whatever the kernel refuses: sendmmsg stops there, and goes on behind it."""
     sock = listen(opened, "127.0.0.1", True)
