@@ -121,11 +121,16 @@ class Admin:
 
     async def _change(self, change: Change) -> bytes:
         if isinstance(change, Remove) and change.node == self._raft.node and self._leads():
-            if self._raft.status().standing == "voter" and not await self._raft.hand_over():
+            if self._raft.status().standing == "voter" and not await self._raft.hand_over() and self._alone():
                 raise Conflict(f"{change.node} leads, and nobody is there to take over: it cannot be removed")
             raise Unavailable(f"{change.node} led and hands over first: the next leader removes it")
         await self._raft.change(change, limits.MEMBERSHIP_TIMEOUT_S)
         return b""
+
+    def _alone(self) -> bool:
+        """Whether no other voter lives. One that does may only have been slow, and is asked again."""
+        others = (one for one in self._raft.status().members if one.id != self._raft.node)
+        return not any(one.alive and one.role != "learner" for one in others)
 
     def _leads(self) -> bool:
         return self._raft.status().leader == self._raft.node

@@ -335,3 +335,11 @@ async def test_leadership_is_handed_to_whom_it_is_asked_for(cluster):
         print(f"\nwrite gap of a hand-over: {writing.gap_s * 1000:.0f} ms")
     with pytest.raises(NotFound):
         await cluster.admin("n1").lead("n9")
+
+
+async def test_a_leader_is_removed_although_its_first_hand_over_comes_to_nothing(cluster, monkeypatch):
+    leader, other = await cluster.elected(), await cluster.follower()
+    engine, _ = cluster.rafts[leader]._running()
+    monkeypatch.setattr(engine, "transfer", lambda heir: monkeypatch.undo())  # as when the heir is in a slow sync
+    await cluster.admin(other).remove(leader, 30.0)
+    await eventually(lambda: cluster.role(leader, other) is None)
