@@ -17,6 +17,7 @@ BEHIND_MAX: Final = 1_000  # entries of the log; those of a moment are in flight
 CLOCK_S_MAX: Final = 5.0  # HTTP tells whole seconds, and an answer takes its time
 STARTS_MAX: Final = 3  # an upgrade makes two
 SYNC_S_MAX: Final = 0.1
+SYNCS_MIN: Final = 50  # one slow sync among the first few says nothing of a disk
 CERTIFICATE_S_SOON: Final = 30 * 24 * 3600.0
 VOTERS_USEFUL: Final = 5
 BROKEN: Final = "BROKEN: no writes and no expiry; DNS answers what it knew last"
@@ -192,7 +193,7 @@ def _disks(view: View) -> Iterator[Finding]:
             yield Finding("problem", str(member["id"]), f"cannot write: {trouble}", WAYS["disk"])
     for node in view.answering:
         syncs, seconds = sum(node.values("disk_syncs_total")), sum(node.values("disk_sync_seconds_total"))
-        if syncs and seconds / syncs > SYNC_S_MAX:
+        if syncs and seconds / max(syncs, SYNCS_MIN) > SYNC_S_MAX:
             what = f"needs {seconds / syncs:.2f} s for a write to its disk"
             yield Finding("advice", node.id, what, "every write waits for a majority of disks: give it another")
 

@@ -40,6 +40,11 @@ def metric(name: str, value: float, **labels: str) -> dict[str, Any]:
     return {"metrics": {f"discovery_{name}": [(labels, value)]}}
 
 
+def synced(times: int, seconds: float) -> Seen:
+    told = {"discovery_disk_syncs_total": [({}, times)], "discovery_disk_sync_seconds_total": [({}, seconds)]}
+    return node("n2", metrics=told)
+
+
 GONE = node("n3", error="Connection refused")
 ONE = {"members": [member("n1")]}
 EXPIRY = "tls_certificate_expiry_timestamp_seconds"
@@ -66,6 +71,8 @@ CASES: list[tuple[View, dict[str, str], dict[str, str]]] = [
     (seen(n2=node("n2", STARTED)), {}, {"n2": "has started node 5 times"}),
     (seen(n2=node("n2", clock_s=-40.2)), {}, {"n2": "40 s behind the others'"}),
     (seen(n1=node("n1", clock_s=90), n2=node("n2", clock_s=90), n3=node("n3", clock_s=90)), {}, {}),
+    (seen(n2=synced(3, 0.9)), {}, {}),
+    (seen(n2=synced(30, 9.0)), {}, {"n2": "needs 0.30 s for a write"}),
     (seen(member("n2", applied=200)), {}, {"n2": "4,800 entries behind"}),
     (seen(cluster={"braked": 3}), {}, {"": "holds back 3 expired leases"}),
     (seen(n2=node("n2", **metric("dns_upstream_up", 0, upstream="10.0.0.53:53"))), {}, {"n2": "from 10.0.0.53:53"}),
