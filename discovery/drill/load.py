@@ -105,16 +105,16 @@ class Instances:
         return {f"{name}.{self.namespace}.svc.{self.zone}": frozenset(self.expected(name)) for name in services}
 
     async def register(self, session: aiohttp.ClientSession) -> None:
-        """Register all; raises when one is refused."""
-        for number in range(self.count):
-            status = await self._register(session, number)
+        """Register all, into the DNS of every node; at once, as nobody heartbeats yet. Raises RuntimeError."""
+        asked = (self._register(session, number, query="?visible=cluster") for number in range(self.count))
+        for number, status in enumerate(await asyncio.gather(*asked)):
             if status not in (200, 201):
                 raise RuntimeError(f"registration of instance {number} answered {status}")
 
-    async def _register(self, session: aiohttp.ClientSession, number: int, attempt: int = 0) -> int:
+    async def _register(self, session: aiohttp.ClientSession, number: int, attempt: int = 0, query: str = "") -> int:
         service, instance, address = self.place(number)
         body = {"address": address, "ports": {"http": 8080}, "ttl": self.ttl_s}
-        return await self._send(session, number + attempt, "PUT", self._path(service, instance), body)
+        return await self._send(session, number + attempt, "PUT", self._path(service, instance) + query, body)
 
     def _path(self, service: str, instance: str) -> str:
         return f"/api/v1/namespaces/{self.namespace}/services/{service}/instances/{instance}"
@@ -123,7 +123,8 @@ class Instances:
         self, session: aiohttp.ClientSession, node: int, method: str, path: str, body: object = None
     ) -> int:
         url = self.urls[node % len(self.urls)] + path
-        patience = aiohttp.ClientTimeout(total=self.ttl_s / 3)  # a hung node must not cost the instance its lease
+        # A hung node must not cost an instance its lease; who registers has none to lose.
+        patience = TIMEOUT if body else aiohttp.ClientTimeout(total=self.ttl_s / 3)
         try:
             async with session.request(method, url, json=body, timeout=patience) as response:
                 await response.read()
