@@ -47,6 +47,8 @@ def problems(status: RaftStatus, founded: bool, workers_behind: Sequence[str]) -
     if status.applied < status.commit:
         behind = f"entry {status.applied} of {status.commit} that are known committed is applied"
         found.append(Problem("applied", behind, ALL))
+    elif not status.caught_up and status.leader not in (None, status.node):
+        found.append(Problem("applied", "this node still fetches what was committed while it was away", ALL))
     found += [Problem("dns_workers", detail, frozenset({"dns"})) for detail in workers_behind]
     return found
 

@@ -33,6 +33,7 @@ from discovery.waiting import Waiting
 logger: Final = logging.getLogger(__name__)
 
 TELL_S: Final = 1.0
+CONSIDER_S: Final = 0.01
 FOUND_RETRY_S: Final = 0.1
 _VISIBLE: Final = "visible"
 _REMAINING: Final = "remaining"
@@ -172,19 +173,21 @@ class Registry:
         """Feed the workers, and let the API open, once all is applied that a leader says is committed.
 
         After a start the log brings back, from its beginning, what clients saw long ago: they must not see it again.
-        Without a leader for a while the newest state known here is better than none.
+        When that takes a while, the newest state known here is better than none.
         """
         self._considered = None
         if self._feeding or self._raft is None:
             return
         status = self._raft.status()
-        known = status.leader is not None and (status.ready or status.leader != status.node)
+        known = status.leader is not None and status.caught_up and (status.ready or status.leader != status.node)
         patient = self._clock() - self._made_at < limits.STALE_AFTER_S
         if status.applied >= status.commit and (known or not patient):
             self.current.set()
             if self.store.history:
                 self._feeding = True
                 self.hub.use(self.store)
+        elif patient and not status.caught_up:  # what is missing may be a no-op, of which we hear nothing
+            self._considered = asyncio.get_running_loop().call_later(CONSIDER_S, self._consider)
 
     def role(self, role: Role, term: int, leader: str | None, ready: bool) -> None:
         """Leadership changed: clocks run only while this node leads and has applied the no-op of its term."""

@@ -320,6 +320,7 @@ class Engine(Member):
             peers=tuple(peers),
             full=self._room.cause,
             standing=core.standing,
+            caught_up=core.ready or core.applied >= core.first_commit,
         )
 
     def members(self) -> tuple[Configuration, Configuration]:

@@ -83,6 +83,7 @@ class State(SyncObj):  # type: ignore[misc]
         """The acknowledgement given last, (to whom, term, next, round); ``None`` when it may not have arrived."""
         self.silent_until = float("-inf")
         self.heard_at = float("-inf")
+        self.first_commit = float("inf")  # the least commit index that a leader has told since the start
         self.outbox = Outbox()
         self.node_id, self.incarnation, self.electorate = node_id, incarnation, electorate
         self.links: dict[str, str] = {}

@@ -29,6 +29,8 @@ class EngineStatus(msgspec.Struct, frozen=True):
         leaderless_s: seconds since a leader was last known, 0 when one is.
         full: why this node has no room to write, empty when it has.
         standing: what this node is by the configuration in effect here.
+        caught_up: it leads, or has applied what was committed when it first heard a leader. ``commit`` does not
+            tell: that never passes the end of its own log.
     """
 
     node: str
@@ -47,6 +49,7 @@ class EngineStatus(msgspec.Struct, frozen=True):
     peers: tuple[PeerStatus, ...]
     full: str = ""
     standing: Standing = "voter"
+    caught_up: bool = True
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
@@ -127,3 +130,4 @@ class RaftStatus(msgspec.Struct, frozen=True):
     standing: Standing = "voter"
     certificate: CertificateStatus | None = None
     level: int = levels.LEVEL
+    caught_up: bool = True

@@ -50,6 +50,7 @@ def status(
         standing="removed" if members.removed else told.standing,
         certificate=certificate,
         level=members.identity.level,
+        caught_up=told.caught_up,
     )
 
 

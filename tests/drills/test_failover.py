@@ -280,3 +280,12 @@ def test_the_serial_of_the_zone_only_grows_when_leaders_die(cluster: Cluster) ->
         told.append(leader.restart().serial())
         assert told == sorted(told)
         assert told[-2] > told[-3] > told[-4]
+
+
+def test_who_comes_back_is_not_ready_before_it_has_what_it_missed(cluster: Cluster) -> None:
+    leader, away = cluster.leader(), cluster.followers()[0]
+    away.kill()
+    for _ in range(60):  # a log that takes many messages
+        eventually(lambda: leader.request("PUT", "kv/ballast", bytes(400_000)).status == 200, what="a write")
+    eventually(lambda: leader.register("web", "new", "10.0.0.1", ttl=None).status in (200, 201), what="a write")
+    assert away.restart().ask("web.default").addresses == ["10.0.0.1"]

@@ -73,6 +73,21 @@ def test_entries_are_capped_by_bytes():
     assert len(rig["c"].machine.applied) == 5
 
 
+def test_who_comes_back_has_not_caught_up_by_knowing_the_leader():
+    rig = led_by_a()
+    rig.isolate("c")
+    rig.propose("a", b"x")
+    rig.settle()
+    rig["c"].restart()
+    rig.join("c")
+    led = rig["a"].status
+    rig.inject("a", "c", codec.AppendEntries(led.term, led.last_index, led.term, led.commit, 0, ()))
+    rig["c"].step()
+    assert (rig["c"].status.leader, rig["c"].status.caught_up) == ("a", False)
+    rig.run(0.3)
+    assert (len(rig["c"].machine.applied), rig["c"].status.caught_up, rig["a"].status.caught_up) == (1, True, True)
+
+
 def test_a_follower_forwards_and_answers_at_its_own_apply():
     rig = led_by_a()
     rig.propose("b", b"x")
