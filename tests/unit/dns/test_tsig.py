@@ -131,19 +131,20 @@ def _with(record: tsig.Record, mac: bytes) -> list[object]:
     return values
 
 
-@given(st.data())
-def test_no_byte_can_be_changed(data: st.DataObject) -> None:
-    packet = bytearray(PACKET)
-    at = data.draw(st.integers(2, len(packet) - 1))  # the id itself is replaced by the one that was signed
-    packet[at] ^= data.draw(st.integers(1, 255))
-    lowered = bytes(packet).lower() == PACKET.lower() and at >= TSIG_AT  # names in the record have no case
-    try:
-        record = tsig.split(bytes(packet))
-        if record is not None:
+def holds(packet: bytes) -> bool:
+    with contextlib.suppress(tsig.Malformed, tsig.Refused):
+        if (record := tsig.split(packet)) is not None:
             KEYS.open_request(record, now())
-            assert lowered
-    except (tsig.Malformed, tsig.Refused):
-        assert not lowered
+            return True
+    return False
+
+
+def test_no_byte_can_be_changed_but_the_case_of_names_in_the_record() -> None:
+    wire = asked().wire
+    names = {wire.index(word) + at for word in (b"transfer", b"example", b"hmac", b"sha") for at in range(len(word))}
+    for at in range(2, len(wire)):  # the id itself is replaced by the one that was signed
+        taken = [bits for bits in range(256) if holds(wire[:at] + bytes([wire[at] ^ bits]) + wire[at + 1 :])]
+        assert taken == ([0, 0x20] if at in names else [0]), at
 
 
 PACKET = asked().wire
