@@ -94,7 +94,7 @@ def test_a_container_is_registered_renewed_and_deregistered_when_its_process_die
     assert first.headers["Idempotency-Key"]
     assert folder.leases("oci-a") == {PATH: "00aa"}
     container.kill()
-    gone = "DELETE ?reason=container_died&detail=its+process+died&lease=00aa"
+    gone = "DELETE ?reason=container_died&detail=its+process+ended+with+137&lease=00aa"
     eventually(lambda: asked(server, "DELETE") == [gone], PATIENCE_S)
     eventually(lambda: not list(folder.keys()), PATIENCE_S)
 
