@@ -115,6 +115,7 @@ class Raft:
         self.admin = Admin(self)
         self._calls: Final = Calls()
         self._before_round: Callable[[], None] | None = None
+        self._last_heir = 0, ""  # with the term: while that lasts it has not taken over, and another goes first
         self._made_at = time.monotonic()
 
     # -- life -------------------------------------------------------------------------------------------------------
@@ -221,9 +222,11 @@ class Raft:
         engine, driver = self._running()
         status = engine.status()
         able = [one for one in status.peers if self._members.role_of(one.id) == "voter" and one.connected]
-        heir = max((one for one in able if peer in (None, one.id)), key=lambda one: one.match or 0, default=None)
+        wanted = (one for one in able if peer in (None, one.id))
+        heir = max(wanted, key=lambda one: ((status.term, one.id) != self._last_heir, one.match or 0), default=None)
         if status.role != "leader" or heir is None:
             return None
+        self._last_heir = status.term, heir.id
         engine.transfer(heir.id)
         driver.wake()
         with contextlib.suppress(TimeoutError):

@@ -340,6 +340,14 @@ async def test_leadership_is_handed_to_whom_it_is_asked_for(cluster):
 async def test_a_leader_is_removed_although_its_first_hand_over_comes_to_nothing(cluster, monkeypatch):
     leader, other = await cluster.elected(), await cluster.follower()
     engine, _ = cluster.rafts[leader]._running()
-    monkeypatch.setattr(engine, "transfer", lambda heir: monkeypatch.undo())  # as when the heir is in a slow sync
+    asked, transfer = [], engine.transfer
+
+    def never_to_the_first(heir):
+        asked.append(heir)
+        if heir != asked[0]:
+            transfer(heir)
+
+    monkeypatch.setattr(engine, "transfer", never_to_the_first)
     await cluster.admin(other).remove(leader, 30.0)
     await eventually(lambda: cluster.role(leader, other) is None)
+    assert asked[:1] != asked[1:2], "each try holds up all writes"
