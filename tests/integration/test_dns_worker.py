@@ -171,7 +171,7 @@ def test_a_big_view_does_not_keep_questions_waiting(node: FeedNode, worker: DnsW
     def ask() -> None:
         """No longer than the worker computed meanwhile: for the rest the machine ran others."""
         with contextlib.closing(Probe(worker.port, [question(WEB)])) as probe:
-            used, end = on_cpu_s([worker.process.pid]), time.monotonic() + 30
+            used, end = on_cpu_s([worker.process.pid]), time.monotonic() + 5
             probe.send()
             while probe.lost:
                 assert time.monotonic() < end, "no answer"
