@@ -143,8 +143,8 @@ class Node:
         for keeper in self._keepers():
             self._spawn("certificate", keeper.run())
         self._control.listen(self._set_workers, self._reload)
-        await self._registry.start()
         await self._raft.start([socket.socket(fileno=settings.raft_fd)])
+        await self._registry.start()
         self._spawn("pulse", beat(self._pulse))  # reading the data directory takes as long as it takes
         if self._raft.cluster:  # what a new node waits for is told by the API
             await self._registry.current.wait()

@@ -82,7 +82,7 @@ class Registry:
         self._wall_ms = wall_ms
         self._tasks = Tasks(fatal)
         self._raft: Consensus | None = None
-        self._made_at = clock()
+        self._started_at = float("inf")
         self.current = asyncio.Event()
         self._feeding = False
         self._considered: asyncio.Handle | None = None
@@ -101,7 +101,8 @@ class Registry:
         raft.on_request(_REMAINING, self._asked_remaining)
 
     async def start(self) -> None:
-        """Keep the workers informed from now on."""
+        """Keep the workers informed from now on. After Raft's start: reading the disk is no waiting for a leader."""
+        self._started_at = self._clock()
         self._tasks.spawn("state of the feed", self._tell())
 
     async def stop(self) -> None:
@@ -180,7 +181,7 @@ class Registry:
             return
         status = self._raft.status()
         known = status.leader is not None and status.caught_up and (status.ready or status.leader != status.node)
-        patient = self._clock() - self._made_at < limits.STALE_AFTER_S
+        patient = self._clock() - self._started_at < limits.STALE_AFTER_S
         if status.applied >= status.commit and (known or not patient):
             self.current.set()
             if self.store.history:

@@ -106,7 +106,7 @@ class Core(State):
             self.answer(peer, message.round, self.commit + 1, success=False)
             return
         self.follow(peer)
-        self.first_commit = min(self.first_commit, message.commit)
+        self.first_heard = self.first_heard or (message.term, message.commit)
         matches, index = self._verify(message)
         if not matches:
             self.answer(peer, message.round, index, success=False, reset=True)

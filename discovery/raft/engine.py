@@ -320,7 +320,7 @@ class Engine(Member):
             peers=tuple(peers),
             full=self._room.cause,
             standing=core.standing,
-            caught_up=core.ready or core.applied >= core.first_commit,
+            caught_up=core.caught_up,
         )
 
     def members(self) -> tuple[Configuration, Configuration]:

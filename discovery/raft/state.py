@@ -83,7 +83,7 @@ class State(SyncObj):  # type: ignore[misc]
         """The acknowledgement given last, (to whom, term, next, round); ``None`` when it may not have arrived."""
         self.silent_until = float("-inf")
         self.heard_at = float("-inf")
-        self.first_commit = float("inf")  # the least commit index that a leader has told since the start
+        self.first_heard: tuple[int, int] | None = None  # term and commit index of the first append since the start
         self.outbox = Outbox()
         self.node_id, self.incarnation, self.electorate = node_id, incarnation, electorate
         self.links: dict[str, str] = {}
@@ -320,6 +320,17 @@ class State(SyncObj):  # type: ignore[misc]
         """Index of the last entry."""
         index: int = self.wal[-1][1]
         return index
+
+    @property
+    def caught_up(self) -> bool:
+        """Whether all is applied that was committed before the start.
+
+        A new leader's commit index may be old (Raft section 8): an entry of its term must be applied too.
+        """
+        if self.first_heard is None:
+            return self.ready
+        term, commit = self.first_heard
+        return self.applied >= commit and self.term_at(self.applied) >= term
 
     def term_at(self, index: int) -> int:
         """The term of an entry in the log."""

@@ -73,7 +73,8 @@ def test_entries_are_capped_by_bytes():
     assert len(rig["c"].machine.applied) == 5
 
 
-def test_who_comes_back_has_not_caught_up_by_knowing_the_leader():
+@pytest.mark.parametrize("new", [False, True], ids=["settled", "that does not know yet what is committed"])
+def test_who_comes_back_has_not_caught_up_by_knowing_the_leader(new):
     rig = led_by_a()
     rig.isolate("c")
     rig.propose("a", b"x")
@@ -81,10 +82,11 @@ def test_who_comes_back_has_not_caught_up_by_knowing_the_leader():
     rig["c"].restart()
     rig.join("c")
     led = rig["a"].status
-    rig.inject("a", "c", codec.AppendEntries(led.term, led.last_index, led.term, led.commit, 0, ()))
+    term, commit = (led.term + 1, 1) if new else (led.term, led.commit)
+    rig.inject("a", "c", codec.AppendEntries(term, led.last_index, led.term, commit, 0, ()))
     rig["c"].step()
     assert (rig["c"].status.leader, rig["c"].status.caught_up) == ("a", False)
-    rig.run(0.3)
+    rig.run(3.0)
     assert (len(rig["c"].machine.applied), rig["c"].status.caught_up, rig["a"].status.caught_up) == (1, True, True)
 
 

@@ -226,10 +226,12 @@ async def test_without_a_leader_the_newest_state_known_here_is_served_after_a_wh
     registry, path, raft, clock = restarted
     one = await worker(path)
     await replay(registry, raft, register, 1, 5)
+    clock.now += limits.STALE_AFTER_S  # a large data directory was read
+    await registry.start()
     await asyncio.sleep(0.02)
+    assert not registry.current.is_set()
     assert one.kinds() == [], "a leader may know of more"
     clock.now += limits.STALE_AFTER_S
-    await registry.start()
     await until(one.in_step)
     assert len(one.ids) == 4
 
