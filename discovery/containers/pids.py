@@ -61,10 +61,15 @@ def _status_of_zombie(fd: int) -> int | None:
     try:
         folder = _folder(fd)
         (folder / "ns/pid").readlink()  # refused to just those whom ``stat`` would show a 0 instead of the truth
-        status = int((folder / "stat").read_bytes().rpartition(b")")[2].split()[49])
+        status = _stat(folder, 52)
         return status if _folder(fd) == folder else None  # once it is reaped, the pid may be another's
     except (OSError, IndexError):
         return None
+
+
+def _stat(folder: Path, field: int) -> int:
+    """A field of a process's ``stat`` behind its name, numbered as in proc(5). Raises OSError."""
+    return int((folder / "stat").read_bytes().rpartition(b")")[2].split()[field - 3])
 
 
 def _folder(fd: int) -> Path:
@@ -100,7 +105,7 @@ def foreign(pid: int, id: str, started_at: str) -> bool:
 
 def _began(pid: int) -> float:
     """When a process began, Unix seconds (proc(5): ``starttime`` of its ``stat``, ``btime``). Raises OSError."""
-    ticks = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19])
+    ticks = _stat(Path(f"/proc/{pid}"), 22)
     boot = next(line for line in Path("/proc/stat").read_text().splitlines() if line.startswith("btime "))
     return int(boot.split()[1]) + ticks / os.sysconf("SC_CLK_TCK")
 
