@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import msgspec
 import pytest
 
 from discovery.consensus import Tasks
@@ -97,3 +98,9 @@ async def test_a_background_task_that_dies_is_fatal_and_one_that_is_cancelled_is
     tasks.cancel()
     await asyncio.sleep(0.01)
     assert died == [("evictions", "a bug")]
+
+
+@pytest.mark.parametrize(("leader", "name", "dns"), [("n2", "applied", False), (None, "leader", True)])
+def test_who_has_not_caught_up_is_ready_for_dns_only_when_nobody_leads(leader, name, dns):
+    [found] = problems(msgspec.structs.replace(status(leader), caught_up=False), True, [])
+    assert (found.name, "dns" not in found.areas) == (name, dns)

@@ -167,10 +167,12 @@ class Restarted:
     """Raft as a node that has just been started sees it: the log holds more than is applied."""
 
     def __init__(self):
-        self.leader, self.applied, self.commit = None, 0, 5
+        self.leader, self.applied, self.commit, self.caught_up = None, 0, 5, True
 
     def status(self):
-        return RaftStatus("n1", "follower", 1, self.leader, False, self.commit, self.applied, 5, (), 0.0)
+        return RaftStatus(
+            "n1", "follower", 1, self.leader, False, self.commit, self.applied, 5, (), 0.0, caught_up=self.caught_up
+        )
 
     def on_request(self, kind, handler):
         """Nobody asks."""
@@ -220,6 +222,16 @@ async def test_workers_never_see_the_past_come_back_while_the_log_is_applied_ane
     await until(one.in_step)
     assert one.ids == {"i2", "i3", "i4", "i5"}
     assert [frame.revision for frame in one.frames if isinstance(frame, feed.Begin)] == [4]
+
+
+async def test_its_whole_log_is_not_served_while_the_leader_has_more(restarted, register, until):
+    registry, _, raft, _ = restarted
+    raft.leader, raft.caught_up = "n2", False
+    raft.commit = 1
+    await replay(registry, raft, register, 1, 1)
+    assert not registry.current.is_set()
+    raft.caught_up = True  # by a no-op, which is not applied to the registry
+    await until(registry.current.is_set)
 
 
 async def test_without_a_leader_the_newest_state_known_here_is_served_after_a_while(restarted, worker, register, until):
