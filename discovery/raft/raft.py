@@ -204,12 +204,6 @@ class Raft:
         if self._engine is not None:
             self._engine.before_round = callback
 
-    def transfer(self, peer: str) -> None:
-        """Hand leadership to ``peer``, if this node has it."""
-        engine, driver = self._running()
-        engine.transfer(peer)
-        driver.wake()
-
     async def hand_over(self, peer: str | None = None) -> str | None:
         """Give leadership away and wait until it is taken: the heir may need this node's vote.
 
