@@ -32,7 +32,17 @@ EXACT: Final = 6
 Commands of the catalogue can depend on what they were decided by. Results of requests that only read are not kept.
 A backup keeps its tokens from who restores it.
 """
-LEVEL: Final = EXACT
+ATOMIC: Final = 7
+"""One command can change keys, leases and instances together."""
+QUOTAS: Final = 7
+"""Instances are bounded in bytes, and one token gets only a share of the store and of the idempotency table."""
+RECOVERY: Final = 7
+"""A restore can replace a state that is not empty, and a member's address can change."""
+RETENTION: Final = 7
+"""Failing checks and drains outlast a lease. The brake covers Consul TTL checks and has a cluster-wide default."""
+HANDOVER: Final = 7
+"""A planned leadership transfer carries the remaining TTLs over."""
+LEVEL: Final = 7
 """The highest that this version knows."""
 
 _VARIABLE: Final = "DISCOVERY_TESTING_LEVEL"
