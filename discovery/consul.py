@@ -6,6 +6,7 @@ import hashlib
 import ipaddress
 import re
 from typing import Final
+from urllib.parse import unquote
 
 import msgspec
 
@@ -23,6 +24,8 @@ NODES: Final = "consul/node/"
 """Where the nodes stand that ``catalog/register`` named."""
 QUERIES: Final = "consul/query/"
 """Where prepared queries stand."""
+ALIVE: Final = "consul/alive/"
+"""Prefix of the keys ``SERVICE/INSTANCE/CHECK`` that exist while the lease of a TTL check lives."""
 IN_DNS: Final = {NODES: ("", "node"), QUERIES: ("", "query")}
 """Namespace and service under which DNS workers hold what stands there: no name leads to an empty label."""
 
@@ -49,6 +52,14 @@ class _Query(msgspec.Struct):
 def place(key: str) -> tuple[str, str] | None:
     """Under which namespace and service DNS workers hold a key; ``None``: they hold it not."""
     return next((names for prefix, names in IN_DNS.items() if key.startswith(prefix)), None)
+
+
+def checked_instance(key: str) -> tuple[str, str, str] | None:
+    """Return the namespace, service and instance id of a TTL check's liveness key, or ``None`` for other keys."""
+    if not key.startswith(ALIVE):
+        return None
+    parts = key.removeprefix(ALIVE).split("/")
+    return (NAMESPACE, parts[0], unquote(parts[1])) if len(parts) == 3 else None
 
 
 def shown(key: str, value: bytes) -> model.Instance | None:

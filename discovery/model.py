@@ -25,6 +25,8 @@ OnFailure = Literal["not_ready", "deregister"]
 
 OWN_SERVICE: Final = ("system", "discovery")
 """Namespace and name of the service whose instances are the nodes themselves."""
+DEFAULTS_SERVICE: Final = ("system", "defaults")
+"""Namespace and name of the service whose brake settings are the default for all other services."""
 STATUSES: Final[tuple[Status, ...]] = ("ready", "not_ready", "draining", "maintenance")
 PROTOCOLS: Final[tuple[Protocol, ...]] = ("tcp", "udp", "sctp")
 CHECK_TYPES: Final[tuple[CheckType, ...]] = ("http", "tcp", "grpc")
@@ -144,7 +146,7 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
     Args:
         dns_ttl: seconds, or ``None``.
         default_ttl_ms: lease TTL for registrations that name none, milliseconds, or ``None``.
-        min_healthy_ppm: millionths of its ready instances that expiry must leave; ``None``: it has no brake.
+        min_healthy_ppm: millionths of its ready instances that expiry must leave; ``None``: the cluster default.
         brake_timeout_ms: how long expiry is held back, milliseconds; ``None``: the default.
     """
 

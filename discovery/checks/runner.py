@@ -25,7 +25,6 @@ from discovery.feed import Sample
 from discovery.heartbeats import Heartbeats
 from discovery.model import CHECK_TYPES, Group, InstanceRecord
 from discovery.store import Store
-from discovery.store.brakes import timeout_ms
 from discovery.waiting import Waiting
 
 log: Final = logging.getLogger(__name__)
@@ -239,5 +238,5 @@ class Runner:
                 self._rota.written(verdicts, done=done)
 
     def _brake_s(self, namespace: str, service: str) -> float:
-        record = self._registry.store.service(namespace, service)
-        return float("inf") if record is None else timeout_ms(record.spec) / 1000
+        timeout_ms = self._registry.store.brake_timeout_ms(namespace, service)
+        return float("inf") if timeout_ms is None else timeout_ms / 1000

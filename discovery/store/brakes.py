@@ -14,14 +14,22 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.model import Instance, Service
+from discovery import consul, levels, limits
+from discovery.model import DEFAULTS_SERVICE, OWN_SERVICE, Instance, InstanceRecord
 from discovery.store.catalog import Catalog, ServiceState
 from discovery.store.leases import Held, sorted_things
 
 WHOLE: Final = 1_000_000
 _LOSSES_MAX: Final = 16
 ServiceKey = tuple[str, str]
+
+
+class Policy(msgspec.Struct, frozen=True, gc=False):
+    """The brake settings in effect for one service."""
+
+    service: ServiceState
+    min_healthy_ppm: int
+    timeout_ms: int
 
 
 class Brake(msgspec.Struct, gc=False):
@@ -86,37 +94,35 @@ class Brakes:
             if count > 1:
                 brake.losses.append((when, count - 1))
 
-    def room(self, state: ServiceState, now_ms: int) -> int:
-        """How many ready instances may expire now without leaving too few (all, without a brake)."""
-        spec = None if state.record is None else state.record.spec
-        if spec is None or not spec.min_healthy_ppm:
-            return state.ready
-        return max(0, state.ready - self.floor(state, spec, now_ms))
+    def room(self, policy: Policy, now_ms: int) -> int:
+        """Return how many ready instances may expire now without leaving too few."""
+        return max(0, policy.service.ready - self.floor(policy, now_ms))
 
-    def floor(self, state: ServiceState, spec: Service, now_ms: int) -> int:
-        """How many ready instances must stay."""
-        base = state.ready + self._lost(spec, now_ms)
-        return -(-(spec.min_healthy_ppm or 0) * base // WHOLE)
-
-    def _lost(self, spec: Service, now_ms: int) -> int:
-        brake = self.services.get((spec.namespace, spec.name))
-        oldest = now_ms - timeout_ms(spec)
-        return 0 if brake is None else sum(count for when, count in brake.losses if when > oldest)
+    def floor(self, policy: Policy, now_ms: int) -> int:
+        """Return how many ready instances must stay."""
+        service = policy.service
+        brake = self.services.get((service.namespace, service.name))
+        oldest = now_ms - policy.timeout_ms
+        lost = 0 if brake is None else sum(count for when, count in brake.losses if when > oldest)
+        return -(-policy.min_healthy_ppm * (service.ready + lost) // WHOLE)
 
     def forget(self, key: ServiceKey) -> None:
-        """The settings of a service are gone."""
+        """Drop the brake of a service that no longer exists, unless it still holds a lease."""
         brake = self.services.get(key)
         if brake is not None and not brake.held:
             del self.services[key]
 
     def may_go(self, catalog: Catalog, leases: Mapping[int, Held], now_ms: int) -> Iterator[int]:
-        """Leases held back for which there is room now: in every service that loses by them, and for all they carry."""
+        """Yield the held leases that every affected service can now afford to lose.
+
+        The result is only a hint for the leader. ``apply`` decides again, at the feature level in force.
+        """
         rooms: dict[ServiceKey, int] = {}
         for key, brake in self.services.items():
             if not brake.held or not self._room_of(key, catalog, now_ms, rooms):
                 continue
             for lease_id in brake.held:
-                lost = braked_services(leases[lease_id], catalog)
+                lost = braked_services(leases[lease_id], catalog, levels.LEVEL)[0]
                 if all(count <= self._room_of(one, catalog, now_ms, rooms) for one, count in lost.items()):
                     for one, count in lost.items():
                         rooms[one] -= count
@@ -127,29 +133,45 @@ class Brakes:
     def _room_of(self, key: ServiceKey, catalog: Catalog, now_ms: int, known: dict[ServiceKey, int]) -> int:
         """What :meth:`room` says at first; without a brake there is room for all."""
         if key not in known:
-            state = catalog.find(*key)
-            free = state is None or state.record is None or not state.record.spec.min_healthy_ppm
-            known[key] = limits.LEASES_MAX if free or state is None else self.room(state, now_ms)
+            policy = policy_of(catalog, key, levels.LEVEL)
+            known[key] = limits.LEASES_MAX if policy is None else self.room(policy, now_ms)
         return known[key]
 
 
-def timeout_ms(spec: Service) -> int:
-    """How long a service's brake holds, milliseconds."""
-    return spec.brake_timeout_ms or limits.BRAKE_TIMEOUT_MS_DEFAULT
+def policy_of(catalog: Catalog, key: ServiceKey, level: int) -> Policy | None:
+    """Return the brake settings of a service, or ``None`` if it has no brake. Its own settings override the default."""
+    service = catalog.find(*key)
+    if service is None:
+        return None
+    defaults = catalog.find(*DEFAULTS_SERVICE) if level >= levels.RETENTION and key != OWN_SERVICE else None
+    ppm, timeout_ms = 0, limits.BRAKE_TIMEOUT_MS_DEFAULT
+    for source in (defaults, service):
+        if source is not None and source.record is not None:
+            spec = source.record.spec
+            ppm = ppm if spec.min_healthy_ppm is None else spec.min_healthy_ppm
+            timeout_ms = spec.brake_timeout_ms or timeout_ms
+    return Policy(service, ppm, timeout_ms) if ppm else None
 
 
-def braked_services(held: Held, catalog: Catalog) -> dict[ServiceKey, int]:
-    """Ready instances on the lease that belong to a service with a brake, counted by service."""
-    if isinstance(held.attached, Instance):  # nearly all
-        spec = held.attached
+def dependent_instances(held: Held, catalog: Catalog, level: int) -> list[InstanceRecord]:
+    """Return the instances that leave DNS when a lease expires: attached to it, or through a Consul TTL check."""
+    names, keys = sorted_things(held)
+    if keys and level >= levels.RETENTION:
+        names = sorted({*names, *filter(None, map(consul.checked_instance, keys))})
+    return [record for name in names if (record := catalog.instance(*name)) is not None]
+
+
+def braked_services(held: Held, catalog: Catalog, level: int) -> tuple[dict[ServiceKey, int], dict[ServiceKey, Policy]]:
+    """Count the ready instances that each braked service would lose with a lease. Also return their policies."""
+    if isinstance(held.attached, Instance):  # the common case
+        specs = [held.attached]
+    else:
+        specs = [record.spec for record in dependent_instances(held, catalog, level)]
+    counts: dict[ServiceKey, int] = {}
+    policies: dict[ServiceKey, Policy] = {}
+    for spec in specs:
         key = (spec.namespace, spec.service)
-        record = catalog.namespaces[spec.namespace].services[spec.service].record
-        braked = record is not None and record.spec.min_healthy_ppm and spec.status == "ready"
-        return {key: 1} if braked else {}
-    found: dict[ServiceKey, int] = {}
-    for namespace, service, instance_id in sorted_things(held)[0]:
-        state = catalog.namespaces[namespace].services[service]
-        ready = state.instances[instance_id].spec.status == "ready"
-        if ready and state.record is not None and state.record.spec.min_healthy_ppm:
-            found[namespace, service] = found.get((namespace, service), 0) + 1
-    return found
+        if spec.status == "ready" and (policy := policy_of(catalog, key, level)) is not None:
+            counts[key] = counts.get(key, 0) + 1
+            policies[key] = policy
+    return counts, policies

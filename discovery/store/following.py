@@ -43,10 +43,11 @@ def beside(tables: Tables, groups: Sequence[Group]) -> Beside:
     for group in groups:
         for change in group.changes:
             record = change.record
-            if isinstance(record, ServiceRecord):
-                brake = tables.brakes.services.get((change.namespace, change.service))
-                brakes[change.namespace, change.service] = [] if brake is None else sorted(brake.held.items())
-            elif record is not None and record.lease in tables.leases.held:
+            key = (change.namespace, change.service)
+            brake = tables.brakes.services.get(key)
+            if key not in brakes and (brake is not None or isinstance(record, ServiceRecord)):
+                brakes[key] = [] if brake is None else sorted(brake.held.items())
+            if isinstance(record, InstanceRecord | KeyRecord) and record.lease in tables.leases.held:
                 leases[record.lease] = tables.leases.held[record.lease].ttl_ms
     held = tuple((*key, held) for key, held in brakes.items())
     return Beside(tuple(leases.items()), held, _events(tables, groups), tables.events.floor)

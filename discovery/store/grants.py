@@ -5,9 +5,11 @@ from __future__ import annotations
 import re
 from typing import Final
 
+import msgspec
+
 from discovery import limits, validate
 from discovery.command import Checkpoint, Evict, Failure, Found, Grant, LeaseEffect, Result, Revoke, Unbrake
-from discovery.store.brakes import braked_services, timeout_ms
+from discovery.store.brakes import braked_services, dependent_instances
 from discovery.store.leases import Held
 from discovery.store.registrations import taken
 from discovery.store.work import Work, full, invalid
@@ -73,24 +75,38 @@ def evict(work: Work, command: Evict) -> Result:
 def _braked(work: Work, lease_id: int, lease: Held, heard_ms: int | None, overdue: bool) -> int | None:
     """Milliseconds for which a lease that has expired is held back; ``None``: it goes, and what it leaves is noted."""
     tables, brakes = work.tables, work.tables.brakes
-    services = braked_services(lease, tables.catalog)
+    services, policies = braked_services(lease, tables.catalog, work.level)
     if not services:
         return None
-    states = {key: tables.catalog.namespaces[key[0]].services[key[1]] for key in services}
-    short = next((key for key, count in services.items() if brakes.room(states[key], work.time_ms) < count), None)
+    short = next((key for key, count in services.items() if brakes.room(policies[key], work.time_ms) < count), None)
     if short is not None and not overdue:
-        spec = states[short].record.spec  # type: ignore[union-attr]
+        policy = policies[short]
         if lease_id not in brakes.leases:
-            stay, ready = brakes.floor(states[short], spec, work.time_ms), states[short].ready
+            stay, ready = brakes.floor(policy, work.time_ms), policy.service.ready
             work.brake(lease_id, short, heard_ms, f"held back: {ready} are ready, {stay} must stay")
-        left_ms = brakes.since_ms(lease_id) + timeout_ms(spec) - work.time_ms
+        left_ms = brakes.since_ms(lease_id) + policy.timeout_ms - work.time_ms
         if left_ms > 0:
             return left_ms
     for key, count in services.items():
-        brakes.lost(key, count, work.time_ms, timeout_ms(states[key].record.spec))  # type: ignore[union-attr]
+        brakes.lost(key, count, work.time_ms, policies[key].timeout_ms)
         if short is not None:
             brakes.of(key).losses.clear()
+    _fail_checked_instances(work, lease_id, lease)
     return None
+
+
+def _fail_checked_instances(work: Work, lease_id: int, lease: Held) -> None:
+    """Mark the instances whose Consul TTL check expires with this lease as not ready.
+
+    The leader marks the check itself in a later command. Until then, the brake must not count the instance as ready.
+    """
+    for record in dependent_instances(lease, work.tables.catalog, work.level):
+        if record.lease != lease_id and record.spec.status == "ready":
+            spec = msgspec.structs.replace(record.spec, status="not_ready")
+            failed = msgspec.structs.replace(record, spec=spec, mod_revision=work.revision, version=record.version + 1)
+            work.put_instance(failed, "check_failed", "TTL expired")
+            if record.lease:
+                work.attach(record.lease, spec)
 
 
 def unbrake(work: Work, command: Unbrake) -> Result:

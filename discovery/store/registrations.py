@@ -134,6 +134,8 @@ def _renew(work: Work, record: InstanceRecord, lease: tuple[int, int, bool]) -> 
     lease_id, ttl_ms, own = lease
     if lease_id:
         work.start_lease(lease_id, ttl_ms, own=own)
+        spec = record.spec  # releasing a brake may have changed the record's revision
+        record = work.tables.catalog.instance(spec.namespace, spec.service, spec.id) or record
     return work.written(dns=record.mod_revision, instance=record, lease=work.brief(lease_id))
 
 

@@ -18,6 +18,7 @@ from discovery import levels, limits
 from discovery.command import Envelope, Failure, Idempotency, LeaseEffect, Meta, Result
 from discovery.model import Event, Group, InstanceRecord, KeyRecord, Lease, ServiceRecord, Token
 from discovery.store import following, grants, registrations, restore, staging, tokens, transactions, verdicts
+from discovery.store.brakes import policy_of
 from discovery.store.dedup import only_reads
 from discovery.store.leases import Held
 from discovery.store.snapshot import Snapshot
@@ -261,6 +262,11 @@ class Store:
         """How many leases of the service have expired and are held back by its brake."""
         brake = self._tables.brakes.services.get((namespace, service))
         return 0 if brake is None else len(brake.held)
+
+    def brake_timeout_ms(self, namespace: str, service: str) -> int | None:
+        """Return how long the service's brake holds, or ``None`` if it has no brake."""
+        policy = policy_of(self._tables.catalog, (namespace, service), levels.LEVEL)
+        return None if policy is None else policy.timeout_ms
 
     def braked_leases(self) -> Collection[int]:
         """All leases that are held back; a live view."""

@@ -11,7 +11,7 @@ import msgspec
 from discovery import limits
 from discovery.command import Failure, Judge, Result
 from discovery.model import InstanceRecord, Status, Verdict
-from discovery.store.brakes import timeout_ms
+from discovery.store.brakes import policy_of
 from discovery.store.work import Work
 
 _BEFORE: dict[str, tuple[Status, ...]] = {
@@ -54,12 +54,12 @@ def _apply(work: Work, verdict: Verdict, record: InstanceRecord) -> None:
 def _held_back(work: Work, verdict: Verdict) -> bool:
     """Whether the service's brake keeps a ready instance; if not, its loss is noted."""
     key = (verdict.namespace, verdict.service)
-    brakes, state = work.tables.brakes, work.tables.catalog.find(*key)
-    if state is None or state.record is None or not state.record.spec.min_healthy_ppm:
+    brakes, policy = work.tables.brakes, policy_of(work.tables.catalog, key, work.level)
+    if policy is None:
         return False
-    if not verdict.overdue and brakes.room(state, work.time_ms) < 1:
+    if not verdict.overdue and brakes.room(policy, work.time_ms) < 1:
         return True
-    brakes.lost(key, 1, work.time_ms, timeout_ms(state.record.spec))
+    brakes.lost(key, 1, work.time_ms, policy.timeout_ms)
     if verdict.overdue:
         brakes.of(key).losses.clear()
     return False

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
+import msgspec
+
 from discovery import levels, limits
 from discovery.command import Failure, LeaseEffect, Written
 from discovery.errors import FieldError
@@ -23,6 +25,7 @@ from discovery.model import (
     ServiceRecord,
     lease_text,
 )
+from discovery.store.brakes import dependent_instances
 from discovery.store.leases import sorted_things
 from discovery.store.tables import Tables
 from discovery.validate import summary
@@ -91,6 +94,8 @@ class Work:
         """Remove an instance; its lease, if any, must be detached or dropped by the caller."""
         spec = record.spec
         self._catalog.remove_instance(record, self.revision)
+        if self.tables.brakes.services:
+            self._prune_brake((spec.namespace, spec.service))
         self._changes.append(Change("delete", "instance", spec.namespace, spec.service, spec.id, None, kind))
         self._tell(kind, spec, heard_ms, detail)
         self._touches_dns = True
@@ -170,7 +175,7 @@ class Work:
     def drop_lease(self, lease_id: int, kind: EventKind, heard_ms: int | None = None, detail: str = "") -> None:
         """Remove a lease and all that hangs on it."""
         held = self._leases.held.pop(lease_id)
-        self.tables.brakes.release(lease_id)
+        self._release(lease_id)
         self.effects.append(LeaseEffect("gone", lease_id))
         if isinstance(held.attached, Instance):
             spec = held.attached
@@ -187,19 +192,21 @@ class Work:
     def brake(self, lease_id: int, key: tuple[str, str], heard_ms: int | None, detail: str) -> None:
         """Hold a lease back that has expired; its instances of that service stay, with an event that says so."""
         self.tables.brakes.hold(lease_id, key, self.time_ms)
-        self._show_brake(key)
-        for namespace, service, instance_id in sorted_things(self._leases.held[lease_id])[0]:
-            if (namespace, service) == key:
-                spec = self._catalog.namespaces[namespace].services[service].instances[instance_id].spec
-                self._tell("braked", spec, heard_ms, detail)
+        self._show_brake(key, lease_id)
+        for record in self._dependents(lease_id, key):
+            self._tell("braked", record.spec, heard_ms, detail)
+
+    def _dependents(self, lease_id: int, key: tuple[str, str]) -> list[InstanceRecord]:
+        records = dependent_instances(self._leases.held[lease_id], self._catalog, self.level)
+        return [record for record in records if (record.spec.namespace, record.spec.service) == key]
 
     def unbrake(self, lease_id: int) -> None:
         """Hold a lease back no longer: it was renewed."""
-        key = self.tables.brakes.release(lease_id)
+        key = self._release(lease_id)
         if key is not None:
-            self._show_brake(key)
+            self._show_brake(key, lease_id)
 
-    def _show_brake(self, key: tuple[str, str]) -> None:
+    def _show_brake(self, key: tuple[str, str], lease_id: int) -> None:
         """A brake is part of how a service is shown: who follows the service hears of it, DNS answers stay."""
         if key in self._shown:
             return
@@ -207,14 +214,33 @@ class Work:
         record = self._catalog.note_change(*key, self.revision)
         if record is not None:
             self._changes.append(Change("put", "service", *key, "", record))
+        elif self.level >= levels.RETENTION and (state := self._catalog.find(*key)) and state.changed != self.revision:
+            # A service under the default brake has no settings to publish again, so one instance carries the change.
+            carrier = (self._dependents(lease_id, key) or [state.instances[min(state.instances)]])[0]
+            carrier = msgspec.structs.replace(carrier, mod_revision=self.revision)
+            self._catalog.put_instance(carrier)
+            self._changes.append(Change("put", "instance", *key, carrier.spec.id, carrier))
+
+    def _release(self, lease_id: int) -> tuple[str, str] | None:
+        """Stop holding a lease back, and return the service that held it."""
+        key = self.tables.brakes.release(lease_id)
+        if key is not None:
+            self._prune_brake(key)
+        return key
+
+    def _prune_brake(self, key: tuple[str, str]) -> None:
+        if self.level >= levels.RETENTION and self._catalog.find(*key) is None:
+            self.tables.brakes.forget(key)
 
     def _drop_loose(self) -> None:
         for lease_id in self._loose:
             held = self._leases.held.get(lease_id)
             if held is not None and held.own and held.attached is None:
                 del self._leases.held[lease_id]
-                self.tables.brakes.release(lease_id)
+                self._release(lease_id)
                 self.effects.append(LeaseEffect("gone", lease_id))
+            elif held is not None and held.attached is None and self.level >= levels.RETENTION:
+                self.unbrake(lease_id)  # it no longer keeps an instance in DNS
 
     # The end
 
