@@ -8,7 +8,7 @@ entry cannot stop a cluster. Times and random numbers are *in* the command: ``ap
 from __future__ import annotations
 
 from operator import attrgetter
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -252,7 +252,36 @@ class Guarded(msgspec.Struct, frozen=True, array_like=True, tag="guarded"):
     places: tuple[tuple[str, str, str], ...]
 
 
-_Catalogue = Register | Deregister | Guarded | SetStatus | Judge | SetService | DeleteService
+class Guards(msgspec.Struct, frozen=True, array_like=True):
+    """The reads that a :class:`Batch` depends on. Revision 0 means absent.
+
+    Args:
+        keys: (key, revision).
+        prefixes: (prefix, number of keys, highest revision among them).
+        instances: (namespace, service, id, revision).
+    """
+
+    keys: tuple[tuple[str, int], ...] = ()
+    prefixes: tuple[tuple[str, Annotated[int, msgspec.Meta(ge=0, le=2**31)], int], ...] = ()
+    instances: tuple[tuple[str, str, str, int], ...] = ()
+
+
+class Batch(msgspec.Struct, frozen=True, array_like=True, tag="batch"):
+    """Change leases, keys and instances in one revision if all guards hold; otherwise change nothing.
+
+    Args:
+        grants: leases for keys in ``puts``. Each ends when its last key is removed.
+        instances: registrations must be permanent. Conditions belong in ``guards``.
+    """
+
+    guards: Guards
+    grants: tuple[Grant, ...] = ()
+    puts: tuple[Put, ...] = ()
+    deletes: tuple[str, ...] = ()
+    instances: tuple[Register | SetStatus | Deregister, ...] = ()
+
+
+_Catalogue = Register | Deregister | Guarded | Batch | SetStatus | Judge | SetService | DeleteService
 _Leases = Grant | Revoke | Evict | Unbrake | Checkpoint
 _Others = Put | Delete | Txn | Found | Stage | Switch | Unstage | PutToken | DropToken
 Command = _Catalogue | _Leases | _Others
@@ -263,6 +292,7 @@ SINCE: Final[dict[type, int]] = {
     DropToken: levels.TOKENS,
     Judge: levels.CHECKS,
     Guarded: levels.EXACT,
+    Batch: levels.ATOMIC,
 }
 """The feature level that a kind of command needs, unless it is :data:`discovery.levels.BASE`."""
 

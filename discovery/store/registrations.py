@@ -32,6 +32,25 @@ def register(work: Work, command: Register) -> Result:
     return _replace(work, record, spec, lease, "replaced by another holder" if taken_over else "")
 
 
+def permanent_refusal(work: Work, command: Register) -> Failure | None:
+    """Return the reason why :func:`register` would refuse an instance without a lease. Changes nothing."""
+    given = command.instance
+    state = work.tables.catalog.find(given.namespace, given.service)
+    record = None if state is None else state.instances.get(given.id)
+    _, errors = _settled_spec(work, command, state, record)
+    return invalid(errors) if errors else _refused(work, command, state, record)
+
+
+def put_permanent(work: Work, command: Register) -> None:
+    """Put an instance that passed :func:`permanent_refusal`."""
+    given = command.instance
+    state = work.tables.catalog.find(given.namespace, given.service)
+    record = None if state is None else state.instances.get(given.id)
+    spec, _ = _settled_spec(work, command, state, record)
+    if record is None or record.lease or record.spec != spec:
+        _replace(work, record, spec, (0, 0, False), "replaced by another holder" if record and record.lease else "")
+
+
 def _settled_spec(
     work: Work, command: Register, state: ServiceState | None, record: InstanceRecord | None
 ) -> tuple[Instance, list[FieldError]]:

@@ -17,7 +17,7 @@ from discovery import command as commands
 from discovery import levels, limits
 from discovery.command import Envelope, Failure, Idempotency, LeaseEffect, Meta, Result
 from discovery.model import Event, Group, InstanceRecord, KeyRecord, Lease, ServiceRecord, Token
-from discovery.store import following, grants, registrations, restore, staging, tokens, transactions, verdicts
+from discovery.store import batches, following, grants, registrations, restore, staging, tokens, transactions, verdicts
 from discovery.store.brakes import policy_of
 from discovery.store.dedup import only_reads
 from discovery.store.leases import Held
@@ -29,6 +29,7 @@ _HANDLERS: Final[dict[type, Callable[[Work, Any], Result]]] = {
     commands.Register: registrations.register,
     commands.Deregister: registrations.deregister,
     commands.Guarded: registrations.guarded,
+    commands.Batch: batches.apply,
     commands.SetStatus: registrations.set_status,
     commands.Judge: verdicts.judge,
     commands.SetService: registrations.set_service,
@@ -156,6 +157,10 @@ class Store:
         if not (isinstance(outcome.result, Failure) and outcome.result.code == "overloaded"):
             self._tables.dedup.keep(request, now_ms, outcome.result)
         return outcome
+
+    def refusal(self, batch: commands.Batch, actor: str, level: int) -> Failure | None:
+        """Check a batch against this state without applying it; return the reason it would fail, if any."""
+        return batches.refusal(Work(self._tables, 0, self.time_ms, actor, level), batch)
 
     # Without commands, on an edge
 
