@@ -140,7 +140,7 @@ class Driver:
         self._task = self._loop.create_task(self._run(), name="raft driver")
 
     async def stop(self) -> None:
-        """End after the present pass and the jobs under way, if these take no longer than :data:`_CLOSE_S`."""
+        """Stop after a last pass that writes the commit index. Wait up to :data:`_CLOSE_S` for running jobs."""
         self._stopping = True
         self.wake()
         if self._task is not None:
@@ -194,6 +194,8 @@ class Driver:
                 self._woken.clear()
                 await self._pass()
                 await self._rest()
+            self._engine.flush_commit()
+            await self._pass()
         except Exception as error:
             self._fatal("the Raft driver failed", error)
 

@@ -63,7 +63,7 @@ class Engine(Member):
         self._clock, self._random = clock, random
         self._inbox: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
         self._awaiting_sync = self._batch_given = False
-        self._promised = float("inf")
+        self._promised = self._flush_at = float("inf")
         self._role: tuple[Role, int, str | None, bool] | None = None
         self._enter()
         self._leaderless_since: float | None = instant.now
@@ -120,6 +120,10 @@ class Engine(Member):
     def transfer(self, peer: str) -> None:
         """Leader only: hand leadership to ``peer``; given up after ``transfer_s``."""
         self._inbox.append((self._handover.begin, (peer,)))
+
+    def flush_commit(self) -> None:
+        """Write the commit index in the next pass instead of within ``commit_flush_s``."""
+        self._inbox.append((self._core.wal.flush_commit, ()))
 
     def job_done(self, job: Job, result: Any) -> None:
         """A job of an output ended with this value (or CorruptData)."""
@@ -182,6 +186,7 @@ class Engine(Member):
         timer = core.next_append if core.state == LEADER else core.election_deadline
         deadlines = [
             timer + _NUDGE_S,
+            self._flush_at,
             self._proposals.next_deadline(),
             self._reads.next_deadline(),
             self._reads.retry_at(instant.now),
@@ -261,6 +266,22 @@ class Engine(Member):
         elif self._leaderless_since is None:
             self._leaderless_since = instant.now
 
+    def _take_batch(self) -> bytes | None:
+        """Return the next batch to write. A commit index that no other write carries in time gets its own.
+
+        A node that restarts without a quorum applies its log only up to the stored commit index.
+        """
+        wal = self._core.wal
+        flush_at, self._flush_at = self._flush_at, float("inf")
+        if self._room.mute and instant.now < self._room.log.retry_at:
+            return None
+        if instant.now >= flush_at:
+            wal.flush_commit()
+        batch = wal.take()
+        if wal.commit_pending:
+            self._flush_at = min(flush_at, instant.now + self._settings.commit_flush_s)
+        return batch
+
     def _output(self) -> Output:
         core = self._core
         end = (core.last_index, core.wal[-1][2])  # an entry may be replaced by another at the same index
@@ -268,7 +289,7 @@ class Engine(Member):
             self._log_end, self._log_moved_at = end, instant.now
         early, late = core.outbox.take()
         mute = self._room.mute
-        batch = core.wal.take() if not mute or instant.now >= self._room.log.retry_at else None
+        batch = self._take_batch()
         self._batch_given = batch is not None
         if mute:  # what a follower asks promises nothing
             late = late if self._batch_given else []

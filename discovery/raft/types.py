@@ -88,7 +88,14 @@ class Log(Protocol):
         """The commit hint."""
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Note the commit index; written only with something else."""
+        """Note the commit index; it is written with the next batch."""
+
+    @property
+    def commit_pending(self) -> bool:
+        """Whether the commit index has advanced since the last batch."""
+
+    def flush_commit(self) -> None:
+        """Make the next :meth:`take` return a batch even if only the commit index has advanced."""
 
     def take(self) -> bytes | None:
         """What has gathered, as one batch."""
@@ -259,6 +266,7 @@ class Settings(msgspec.Struct, frozen=True):
     retry_max_s: float = 0.25
     stall_s: float = 0.25
     transfer_s: float = 1.0
+    commit_flush_s: float = 0.5
     batch_bytes: int = 1024 * 1024
     entry_bytes: int = limits.ENTRY_BYTES_MAX
     window_bytes: int = 4 * 1024 * 1024
@@ -337,6 +345,9 @@ class EngineAPI(Protocol):
 
     def transfer(self, peer: str) -> None:
         """Leader only: hand leadership to ``peer``; given up after ``transfer_s``."""
+
+    def flush_commit(self) -> None:
+        """Write the commit index in the next pass instead of within ``commit_flush_s``."""
 
     def job_done(self, job: Job, result: Any) -> None:
         """A job of an output ended with this value (or CorruptData)."""

@@ -46,7 +46,7 @@ class Wal:
         self._entries: list[Entry] = []
         self._term = 0
         self._vote: str | None = None
-        self._commit = 1
+        self._commit = self._commit_taken = 1
         self._hard_state_moved = False
         self._parts: list[tuple[int, list[Entry]]] = []
         self._taken: list[tuple[int, list[Entry]]] = []
@@ -84,7 +84,7 @@ class Wal:
         for position, name in enumerate(names):
             wal._load(name, last=position == len(names) - 1)
         last = wal._entries[-1][1] if wal._entries else 1
-        wal._commit = max(1, min(wal._commit, last))
+        wal._commit = wal._commit_taken = max(1, min(wal._commit, last))
         if names:
             wal._prove(names[-1])
         disk.sync_dir()
@@ -160,8 +160,17 @@ class Wal:
         return self._commit
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Note the commit index; it is written only together with something else."""
+        """Note the commit index; it is written with the next batch."""
         self._commit = raftCommitIndex
+
+    @property
+    def commit_pending(self) -> bool:
+        """Whether the commit index has advanced since the last batch."""
+        return self._commit > self._commit_taken
+
+    def flush_commit(self) -> None:
+        """Make the next :meth:`take` return a batch even if only the commit index has advanced."""
+        self._hard_state_moved |= self.commit_pending
 
     def onOneSecondTimer(self) -> None:
         """Nothing: the driver decides when to write."""
@@ -186,6 +195,7 @@ class Wal:
         if not self._parts and not self._hard_state_moved:
             return None
         self._taken, self._parts, self._hard_state_moved = self._parts, [], False
+        self._commit_taken = self._commit
         return _encoder.encode(Batch(self._term, self._vote, self._commit, self._taken))
 
     def write(self, batch: bytes) -> None:

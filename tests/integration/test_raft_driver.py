@@ -40,6 +40,9 @@ class Scene:
     def synced(self):
         self.order.append("synced")
 
+    def flush_commit(self):
+        self.order.append("flush commit")
+
     def next_deadline(self):
         return self.deadline
 
@@ -91,6 +94,11 @@ async def scene():
     if made.broken_log is not None:
         made.driver._task.cancel()
     await made.driver.stop()
+
+
+async def test_stop_writes_the_commit_index(scene):
+    await scene.driver.stop()
+    assert scene.order[-3:] == ["flush commit", "step", "synced"]
 
 
 async def run(scene, *outputs):

@@ -1,0 +1,28 @@
+"""A node that restarts without a quorum serves the last write that it served before."""
+
+from __future__ import annotations
+
+import time
+
+from discovery.testing.cluster import Cluster, Node, eventually
+
+INSTANCE = "namespaces/default/services/db/instances/0?visible=cluster"
+
+
+def first_answer(node: Node) -> list[str]:
+    node.start()
+    addresses = eventually(lambda: node.ask("db.default").addresses, 60, "an answer")
+    node.kill()
+    return addresses
+
+
+def test_node_restarted_alone_serves_the_last_acknowledged_write(cluster: Cluster) -> None:
+    leader, follower = cluster.leader(), cluster.followers()[0]
+    eventually(lambda: len(leader.ask("_http._tcp.discovery.system", "SRV").answers) == 3, what="an idle log")
+    for address in ("10.0.0.1", "10.0.0.2"):
+        assert leader.request("PUT", INSTANCE, {"address": address, "ttl": None}).status in (200, 201)
+    time.sleep(3)  # the guarantee is a time, one second; the rest is for a busy host
+    for node in (*cluster.followers(), leader):  # the leader last: an election would write the commit index
+        node.kill()
+    assert first_answer(leader) == ["10.0.0.2"]
+    assert first_answer(follower) == ["10.0.0.2"]
