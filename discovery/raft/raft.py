@@ -13,7 +13,7 @@ import logging
 import random
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -115,6 +115,8 @@ class Raft:
         self.admin = Admin(self)
         self._calls: Final = Calls()
         self._before_round: Callable[[], None] | None = None
+        self._before_transfer: Callable[[], Awaitable[None]] = _no_hook
+        self._after_transfer: Callable[[], Awaitable[None]] = _no_hook
         self._last_heir = 0, ""  # with the term: while that lasts it has not taken over, and another goes first
         self._made_at = time.monotonic()
 
@@ -204,6 +206,10 @@ class Raft:
         if self._engine is not None:
             self._engine.before_round = callback
 
+    def on_transfer(self, before: Callable[[], Awaitable[None]], after: Callable[[], Awaitable[None]]) -> None:
+        """Set the hooks that :meth:`hand_over` awaits before and after each attempt, whether or not it succeeds."""
+        self._before_transfer, self._after_transfer = before, after
+
     async def hand_over(self, peer: str | None = None) -> str | None:
         """Give leadership away and wait until it is taken: the heir may need this node's vote.
 
@@ -221,12 +227,14 @@ class Raft:
         if status.role != "leader" or heir is None:
             return None
         self._last_heir = status.term, heir.id
+        await self._before_transfer()
         engine.transfer(heir.id)
         driver.wake()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._config.settings.transfer_s):
                 while heir.id in self._peers.counted and engine.status().leader in (None, self.node):
                     await driver.next_pass()
+        await self._after_transfer()
         leader = engine.status().leader
         return None if leader == self.node else leader
 
@@ -305,6 +313,10 @@ class Raft:
         if self._engine is None or self._driver is None:
             raise NotApplied(f"the node waits for {self.waiting()}")
         return self._engine, self._driver
+
+
+async def _no_hook() -> None:
+    pass
 
 
 def _check(config: RaftConfig) -> None:
