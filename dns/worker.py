@@ -98,6 +98,7 @@ class Worker:
         self.udp: list[UdpSocket] = []
         self._stopping = False
         self._report_at = time.monotonic() + REPORT_S
+        self._reported_stale = False
         self._join_at = float("inf")
         if options.join == "first":
             self._join_at = time.monotonic() + SYNC_S_MAX
@@ -146,7 +147,8 @@ class Worker:
             self.signed.work()
         if not self.udp and (self.view.counted or time.monotonic() >= self._join_at):
             self._join()
-        if time.monotonic() >= self._report_at:
+        if time.monotonic() >= self._report_at or self.responder.stale != self._reported_stale:
+            self._reported_stale = self.responder.stale  # `discovery status` reads this gauge, so it must not lag
             self._report_at = time.monotonic() + REPORT_S
             self._pulse.beat()
             self._stopping = self._stopping or os.getppid() != self._parent

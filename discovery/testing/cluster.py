@@ -341,11 +341,11 @@ class Cluster:
         return self
 
     def leader(self, timeout_s: float = 30.0) -> Node:
-        """The node that a majority of all nodes calls leader."""
+        """Return the running node that a majority calls leader. Followers briefly go on naming a killed one."""
 
         def named() -> str | None:
             names = [name for node in self.running if (name := _leader_of(node)) is not None]
-            return next((name for name in names if names.count(name) > len(self.nodes) // 2), None)
+            return next((node.id for node in self.running if names.count(node.id) > len(self.nodes) // 2), None)
 
         return self[str(eventually(named, timeout_s, "a leader"))]
 

@@ -188,6 +188,19 @@ def test_a_big_view_does_not_keep_questions_waiting(node: FeedNode, worker: DnsW
     assert len(addresses(worker)) == 73
 
 
+def test_stale_gauge_is_reported_as_soon_as_it_changes(node: FeedNode, worker: DnsWorker) -> None:
+    """A gauge that waited for the periodic report made `status` fail on a cluster that was ready."""
+    node.send(feed.State(leader=False, stale_ms=60_000))
+    while feed.Sample("dns_stale", (), 1) not in node.take(feed.Stats).samples:
+        pass
+    node.send(feed.State(leader=True, stale_ms=0))
+    worker.ask_until(question(WEB, edns=1232), lambda data: not parsed(data).ar[0].rdata)
+    worker.ask(question(WEB))  # the turn that cleared the mark has ended
+    worker.process.kill()
+    while feed.Sample("dns_stale", (), 0) not in node.take(feed.Stats).samples:
+        pass
+
+
 def test_counters_come_once_a_second(node: FeedNode, worker: DnsWorker) -> None:
     for _ in range(10):
         worker.ask(question(WEB))
