@@ -23,6 +23,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "consistency": ({"type": "string", "enum": ["stale", "strong"]}, "strong: linearizable, through the leader"),
     "detail": ({"type": "string", "maxLength": limits.EVENT_DETAIL_CHARS_MAX}, "of the reason, for people"),
     "for": ({"type": "string", "enum": ["dns", "reads", "writes"]}, "ready for this alone"),
+    "force": (_FLAG, "replace the contents of a cluster that is not empty"),
     "history": (_TEXT, "410 when the revisions are of another history"),
     "if_revision": (_number(0), "only if its revision is this; 0: only if it is not there"),
     "index": (_number(0), "answer once the index of what is asked exceeds this, or after the wait"),

@@ -335,7 +335,13 @@ ROUTES: Final = (
                 over="all",
             ),
             "PUT": Endpoint(
-                snapshot.put, "write", streams=True, answers={200: answers.Restored}, right="operate", over="all"
+                snapshot.put,
+                "write",
+                frozenset({"force"}),
+                streams=True,
+                answers={200: answers.Restored},
+                right="operate",
+                over="all",
             ),
         },
     ),

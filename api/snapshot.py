@@ -1,4 +1,4 @@
-"""Backups: the whole state as a file, and back into an empty cluster.
+"""Backups: the whole state as a file, and back into a cluster.
 
 Neither is ever whole in memory. A backup is written by a thread, chunk by chunk, as fast as the client takes it; a
 restore is staged part by part through Raft while it comes in, out of sight, and switched to once its checksum is right.
@@ -19,6 +19,7 @@ from aiohttp import hdrs, web
 
 import discovery
 from discovery import limits
+from discovery.api import codec
 from discovery.api.body import arriving, ask_for_body
 from discovery.api.call import BYTES, REVISION, Call, new_lease_id
 from discovery.api.problem import RequestTimeout
@@ -80,7 +81,7 @@ def _next(chunks: Iterator[bytes]) -> bytes:
 
 
 async def put(call: Call) -> web.StreamResponse:
-    """``PUT /api/v1/snapshot``: a backup becomes the state of an empty cluster, under a new history; 409 otherwise."""
+    """``PUT /api/v1/snapshot``: restore a backup under a new history; 409 unless the cluster is empty or ``force``."""
     if call.app.restoring:
         raise Overloaded("a backup is being restored through this node already")
     call.app.restoring = True
@@ -98,7 +99,9 @@ class _Restore:
         self._call = call
         self._key = call.idempotency_key()
         self._id = new_lease_id()
-        self._reader = backup.Reader()
+        force = call.option("force")
+        self._force = force is not None and codec.switch("force", force)
+        self._splitter = backup.Splitter()
         self._request = hashlib.blake2b(b"PUT\0", digest_size=16)
         self._request.update(call.request.raw_path.encode("utf-8", "surrogateescape") + b"\0")
         self._staging = True
@@ -107,7 +110,7 @@ class _Restore:
     async def run(self) -> web.StreamResponse:
         """Stage, then switch. A cluster that is not empty may hold what this very request restored, by its key."""
         await self._call.registry.barrier()
-        refusal = self._call.store.occupied()
+        refusal = None if self._force else self._call.store.occupied()
         if refusal is not None and self._key is None:
             raise Conflict(refusal.detail)
         self._staging = refusal is None
@@ -122,16 +125,12 @@ class _Restore:
 
     async def _staged(self) -> backup.Header:
         try:
-            pending = bytearray()
             async for data in _body(self._call):
                 self._request.update(data)
-                for frame in self._reader.push(data):
-                    if pending and len(pending) + len(frame) > limits.RESTORE_PART_BYTES:
-                        await self._stage(pending)
-                    pending += frame
-            head = self._reader.finish()
-            await self._stage(pending)
-            return head
+                for part in self._splitter.push(data):
+                    await self._stage(part)
+            await self._stage(self._splitter.finish())
+            return self._splitter.header
         except BaseException as error:
             await self._give_up()
             if isinstance(error, CorruptData):
@@ -140,24 +139,25 @@ class _Restore:
                 raise NotApplied(f"the restore was given up and nothing was restored: {error.detail}") from error
             raise
 
-    async def _stage(self, pending: bytearray) -> None:
+    async def _stage(self, part: bytes) -> None:
         if self._staging:
-            assert self._reader.header is not None
-            await self._write(Stage(self._id, self._parts, bytes(pending), self._reader.header.level))
+            await self._write(Stage(self._id, self._parts, part, self._splitter.header.level, self._force))
         self._parts += 1
-        pending.clear()
 
     async def _switch(self, head: backup.Header) -> Written:
         serial = backup.restored_serial(head.serial, time.time_ns() // 1_000_000)
-        command = Switch(self._id, self._parts, secrets.token_hex(8), head.revision, serial)
+        command = Switch(self._id, self._parts, secrets.token_hex(8), head.revision, serial, self._force)
         idempotency = None if self._key is None else Idempotency(self._key, self._request.digest())
         try:
-            return await self._write(command, idempotency)
+            result = await self._write(command, idempotency)
         except OutcomeUnknown:
             raise
         except RegistryError:
             await self._give_up()
             raise
+        if self._call.store.history != command.history:  # a repeated request got the stored result
+            await self._give_up()
+        return result
 
     async def _write(self, command: Command, idempotency: Idempotency | None = None) -> Written:
         result = await self._call.registry.write(

@@ -188,19 +188,21 @@ class Found(msgspec.Struct, frozen=True, array_like=True, tag="found"):
 
 
 class Stage(msgspec.Struct, frozen=True, array_like=True, tag="stage"):
-    """The next part of a backup that is being restored into an empty cluster; nobody sees it before :class:`Switch`.
+    """The next part of a backup that is being restored; nobody sees it before :class:`Switch`.
 
     Args:
         id: random 63-bit number of the restore. Position 0 begins it and drops what another one left behind.
         position: how many parts came before this one.
         frames: whole frames of a backup (``store/backup.py``).
         level: the feature level that the backup needs; 0: none.
+        force: accept a cluster that is not empty.
     """
 
     id: int
     position: int
     frames: bytes
     level: int = 0
+    force: bool = False
 
 
 class Switch(msgspec.Struct, frozen=True, array_like=True, tag="switch"):
@@ -212,6 +214,7 @@ class Switch(msgspec.Struct, frozen=True, array_like=True, tag="switch"):
         history: random id of the new history.
         revision: of the state that the backup holds.
         serial: of the zone, not below that of the backup (``store/backup.py``).
+        force: replace a state that is not empty.
     """
 
     id: int
@@ -219,6 +222,7 @@ class Switch(msgspec.Struct, frozen=True, array_like=True, tag="switch"):
     history: str
     revision: int
     serial: int
+    force: bool = False
 
 
 class Unstage(msgspec.Struct, frozen=True, array_like=True, tag="unstage"):
@@ -298,6 +302,8 @@ SINCE: Final[dict[type, int]] = {
 
 SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
     Delete: (("limit", levels.BOUNDED),),
+    Stage: (("force", levels.RECOVERY),),
+    Switch: (("force", levels.RECOVERY),),
     Register: (("instance.networks", levels.NETWORKS), ("instance.checks", levels.CHECKS)),
 }
 """Younger fields of an old kind, and the level that a command needs in which they are not 0 or empty."""

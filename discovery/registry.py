@@ -142,6 +142,7 @@ class Registry:
         self._use()
         if self.lead.ready:
             self.lead.lessor.promote(self.lead.now(), self.store.lease_terms())
+            self.evictions.promote(self.lead.term)  # drop decisions and brake timers of the replaced state
 
     def snapshot(self) -> Callable[[], Iterator[bytes]]:
         """A cheap copy of the state; its chunks may be made in another thread."""

@@ -1,4 +1,4 @@
-"""``snapshot save | restore | inspect``: the whole state as a file, back into a new cluster, and what is in a file."""
+"""``snapshot save | restore | inspect``: the whole state as a file, back into a cluster, and what is in a file."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ Examples:
   discovery snapshot save before-upgrade.snapshot
   discovery snapshot save last.snapshot --stale --server http://10.0.0.2:8500     (no leader)
   discovery snapshot inspect before-upgrade.snapshot
-  discovery snapshot restore before-upgrade.snapshot     (into a new, empty cluster)"""
+  discovery snapshot restore before-upgrade.snapshot     (into a new, empty cluster)
+  discovery snapshot restore before-upgrade.snapshot --force     (replaces all data)"""
 )
 def snapshot() -> None:
     """Back up the whole state, put it back, look into a file."""
@@ -119,15 +120,16 @@ def _local(file: Path) -> Iterator[None]:
 
 @snapshot.command("restore")
 @file_argument
+@click.option("--force", is_flag=True, help="Replace all data in a cluster that is not empty")
 @options.client
-def restore(file: Path, as_json: bool, servers: list[str], token: str, timeout_s: float) -> None:
-    """Make FILE the state of a new, empty cluster: under a new history, every revision above those of before."""
+def restore(file: Path, force: bool, as_json: bool, servers: list[str], token: str, timeout_s: float) -> None:
+    """Restore FILE into a running cluster, which must be empty unless --force is given."""
     header = _checked(file)
     try:
         with _local(file):
             source = file.open("rb")
         with source, Client(servers, token, timeout_s) as node:
-            answer = _send(node, source)
+            answer = _send(node, source, force)
     except (Unreachable, LocalError) as problem:
         output.fail(str(problem))
     body = output.checked(answer).json()
@@ -140,10 +142,10 @@ def restore(file: Path, as_json: bool, servers: list[str], token: str, timeout_s
     )
 
 
-def _send(node: Client, source: Any) -> Answer:
+def _send(node: Client, source: Any, force: bool) -> Answer:
     size = os.fstat(source.fileno()).st_size
     headers = {"Content-Length": str(size), "Idempotency-Key": uuid.uuid4().hex}
-    return node.send("PUT", PATH, source, headers)
+    return node.send("PUT", client.with_query(PATH, {"force": "true" if force else None}), source, headers)
 
 
 @snapshot.command("inspect")

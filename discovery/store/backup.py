@@ -113,6 +113,33 @@ def write(snapshot: Snapshot, head: Header) -> Iterator[bytes]:
     yield bytes(pending) + whole.digest()
 
 
+class Splitter:
+    """Splitter of a backup into the parts of ``Stage`` commands. Its methods raise CorruptData for a damaged file."""
+
+    def __init__(self) -> None:
+        self._reader = Reader()
+        self._pending = bytearray()
+
+    @property
+    def header(self) -> Header:
+        """The backup's header, available once a part has been returned."""
+        assert self._reader.header is not None
+        return self._reader.header
+
+    def push(self, data: bytes) -> Iterator[bytes]:
+        """Consume the next bytes and yield the parts that they complete."""
+        for frame in self._reader.push(data):
+            if self._pending and len(self._pending) + len(frame) > limits.RESTORE_PART_BYTES:
+                yield bytes(self._pending)
+                self._pending.clear()
+            self._pending += frame
+
+    def finish(self) -> bytes:
+        """Verify that the backup is complete and return its last part."""
+        self._reader.finish()
+        return bytes(self._pending)
+
+
 class Reader:
     """Takes the bytes of a backup as they come, cut anywhere, and gives whole frames; believes nothing before the end.
 

@@ -1,8 +1,8 @@
 """Commands of a restore: a backup comes in parts, out of sight, and becomes the state in one step.
 
 Each part is decoded and judged as it comes, on every node, into a state of its own; so the last step costs next to
-nothing, and whatever fails on the way leaves the cluster as it was. Only an empty cluster takes a backup: one that
-holds nothing but its own nodes' places in the catalogue, which it keeps.
+nothing, and whatever fails on the way leaves the cluster as it was. Unless the restore is forced, the cluster must
+hold nothing but its own nodes' registrations. Those are kept in either case.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery import levels, limits, validate
 from discovery.command import Failure, Result, Stage, Switch, Unstage, Written
@@ -26,6 +27,9 @@ from discovery.store.work import Work, invalid
 STEP: Final = 2**30
 """A restore raises revision and serial by this: above all that anybody saw, whatever happened after the backup."""
 REVISION_MAX: Final = 2**62
+SERIAL_STEP_MAX: Final = 2**31 - 2**24
+"""Secondaries see a step of 2**31 as going back (RFC 1982). The margin covers changes until their next transfer."""
+FORCE_HINT: Final = "to replace its contents, run `discovery snapshot restore --force` (API: ?force=true)"
 _DAMAGE: Final = (CorruptData, InvalidInput, KeyError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 _AT_ODDS: Final = "the restore was given up, or another one has begun: begin anew"
 
@@ -157,7 +161,7 @@ def _bounded(what: str, count: int, most: int) -> None:
 def stage(work: Work, command: Stage) -> Result:
     """Take the next part of a backup."""
     tables = work.tables
-    if refusal := occupied(tables):
+    if not command.force and (refusal := occupied(tables, work.level)):
         return refusal
     if errors := validate.lease_id(command.id, "id"):
         return invalid(errors)
@@ -205,7 +209,7 @@ def switch(work: Work, command: Switch) -> Result:
     requests belong to the history before and are not restored.
     """
     tables, staged = work.tables, work.tables.staged
-    refusal = occupied(tables) or _unfit_switch(tables, command)
+    refusal = (None if command.force else occupied(tables, work.level)) or _unfit_switch(tables, command)
     if refusal is not None:
         return refusal
     if staged is None or (staged.id, len(staged.parts)) != (command.id, command.parts):
@@ -216,6 +220,10 @@ def switch(work: Work, command: Switch) -> Result:
     if not loaded.complete() or loaded.newest > command.revision:
         return Failure("invalid_input", "the backup contradicts itself: it holds less, or newer things, than it says")
     fresh = _settle(loaded.tables, tables, command)
+    if work.level >= levels.RECOVERY:
+        mark_leases(fresh)
+    if command.force:
+        _supersede(tables, fresh)
     _keep_own(tables, fresh)
     _keep_tokens(tables, fresh, work.level)
     work.tables = fresh
@@ -243,9 +251,35 @@ def _settle(fresh: Tables, old: Tables, command: Switch) -> Tables:
     return fresh
 
 
+def mark_leases(tables: Tables) -> None:
+    """Set the version of every lease to the first revision of the new history.
+
+    Evictions and checkpoints still in flight then match no lease, and ``Store.is_restored_lease`` can recognize them.
+    """
+    leases = tables.leases.held
+    for lease_id, lease in leases.items():
+        leases[lease_id] = replace(lease, version=tables.base)
+
+
+def _supersede(old: Tables, fresh: Tables) -> None:
+    """Make the zone and every record newer than what clients saw, so that earlier compare-and-set revisions fail."""
+    fresh.serial = min(fresh.serial, old.serial + SERIAL_STEP_MAX)
+    revision, keys = fresh.revision, fresh.keys.records
+    for key, record in keys.items():
+        keys[key] = replace(record, mod_revision=revision)
+    fresh.keys.arrange()
+    for service in fresh.catalog.all_services():
+        if service.record is not None:
+            service.record = replace(service.record, mod_revision=revision)
+        for instance_id, instance in service.instances.items():
+            service.instances[instance_id] = replace(instance, mod_revision=revision)
+
+
 def _keep_own(old: Tables, fresh: Tables) -> None:
     """Keep the places of the nodes that run: they replace those that the backup has of the same id."""
     for record in _own(old):
+        if not _alone(old, record):
+            continue  # its lease refers to records that a forced restore discards
         spec = record.spec
         if (former := fresh.catalog.instance(spec.namespace, spec.service, spec.id)) is not None:
             _drop(fresh, former)
@@ -279,7 +313,7 @@ def _own(tables: Tables) -> list[InstanceRecord]:
     return [] if state is None else list(state.instances.values())
 
 
-def occupied(tables: Tables) -> Failure | None:
+def occupied(tables: Tables, level: int = levels.LEVEL) -> Failure | None:
     """The refusal when the cluster holds anything but its own nodes' places."""
     state = tables.catalog.find(*OWN_SERVICE)
     others = tables.catalog.services - (state is not None and state.record is None)
@@ -288,8 +322,8 @@ def occupied(tables: Tables) -> Failure | None:
     held = ", ".join(f"{count} {what}" for what, count in found.items() if count)
     if not held and all(_alone(tables, record) for record in _own(tables)):
         return None
-    text = f"the cluster is not empty, it holds {held or 'shared leases'}: a backup is restored into a new cluster only"
-    return Failure("conflict", text)
+    remedy = FORCE_HINT if level >= levels.RECOVERY else "a backup is restored into a new cluster only"
+    return Failure("conflict", f"the cluster is not empty, it holds {held or 'shared leases'}: {remedy}")
 
 
 def _lease(record: InstanceRecord) -> int:

@@ -251,6 +251,11 @@ class Store:
         """The lease without what hangs on it, in O(1); or ``None``."""
         return self._tables.leases.brief(lease_id) if lease_id in self._tables.leases.held else None
 
+    def is_restored_lease(self, lease_id: int) -> bool:
+        """Return whether the lease came from a restore and no registration has used it since."""
+        lease = self._tables.leases.held.get(lease_id)
+        return lease is not None and 0 < self._tables.base == lease.version
+
     def lease_weight(self, lease_id: int) -> int:
         """How many instances and keys hang on the lease, in O(1); 0 when there is none."""
         return self._tables.leases.count(lease_id) if lease_id in self._tables.leases.held else 0

@@ -260,3 +260,23 @@ async def test_a_restore_that_takes_for_ever_is_ended(client: Any, monkeypatch: 
     monkeypatch.setattr(limits, "HTTP_RESTORE_S_MAX", 0.1)
     head = f"PUT {PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n".encode()
     assert (await client.raw_until_answer(head)).startswith(b"HTTP/1.1 408 ")
+
+
+async def test_conflict_names_the_force_flag(client: Any, registry: Any, saved: bytes) -> None:
+    await client.ask("PUT", "/api/v1/kv/mine", b"1")
+    refused = await client.ask("PUT", f"{PATH}?force=false", saved, headers={"Idempotency-Key": "k"})
+    assert (refused.status, b"--force" in refused.body) == (409, True)
+    assert (await client.ask("PUT", f"{PATH}?force=true", saved[:-1])).status == 400
+    assert registry.store.key("mine") is not None
+    assert (await client.ask("PUT", f"{PATH}?force=true", saved)).status == 200
+    assert registry.store.key("mine") is None
+
+
+async def test_repeated_forced_restore_keeps_later_writes(
+    client: Any, registry: Any, saved: bytes, proposed: list[Any]
+) -> None:
+    for key in ("first", "second"):
+        assert (await client.ask("PUT", f"{PATH}?force=true", saved, headers={"Idempotency-Key": "k"})).status == 200
+        await client.ask("PUT", f"/api/v1/kv/{key}", b"1")
+    assert registry.store.key("first") is not None
+    assert isinstance(proposed[-1], Unstage)

@@ -23,6 +23,7 @@ from discovery.command import (
     Switch,
     Unstage,
     Written,
+    level_of,
 )
 from discovery.errors import Compacted, CorruptData
 from discovery.model import Instance, Port, Service
@@ -157,7 +158,7 @@ def test_life_goes_on_after_it(saved, empty):
 def test_leases_come_back_with_their_full_ttl_and_carry_what_they_carried(saved, empty):
     restored(empty, saved)
     assert {lease.id: lease.remaining_ms for lease in empty.store.leases()}[777] is None
-    empty(Evict(1, ((777, saved.lease(777).version, None), (1_007, 1, None))))
+    empty(Evict(1, tuple((id, empty.store.lease(id).version, None) for id in (777, 1_007))))
     assert empty.store.instance("default", "web", "joined") is None
     assert empty.store.instance("default", "web", "web-7") is None
 
@@ -416,3 +417,52 @@ def test_counts_that_are_not_those_of_the_header_are_refused(saved):
 def test_no_bytes_do_worse_than_a_clear_refusal(data):
     with contextlib.suppress(CorruptData):
         read(b"discovery-snapshot 1\n" + data)
+
+
+def force(log, store, **fields):
+    parts = parts_of(store)
+    for position, part in enumerate(parts):
+        assert isinstance(log(Stage(ID, position, part, force=True)), Written)
+    assert isinstance(log(switch_of(store, parts, force=True, **fields)), Written)
+
+
+def test_forced_restore_replaces_the_state_and_raises_every_revision(empty):
+    empty(Put("k", b"saved"))
+    empty(SetService(Service("default", "web")))
+    empty.register("a")
+    saved = Store.load(empty.store.snapshot().chunks())
+    empty(Put("k", b"later"))
+    empty(Put("on a node's lease", b"", 902))
+    empty.register("b")
+    store, seen = empty.store, empty.store.revision
+    force(empty, saved)
+    assert [(key, record.value) for key, record in store.keys("")] == [("k", b"saved")]
+    assert store.instance_ids("default", "web") == ["a"]
+    assert store.instance_ids("system", "discovery") == ["n1", "n2"]
+    assert not store.lease(902).keys
+    assert all(one.mod_revision > seen for one in (store.key("k"), *store.all_instances(), *store.all_services()))
+    assert min(store.index_of_prefix("k"), store.index_of_instance("default", "web", "b")) > seen
+    assert Store.load(store.snapshot().chunks()).digest() == store.digest()
+
+
+def test_eviction_in_flight_does_not_remove_a_restored_lease(empty):
+    empty(Grant(7, 60_000))
+    eviction = Evict(1, ((7, empty.store.lease(7).version, None),))
+    force(empty, empty.store)
+    assert empty(eviction).deleted == 0
+    assert empty(Evict(1, ((7, empty.store.lease(7).version, None),))).deleted == 1
+
+
+@given(serials=st.lists(st.integers(0, 2**34), min_size=1, max_size=4))
+def test_forced_restore_always_advances_the_soa_serial(new_log, serials):
+    log = new_log()
+    log(Put("k", b""))
+    for number, serial in enumerate(serials):
+        previous = log.store.serial
+        force(log, log.store, serial=serial, history=f"h{number}")
+        assert 0 < log.store.serial - previous < 2**31
+
+
+@pytest.mark.parametrize("command", [Stage(ID, 0, b"", force=True), Switch(ID, 1, "h3", 0, 0, force=True)])
+def test_forced_restore_needs_the_recovery_level(command):
+    assert level_of(command) == levels.RECOVERY
