@@ -9,7 +9,7 @@ from typing import Any, Final
 from aiohttp import web
 
 from discovery.api.consul import forms, names
-from discovery.api.consul.book import Book, of_service, touched
+from discovery.api.consul.book import Book
 from discovery.api.consul.cluster import own_address
 from discovery.api.consul.directory import (
     ABOUT_CHECKS,
@@ -24,23 +24,14 @@ from discovery.api.consul.fields import CHECK, SERVICE
 from discovery.api.consul.filter import parse
 from discovery.api.consul.frame import DATACENTER, Ask, fields_of, refuse, text_of
 from discovery.api.consul.records import MAINTENANCE, CheckRecord, Status, encode, worst
-from discovery.command import Command
+from discovery.api.consul.writer import Writer
 
 OUTPUT_CHARS_MAX: Final = 4096  # Consul's own for the output of a check
 
 
-def book(ask: Ask) -> Book:
-    """The book of the node that was asked."""
-    registry = ask.call.registry
-
-    async def write(command: Command) -> Any:
-        for what in touched(command):
-            ask.call.need("register", what)
-        result = await registry.write(command, actor=ask.call.actor)
-        await registry.visible(result)
-        return result
-
-    return Book(lambda: ask.call.store, write, registry.renew_lease, lambda: Directory.whole(ask))
+def writer(ask: Ask) -> Writer:
+    """Return a writer with the identity and permissions of the client."""
+    return Writer(ask.call.registry, ask.call.actor, ask.call.access)
 
 
 def requester(ask: Ask) -> str:
@@ -98,9 +89,7 @@ async def register_service(ask: Ask) -> web.Response:
     """``PUT /v1/agent/service/register``; ``?replace-existing-checks``: those that it does not name go."""
     alone = ask.flag("replace-existing-checks")
     form = forms.service(names.NODE, await ask.body(), requester(ask))
-    await book(ask).put_service(form)
-    if alone:
-        await book(ask).remove_others(form)
+    await writer(ask).request(lambda book: book.put_service(form, replace_checks=alone))
     return ask.done()
 
 
@@ -111,10 +100,11 @@ def _unknown_service(id: str) -> str:
 async def deregister_service(ask: Ask) -> web.Response:
     """``PUT /v1/agent/service/deregister/{id}``."""
     id = ask.call.parameters["id"]
-    record = Directory.of(ask).find(names.NODE, id)
-    if record is None:
-        refuse(_unknown_service(id), 404)
-    await book(ask).remove_service(record)
+
+    def operation(book: Book) -> None:
+        book.remove_service(book.service(names.NODE, id) or refuse(_unknown_service(id), 404))
+
+    await writer(ask).request(operation)
     return ask.done()
 
 
@@ -124,17 +114,22 @@ async def service_maintenance(ask: Ask) -> web.Response:
     if not ask.given("enable"):
         refuse("Missing value for enable")
     enable, reason = ask.flag("enable"), ask.text("reason")
-    directory = Directory.of(ask)
-    record = directory.find(names.NODE, id)
-    if record is None:
-        refuse(_unknown_service(id), 404)
-    check = CheckRecord(
-        names.NODE, f"_service_maintenance:{id}", record.label, names.instance_id(names.NODE, id),
-        "Service Maintenance Mode", "critical", notes=reason or "Maintenance mode is enabled for this service, "
-        "but no reason was provided. This is a default message.", service_id=id, service_name=record.name,
-        kind=MAINTENANCE,
-    )  # fmt: skip
-    await (book(ask).put_check(check) if enable else book(ask).remove_check(check))
+
+    def operation(book: Book) -> None:
+        record = book.service(names.NODE, id) or refuse(_unknown_service(id), 404)
+        book.authorize_service(record)
+        check = CheckRecord(
+            names.NODE, f"_service_maintenance:{id}", record.label, names.instance_id(names.NODE, id),
+            "Service Maintenance Mode", "critical", notes=reason or "Maintenance mode is enabled for this service, "
+            "but no reason was provided. This is a default message.", service_id=id, service_name=record.name,
+            kind=MAINTENANCE,
+        )  # fmt: skip
+        if enable:
+            book.put_check(check)
+        else:
+            book.remove_check(check)
+
+    await writer(ask).request(operation)
     return ask.done()
 
 
@@ -164,10 +159,14 @@ async def register_check(ask: Ask) -> web.Response:
     """``PUT /v1/agent/check/register``."""
     fields = await ask.body()
     id = fields.get("serviceid")
-    record = Directory.of(ask).find(names.NODE, id) if isinstance(id, str) and id else None
-    if id and record is None:
-        refuse(f'ServiceID "{id}" does not exist', 404)
-    await book(ask).put_check(forms.check(names.NODE, fields, record))
+
+    def operation(book: Book) -> None:
+        record = book.service(names.NODE, id) if isinstance(id, str) and id else None
+        if id and record is None:
+            refuse(f'ServiceID "{id}" does not exist', 404)
+        book.put_check(forms.check(names.NODE, fields, record))
+
+    await writer(ask).request(operation)
     return ask.done()
 
 
@@ -178,24 +177,23 @@ def _unknown_check(id: str) -> str:
 async def deregister_check(ask: Ask) -> web.Response:
     """``PUT /v1/agent/check/deregister/{id}``."""
     id = ask.call.parameters["id"]
-    found = Directory.of(ask).check(names.NODE, id)
-    if found is None:
-        refuse(_unknown_check(id), 404)
-    await book(ask).remove_check(found[1])
+
+    def operation(book: Book) -> None:
+        book.remove_check(book.check(names.NODE, id) or refuse(_unknown_check(id), 404))
+
+    await writer(ask).request(operation)
     return ask.done()
 
 
 async def _report(ask: Ask, status: Status, output: str) -> web.Response:
     """The same again only renews: no index moves."""
     id = ask.call.parameters["id"]
-    found = Directory.of(ask).check(names.NODE, id)
-    if found is None:
-        refuse(_unknown_check(id), 404)
-    ask.call.need("register", of_service(found[1].label))  # to pass it again may write nothing
-    if found[1].kind != "ttl":
-        refuse(f'CheckID "{id}" does not have associated TTL', 400)
-    if not await book(ask).report(names.NODE, id, status, output[:OUTPUT_CHARS_MAX]):
-        refuse(_unknown_check(id), 404)
+
+    def operation(book: Book) -> None:
+        check = book.check(names.NODE, id) or refuse(_unknown_check(id), 404)
+        book.report(check, status, output[:OUTPUT_CHARS_MAX])
+
+    await writer(ask).heartbeat(operation)
     return ask.done()
 
 

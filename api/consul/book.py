@@ -1,24 +1,23 @@
-"""Writing what Consul's API registers: an instance, and in keys beside it what the registry has no field for.
+"""Turn Consul agent and catalog writes into a plan, checking permissions on the way. No I/O.
 
-The keys come first and go last: what is seen is always whole. Writes name the revision that they were decided on and
-are repeated when it moved, so that two who write at once do not undo one another. What is there already is not
-written again: a client that registers anew every few seconds moves no index.
+A Consul service is an instance plus keys for the fields that instances lack. Unchanged data is not written again, so a
+client that registers every few seconds moves no index. :mod:`discovery.api.consul.writer` commits the plan.
 """
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
-from discovery import limits, model
-from discovery.api.call import new_lease_id
+from discovery import rights
+from discovery.api.call import new_lease_id, refusal
 from discovery.api.consul import names
-from discovery.api.consul.directory import Directory, Entry
+from discovery.api.consul.directory import text
 from discovery.api.consul.forms import Service
 from discovery.api.consul.frame import refuse
+from discovery.api.consul.plan import Plan
 from discovery.api.consul.records import (
     MAINTENANCE,
     CheckRecord,
@@ -29,151 +28,159 @@ from discovery.api.consul.records import (
     encode,
     instance_status,
     key_of,
+    service_at,
 )
-from discovery.command import (
-    Command,
-    Compare,
-    Delete,
-    Deregister,
-    DeregisterReason,
-    Grant,
-    Put,
-    Register,
-    SetStatus,
-    Txn,
-    TxnDone,
-    TxnOp,
-    Written,
-)
-from discovery.errors import ClientError, NotFound, PreconditionFailed
-from discovery.model import Instance, InstanceRecord, Port
-from discovery.rights import What
+from discovery.command import Deregister, DeregisterReason, Register, SetStatus
+from discovery.model import Instance, Port
+from discovery.rights import Access, What
 from discovery.store import Store
 
-REPEATS_MAX: Final = 16
 EXPIRED: Final = "TTL expired"
-_RESTLESS: Final = "The check changes all the time; try again"
-Write = Callable[[Command], Awaitable[Written | TxnDone]]
-Renew = Callable[[int], Awaitable[object]]
 
 
 class Book:
-    """Writes through one node.
+    """The planned changes of one request. A method that lacks a permission raises Unauthorized or Forbidden.
 
     Args:
-        store: the state as it is now.
-        write: applies a command and returns when this node shows it.
-        renew: renews a lease; raises NotFound.
-        look: the directory as it is now.
+        access: the client's permissions.
+        outputs: False discards new outputs of existing checks, so that a status fits into a full store.
+
+    Attributes:
+        renewals: leases to renew once the plan is committed.
+        affected: (label, instance) whose status :meth:`finish` derives from checks; ("", node) for a node's services.
+        remainder: the rest of a deregistration that is too large for one command.
     """
 
-    def __init__(self, store: Callable[[], Store], write: Write, renew: Renew, look: Callable[[], Directory]) -> None:
-        self._store = store
-        self._write = write
-        self._renew = renew
-        self._look = look
+    def __init__(self, store: Store, access: Access = rights.FULL, *, outputs: bool = True) -> None:
+        self.plan = Plan(store)
+        self.renewals: set[int] = set()
+        self.affected: set[tuple[str, str]] = set()
+        self.remainder: Callable[[Book], None] | None = None
+        self._access = access
+        self._outputs = outputs
+        self._specs: dict[tuple[str, str], Instance] = {}
 
-    # Keys
+    # Permissions
 
-    def _changed(self, puts: Iterable[Put]) -> list[TxnOp]:
-        """Those that would change something."""
-        store = self._store()
-        return [
-            put
-            for put in puts
-            if (found := store.key(put.key)) is None or (found.value, found.lease) != (put.value, put.lease)
-        ]
+    def _authorize(self, label: str, subject: str = "") -> None:
+        """Require permission for a service, or for nodes if ``label`` is empty. The error names only ``subject``."""
+        what = What(names.NAMESPACE, label or None)
+        if not self._access.may("register", what):
+            raise refusal(self._access, "register", subject or str(what))
 
-    async def _keys(self, ops: Sequence[TxnOp], compare: tuple[Compare, ...] = ()) -> bool:
-        """Whether the operations were done: not when something moved meanwhile."""
-        if not ops:
-            return True
-        result = await self._write(Txn(compare, tuple(ops), ()))
-        assert isinstance(result, TxnDone)
-        return result.succeeded
+    def authorize_service(self, record: ServiceRecord) -> None:
+        """Require permission for a service that the request named by its ID."""
+        self._authorize(record.label, f'service ID "{record.id}"')
+
+    def _authorize_check(self, check: CheckRecord) -> None:
+        """Require permission for a check that the request named by its ID."""
+        self._authorize(check.label, f'check ID "{check.id}"')
+
+    def confirm_absent(self, subject: str) -> None:
+        """Refuse a client for which an ID that was not found may only be hidden."""
+        if not self._access.may("read", What(names.NAMESPACE)):
+            raise refusal(self._access, "register", f"{subject}, or that ID does not exist")
+
+    def _visible(self, label: str) -> bool:
+        if label:
+            return self._access.may("read", What(names.NAMESPACE, label))
+        return self._access.within("read", names.NAMESPACE)
+
+    # Lookups
+
+    def service(self, node: str, id: str) -> ServiceRecord | None:
+        """Find a service that the client may read."""
+        record = self._service(names.instance_id(node, id))
+        return record if record is not None and self._visible(record.label) else None
+
+    def _service(self, instance: str) -> ServiceRecord | None:
+        label = self.plan.key(names.key(names.SERVICE_IDS, instance))
+        return None if label is None else self._service_at(text(label.value), instance)
+
+    def _service_at(self, label: str, instance: str) -> ServiceRecord | None:
+        return service_at(label, instance, self.plan.key(names.key(names.SERVICES, label, instance)))
+
+    def _services_of(self, node: str) -> Iterator[ServiceRecord]:
+        """Yield the stored services of a catalog node, without adding guards."""
+        scratch = Book(self.plan.store)
+        for key, _ in self.plan.store.keys(names.service_ids(node)):
+            record = scratch._service(key.removeprefix(names.SERVICE_IDS))
+            if record is not None and record.node == node:
+                yield record
+
+    def check(self, node: str, id: str) -> CheckRecord | None:
+        """Find a check that the client may read."""
+        check = self._check(node, id)
+        return check if check is not None and self._visible(check.label) else None
+
+    def _check(self, node: str, id: str) -> CheckRecord | None:
+        pointer = self.plan.key(names.key(names.CHECK_IDS, node, id))
+        check = None if pointer is None else self._check_at(text(pointer.value))
+        return check if check is not None and (check.node, check.id) == (node, id) else None
+
+    def _check_at(self, key: str) -> CheckRecord | None:
+        return check_at(key, self.plan.key(key))
+
+    def _checks_of(self, label: str, instance: str) -> list[CheckRecord]:
+        records = self.plan.keys(names.key(names.CHECKS, label, instance) + "/")
+        return [check for key, record in records if (check := check_at(key, record)) is not None]
+
+    def _current(self, check: CheckRecord) -> CheckRecord:
+        """Return the check, made critical if its lease has expired and the leader has not marked it yet."""
+        if not _needs_lease(check):
+            return check
+        alive = self.plan.key(_alive(check))
+        if alive is not None and alive.lease == check.lease:
+            return check
+        return replace(check, status="critical", output=EXPIRED, lease=0)
 
     # Nodes
 
-    async def put_node(self, node: NodeRecord) -> None:
-        """A node of the catalog."""
-        await self._keys(self._changed([Put(names.key(names.NODES, node.name), encode(node))]))
+    def put_node(self, node: NodeRecord, *, update: bool) -> None:
+        """Register a catalog node. Without ``update``, an existing node is left as it is."""
+        key = names.key(names.NODES, node.name)
+        changed = (update or self.plan.key(key) is None) and self.plan.ensure(key, encode(node))
+        if changed or not self._visible(""):
+            self._authorize("")
 
-    async def remove_node(self, name: str) -> None:
-        """A node with its services and checks."""
-        for entry in self._look().of_node(name):
-            if entry.record is not None:
-                await self.remove_service(entry.record)
-        ids = [check.id for check in self._look().checks_of_node(self._agent(name))[1:]]
-        await self._keys(
-            [
-                Delete(names.key(names.NODES, name)),
-                Delete(names.key(names.CHECKS, "", name) + "/", prefix=True),
-                Delete(names.key(names.ALIVE, "", name) + "/", prefix=True),
-                *(Delete(names.key(names.CHECK_IDS, name, id)) for id in ids),
-            ]
-        )
-
-    def _agent(self, name: str) -> NodeRecord:
-        return self._look().node(name) or NodeRecord(name, "")
+    def remove_node(self, name: str) -> None:
+        """Remove a node with its services and checks."""
+        self._authorize("")
+        self.plan.keys(names.service_ids(name))  # guards against a concurrent registration on this node
+        removed = all(not self.plan.full and self._remove_service(record) for record in self._services_of(name))
+        if not (removed and self._delete_checks("", name)):
+            self.remainder = lambda book: book.remove_node(name)
+        elif self.plan.key(key := names.key(names.NODES, name)) is not None:
+            self.plan.delete(key)
 
     # Services
 
-    async def put_service(self, form: Service, *, keep: bool = True) -> None:
-        """A service with its checks; others that it has stay as they are.
+    def put_service(self, form: Service, *, keep: bool = True, replace_checks: bool = False) -> None:
+        """Register a service with its checks.
 
         Args:
             keep: as for :meth:`put_check`.
+            replace_checks: remove checks that the form does not name, except for maintenance.
         """
         record = form.record
         instance = names.instance_id(record.node, record.id)
+        self._authorize(record.label)
+        previous = self._service(instance)
+        if previous is not None and previous.label != record.label:
+            self._authorize(previous.label, f'service ID "{record.id}"')
+            for check in self._checks_of(previous.label, instance):  # all of them: a registration is never split
+                self._delete_check(check)
+            self._remove_service(previous)
+        self.plan.ensure(names.key(names.SERVICE_IDS, instance), record.label.encode())
+        self.plan.ensure(names.key(names.SERVICES, record.label, instance), encode(record))
         for check in form.checks:
-            await self._moved(check)
-        before = self._look().find(record.node, record.id)
-        if before is not None and before.label != record.label:
-            await self.remove_service(before)
-        puts = [
-            Put(names.key(names.SERVICE_IDS, instance), record.label.encode()),
-            Put(names.key(names.SERVICES, record.label, instance), encode(record)),
-        ]
-        await self._put_checks(form.checks, keep, puts)
-        await self._register(form, instance)
-        await self.settle_at(record.label, instance)  # a check that was reported meanwhile counts too
-
-    async def remove_others(self, form: Service) -> None:
-        """The checks of a service that its form does not name; maintenance lasts until somebody ends it."""
-        named = {one.id for one in form.checks}
-        instance = names.instance_id(form.record.node, form.record.id)
-        for check in self._look().checks_at(form.record.label, instance):
+            self.put_check(check, keep=keep)
+        named = {check.id for check in form.checks}
+        for check in self._checks_of(record.label, instance) if replace_checks else ():
             if check.id not in named and check.kind != MAINTENANCE:
-                await self.remove_check(check)
-
-    async def _put_checks(self, checks: Sequence[CheckRecord], keep: bool, more: Sequence[Put] = ()) -> None:
-        """Checks, and what is written with them, in one step."""
-        for _ in range(REPEATS_MAX):
-            told, unmoved = [], []
-            for check in checks:
-                found = self._store().key(key_of(check))
-                old = check_at(key_of(check), found)
-                unmoved.append(Compare(key_of(check), "revision", "==", found.mod_revision if found else 0))
-                told.append(await self._living(_as_it_was(check, old) if keep else check, old))
-            puts = self._changed([*more, *(put for check in told for put in _puts(check))])
-            if await self._keys(puts, tuple(unmoved)):
-                return
-        refuse(_RESTLESS, 500)
-
-    async def _living(self, check: CheckRecord, old: CheckRecord | None) -> CheckRecord:
-        """The check with a lease, if it is one that must be passed again and is not critical: its time begins anew."""
-        if check.kind != "ttl" or check.status == "critical":
-            return msgspec.structs.replace(check, lease=0)
-        lease = await self._renewed(old) if old is not None and old.ttl_ms == check.ttl_ms else 0
-        if not lease:
-            lease = new_lease_id()
-            await self._write(Grant(lease, check.ttl_ms))
-        return msgspec.structs.replace(check, lease=lease)
-
-    async def _register(self, form: Service, instance: str) -> None:
-        record = form.record
-        spec = Instance(
+                self._delete_check(check)
+        self.affected.add((record.label, instance))
+        self._specs[record.label, instance] = Instance(
             namespace=names.NAMESPACE,
             service=record.label,
             id=instance,
@@ -182,213 +189,182 @@ class Book:
             tags=record.tags,
             meta=tuple(sorted(record.meta.items())),
         )
-        directory = self._look()
-        entry = directory.entry(record) or Entry(self._agent(record.node), InstanceRecord(spec, 0, 1, 1, 1), record)
-        checks = directory.counting(entry)
-        told = msgspec.structs.replace(spec, weight=_weight(record, checks), status=_status(entry, checks))
-        await self._write(_permanent(told))
 
-    async def remove_service(
+    def remove_service(
         self, record: ServiceRecord, reason: DeregisterReason = "deregistered", detail: str = ""
     ) -> None:
-        """A service with its checks. It leaves DNS first."""
+        """Remove a service with its checks."""
+        self.authorize_service(record)
+        if not self._remove_service(record, reason, detail):
+            self.remainder = lambda book: book.remove_service(record, reason, detail)
+
+    def _remove_service(
+        self, record: ServiceRecord, reason: DeregisterReason = "deregistered", detail: str = ""
+    ) -> bool:
+        """Return whether the whole removal fits into the plan."""
         instance = names.instance_id(record.node, record.id)
-        await self._write(Deregister(names.NAMESPACE, record.label, instance, reason=reason, detail=detail))
-        checks = self._look().checks_at(record.label, instance)
-        deletes = [delete for check in checks for delete in _deletes(check)]
-        deletes.append(Delete(names.key(names.SERVICES, record.label, instance)))
-        deletes.append(Delete(names.key(names.SERVICE_IDS, instance)))
-        for start in range(0, len(deletes), limits.TXN_OPS_MAX):
-            await self._keys(deletes[start : start + limits.TXN_OPS_MAX])
+        if self._service_at(record.label, instance) is None:
+            return True
+        self.plan.change(Deregister(names.NAMESPACE, record.label, instance, reason=reason, detail=detail))
+        if not self._delete_checks(record.label, instance):
+            return False
+        self.plan.delete(names.key(names.SERVICES, record.label, instance))
+        self.plan.delete(names.key(names.SERVICE_IDS, instance))
+        return True
 
     # Checks
 
-    async def put_check(self, check: CheckRecord, *, keep: bool = True) -> None:
-        """A check of its own, of a service or of a node.
+    def put_check(self, check: CheckRecord, *, keep: bool = True) -> None:
+        """Register a check. It replaces any check with the same ID on its node.
 
         Args:
-            keep: one that is there stays how it is, whatever status is given: clients of an agent register again and
-                again with the one to begin with. Who writes the catalog says how it is now.
+            keep: an existing check keeps its status and output. Agent clients repeat the initial status in every
+                registration, whereas catalog clients send the current one.
         """
-        await self._moved(check)
-        await self._put_checks([check], keep)
-        await self.settle(check)
+        self._authorize_check(check)
+        displaced = self._check(check.node, check.id)
+        if displaced is not None and key_of(displaced) != key_of(check):
+            self.remove_check(displaced)
+        old = self._check_at(key_of(check))
+        if old is not None and keep:
+            current = self._current(old)
+            check = replace(check, status=current.status, output=current.output)
+        elif old is not None and not self._outputs:
+            check = replace(check, output="")
+        self._write_check(self._leased(check, old))
 
-    async def remove_check(self, check: CheckRecord) -> None:
-        """A check."""
-        await self._keys(_deletes(check))
-        await self.settle(check)
+    def remove_check(self, check: CheckRecord) -> None:
+        """Remove a check if it exists."""
+        self._authorize_check(check)
+        if self.plan.key(key_of(check)) is not None:
+            self._delete_check(check)
+        self.affected.add((check.label, check.instance))
 
-    async def _moved(self, check: CheckRecord) -> None:
-        """An id is one check's on its node: the one that another service has by it goes."""
-        found = self._look().check(check.node, check.id)
-        if found is not None and found[0] != key_of(check):
-            await self.remove_check(found[1])
+    def report(self, check: CheckRecord, status: Status, output: str) -> None:
+        """Set the status of a TTL check and restart its TTL. A new output alone wakes no blocking query."""
+        self._authorize_check(check)
+        if check.kind != "ttl":
+            refuse(f'CheckID "{check.id}" does not have associated TTL')
+        reported = self._leased(replace(check, status=status), check)
+        if reported != check:
+            self._write_check(replace(reported, output=output if self._outputs else ""))
+            return
+        key = key_of(check)
+        latest = check_at(key, self.plan.key(key), self.plan.store.key(names.output(key)))
+        if self._outputs and latest is not None and latest.output != output:
+            self.plan.put(names.output(key), output.encode())
 
-    async def report(self, node: str, id: str, status: Status, output: str) -> bool:
-        """How a check is, as its client says: its time begins anew. False: there is no such check."""
-        for _ in range(REPEATS_MAX):
-            found = self._look().check(node, id)
-            if found is None:
+    def expire(self, key: str) -> None:
+        """Mark the check at ``key`` critical if its lease has expired."""
+        check = self._check_at(key)
+        if check is not None and (current := self._current(check)) != check:
+            self._write_check(current)
+
+    def unchanged(self, check: CheckRecord) -> bool:
+        """Return whether a check still has the revision at which it was read."""
+        record = self.plan.key(key_of(check))
+        return record is not None and record.mod_revision == check.modify
+
+    def fence(self, check: CheckRecord) -> bool:
+        """Make further reports fail, ahead of a removal that is not atomic. Return False if the check has changed."""
+        if not self.unchanged(check):
+            return False
+        self.plan.put(key_of(check), _encoded(check))
+        self.plan.delete(_pointer(check))
+        return True
+
+    def _leased(self, check: CheckRecord, old: CheckRecord | None) -> CheckRecord:
+        """Return the check with the lease it needs, and plan that lease's renewal or grant."""
+        if not _needs_lease(check):
+            return replace(check, lease=0)
+        if old is not None and old.ttl_ms == check.ttl_ms and _needs_lease(old) and self._current(old).lease:
+            self.renewals.add(old.lease)
+            return replace(check, lease=old.lease)
+        lease = new_lease_id()
+        self.plan.grant(lease, check.ttl_ms)
+        return replace(check, lease=lease)
+
+    def _write_check(self, check: CheckRecord) -> None:
+        key = key_of(check)
+        if check.lease:
+            self.plan.ensure(_alive(check), b"", check.lease)
+        if self.plan.ensure(key, _encoded(check)):
+            self.affected.add((check.label, check.instance))
+            self.plan.delete(names.output(key))
+            if not check.lease:
+                self.plan.delete(_alive(check))
+        self.plan.ensure(_pointer(check), key.encode())
+
+    def _delete_check(self, check: CheckRecord) -> None:
+        for key in (key_of(check), _pointer(check), _alive(check), names.output(key_of(check))):
+            self.plan.delete(key)
+
+    def _delete_checks(self, label: str, instance: str) -> bool:
+        """Return whether all deletions fit into the plan."""
+        for check in self._checks_of(label, instance):
+            if self.plan.full:
                 return False
-            key, check = found
-            told = await self._living(msgspec.structs.replace(check, status=status, output=output), check)
-            if told == check:
-                return True
-            act = self._say if told == msgspec.structs.replace(check, output=output) else self._tell
-            try:
-                if await act(key, check, told):
-                    return True
-            except ClientError:  # its lease ended just now: the next time it gets another
-                continue
-        refuse(_RESTLESS, 500)
-
-    async def _renewed(self, check: CheckRecord) -> int:
-        """The lease that the check lives on, renewed; 0 when it has none any more."""
-        alive = self._store().key(_alive(check))
-        if not check.lease or alive is None or alive.lease != check.lease:
-            return 0
-        try:
-            await self._renew(check.lease)
-        except NotFound:
-            return 0
-        return check.lease
-
-    async def _say(self, key: str, seen: CheckRecord, told: CheckRecord) -> bool:
-        """Put the output of a check that is as it was: a heartbeat, which wakes nobody who waits."""
-        unmoved = Compare(key, "revision", "==", seen.modify)
-        return await self._keys([Put(names.output(key), told.output.encode())], (unmoved,))
-
-    async def _tell(self, key: str, seen: CheckRecord, told: CheckRecord) -> bool:
-        """Put the check as it is now, unless it moved since it was seen; then its service."""
-        ops: list[TxnOp] = [*_puts(told), Delete(names.output(key))]
-        if not told.lease:
-            ops.append(Delete(_alive(told)))
-        if not await self._keys(ops, (Compare(key, "revision", "==", seen.modify),)):
-            return False
-        await self.settle(told)
+            self._delete_check(check)
         return True
 
-    async def expire(self, key: str) -> None:
-        """A check whose life has ended becomes critical, unless somebody has passed it meanwhile."""
-        check = self._look().check_at(key)
-        if check is None or check.kind != "ttl" or check.status == "critical":
-            return
-        alive = self._store().key(_alive(check))
-        if alive is not None and alive.lease == check.lease:
-            return
-        told = msgspec.structs.replace(check, status="critical", output=EXPIRED, lease=0)
-        await self._tell(key, check, told)
+    # Instances
 
-    async def condemn(self, check: CheckRecord) -> bool:
-        """Whether a check is still as it was seen: then it takes no report any more, and its service may go."""
-        itself = _puts(check)[0]  # put anew, so that a report that has been decided on it fails
-        ops = (itself, Delete(names.key(names.CHECK_IDS, check.node, check.id)))
-        return await self._keys(ops, (Compare(itself.key, "revision", "==", check.modify),))
+    def finish(self) -> None:
+        """Plan the status and weight of the affected instances. Those of a node are added while the plan has space."""
+        for label, instance in sorted(self.affected):
+            if label:
+                self._reconcile(label, instance)
+        for label, node in sorted(self.affected):
+            if not label and node != names.NODE:
+                self._reconcile_node(node)
 
-    async def settle(self, check: CheckRecord) -> None:
-        """Bring the instances that a check is about in step with their checks."""
-        await self.settle_at(check.label, check.instance)
-
-    async def settle_at(self, label: str, instance: str) -> None:
-        """The same of one instance or, without a label, of all that are on the node ``instance``.
-
-        It is looked at again after each write: of two who settle at once the later one sees what both have told.
-        """
-        for _ in range(REPEATS_MAX):
-            if not await self._settled(label, instance):
+    def _reconcile_node(self, node: str) -> None:
+        node_checks = self._node_checks(node)
+        scratch = Book(self.plan.store)  # instances that stay as they are must not fill the plan with guards
+        for record in self._services_of(node):
+            if self.plan.full and not self.plan.empty:
                 return
+            if scratch._instance_change(record, node_checks) is not None:
+                self._reconcile(record.label, names.instance_id(node, record.id))
 
-    async def _settled(self, label: str, instance: str) -> bool:
-        """Whether something was written."""
-        directory = self._look()
-        if label:
-            record = directory.record(instance, label)
-            entries = [] if record is None else [directory.entry(record)]
-        else:
-            entries = [] if instance == names.NODE else [*directory.of_node(instance)]
-        wrote = False
-        for entry in entries:
-            if entry is not None and entry.record is not None:
-                wrote = await self._judged(entry, entry.record, directory.counting(entry)) or wrote
-        return wrote
+    def _reconcile(self, label: str, instance: str) -> None:
+        record = self._service_at(label, instance)
+        if record is not None and (change := self._instance_change(record, self._node_checks(record.node))):
+            self.plan.change(change)
 
-    async def _judged(self, entry: Entry, record: ServiceRecord, checks: Sequence[CheckRecord]) -> bool:
-        """Whether the instance was another than its checks say."""
-        spec = entry.instance.spec
-        status, weight = _status(entry, checks), _weight(record, checks)
-        if spec.weight != weight:
-            told = msgspec.structs.replace(spec, status=status, weight=weight)
-            with contextlib.suppress(PreconditionFailed):  # it is looked at again
-                await self._write(_permanent(told, entry.instance.mod_revision))
-        elif spec.status != status:
-            await self._write(SetStatus(spec.namespace, spec.service, spec.id, status))
-        else:
-            return False
-        return True
+    def _node_checks(self, node: str) -> list[CheckRecord]:
+        """Return the checks that count for all services of a node. The agent's do not: it stands for many hosts."""
+        return [] if node == names.NODE else list(map(self._current, self._checks_of("", node)))
 
-
-def _status(entry: Entry, checks: Iterable[CheckRecord]) -> model.Status:
-    """What its checks say, but whom somebody drained by ``/api/v1`` stays so until he is called ready there."""
-    return "draining" if entry.instance.spec.status == "draining" else instance_status(checks)
+    def _instance_change(
+        self, record: ServiceRecord, node_checks: Sequence[CheckRecord]
+    ) -> Register | SetStatus | None:
+        """Return the command that makes an instance match its registration and checks. A drain stays in force."""
+        where = (record.label, names.instance_id(record.node, record.id))
+        stored = self.plan.instance(*where)
+        spec = self._specs.get(where, stored.spec if stored else None)
+        if spec is None:
+            return None
+        checks = [*map(self._current, self._checks_of(*where)), *node_checks]
+        status = "draining" if stored and stored.spec.status == "draining" else instance_status(checks)
+        weight = record.warning if any(check.status == "warning" for check in checks) else record.passing
+        spec = replace(spec, status=status, weight=weight)
+        if stored is None or replace(stored.spec, status=status) != spec or (stored.lease and where in self._specs):
+            return Register(spec, status_given=True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0)
+        return None if stored.spec.status == status else SetStatus(names.NAMESPACE, *where, status)
 
 
-def _as_it_was(check: CheckRecord, old: CheckRecord | None) -> CheckRecord:
-    return check if old is None else msgspec.structs.replace(check, status=old.status, output=old.output)
-
-
-def _weight(record: ServiceRecord, checks: Iterable[CheckRecord]) -> int:
-    return record.warning if any(one.status == "warning" for one in checks) else record.passing
-
-
-def _permanent(spec: Instance, if_revision: int | None = None) -> Register:
-    """Its checks decide how long it lives, no lease."""
-    return Register(
-        instance=spec, status_given=True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=new_lease_id(),
-        if_revision=if_revision,
-    )  # fmt: skip
+def _needs_lease(check: CheckRecord) -> bool:
+    return check.kind == "ttl" and check.status != "critical"
 
 
 def _alive(check: CheckRecord) -> str:
     return names.key(names.ALIVE, check.label, check.instance, check.id)
 
 
-def _puts(check: CheckRecord) -> list[Put]:
-    """What a check is in keys: itself, the way to it by its id, and its life if it has one."""
-    where = key_of(check)
-    stored = encode(msgspec.structs.replace(check, create=1, modify=1))
-    found = [Put(where, stored), Put(names.key(names.CHECK_IDS, check.node, check.id), where.encode())]
-    return [*found, Put(_alive(check), b"", check.lease)] if check.lease else found
+def _pointer(check: CheckRecord) -> str:
+    return names.key(names.CHECK_IDS, check.node, check.id)
 
 
-def _deletes(check: CheckRecord) -> list[TxnOp]:
-    key = key_of(check)
-    keys = (key, names.key(names.CHECK_IDS, check.node, check.id), _alive(check), names.output(key))
-    return [Delete(key) for key in keys]
-
-
-# Who may write it
-
-
-def touched(command: Command) -> Iterator[What]:
-    """What a command of this book changes, for who must have a right to it."""
-    match command:
-        case Register():
-            yield of_service(command.instance.service)
-        case Deregister() | SetStatus():
-            yield of_service(command.service)
-        case Txn():
-            yield from {what for op in command.then if (what := _kept(op.key)) is not None}
-
-
-def of_service(label: str) -> What:
-    """A service, or without a label what is of a node and so of all on it."""
-    return What(names.NAMESPACE, label or None)
-
-
-def _kept(key: str) -> What | None:
-    """What a key is about; ``None`` for ways to something by its id, which is always written with it."""
-    for prefix in (names.SERVICES, names.CHECKS, names.ALIVE, names.OUTPUTS):
-        if key.startswith(prefix):
-            return of_service(names.parts(key, prefix)[0])
-    return of_service("") if key.startswith(names.NODES) else None
+def _encoded(check: CheckRecord) -> bytes:
+    return encode(replace(check, create=1, modify=1))

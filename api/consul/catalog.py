@@ -11,7 +11,8 @@ from aiohttp import web
 
 from discovery import topics
 from discovery.api.consul import forms, names
-from discovery.api.consul.agent import book
+from discovery.api.consul.agent import writer
+from discovery.api.consul.book import Book
 from discovery.api.consul.directory import (
     ABOUT_NODES,
     ABOUT_SERVICES,
@@ -136,19 +137,19 @@ async def register(ask: Ask) -> web.Response:
     form = None
     if fields.get("service"):
         form = forms.service(node.name, _object(fields["service"], "Service"), node.address, catalog=True)
-    writer = book(ask)
-    checks = [one for one in (fields.get("check"), *forms.items(fields, "Checks")) if one]
-    judged = [(one, _owner(ask, node.name, one, form)) for one in map(_check, checks)]
-    records = [forms.check(node.name, one, owner) for one, owner in judged]
-    if not fields.get("skipnodeupdate") or Directory.of(ask).node(node.name) is None:
-        await writer.put_node(node)
-    own = [one for one in records if form is not None and one.service_id == form.record.id]
-    for record in records:
-        if record not in own:
-            await writer.put_check(record, keep=False)
-    if form is not None:  # last and in one step, so that it never stands in DNS before it is known to be well
-        given = {one.id: one for one in (*form.checks, *own)}
-        await writer.put_service(msgspec.structs.replace(form, checks=tuple(given.values())), keep=False)
+    given = [_check(one) for one in (fields.get("check"), *forms.items(fields, "Checks")) if one]
+
+    def operation(book: Book) -> None:
+        book.put_node(node, update=not fields.get("skipnodeupdate"))
+        records = [forms.check(node.name, one, _owner(book, node.name, one, form)) for one in given]
+        checks = {check.id: check for check in (*(form.checks if form else ()), *records)}
+        if form is None:
+            for check in checks.values():
+                book.put_check(check, keep=False)
+        else:
+            book.put_service(msgspec.structs.replace(form, checks=tuple(checks.values())), keep=False)
+
+    await writer(ask).request(operation)
     return ask.told(True)
 
 
@@ -162,14 +163,14 @@ def _check(value: object) -> Mapping[str, Any]:
     return _object(value, "Check")
 
 
-def _owner(ask: Ask, node: str, check: Mapping[str, Any], form: forms.Service | None) -> ServiceRecord | None:
+def _owner(book: Book, node: str, check: Mapping[str, Any], form: forms.Service | None) -> ServiceRecord | None:
     """The service that a check is of: the one registered with it, or one that is there."""
     id = text_of(check, "ServiceID")
     if not id:
         return None
     if form is not None and form.record.id == id:
         return form.record
-    record = Directory.of(ask).find(node, id)
+    record = book.service(node, id)
     if record is None:
         refuse(f'ServiceID "{id}" does not exist', 404)
     return record
@@ -181,17 +182,22 @@ async def deregister(ask: Ask) -> web.Response:
     node, service, check = (text_of(fields, name) for name in ("Node", "ServiceID", "CheckID"))
     if not node:
         refuse("Must provide node")
-    directory, writer = Directory.of(ask), book(ask)
-    if service:
-        record = directory.find(node, service)
-        if record is not None:
-            await writer.remove_service(record)
-    elif check:
-        found = directory.check(node, check)
-        if found is not None:
-            await writer.remove_check(found[1])
-    elif node == names.NODE:
+    if node == names.NODE and not (service or check):
         refuse(f"Node {node} is the registry's own: deregister its services")
-    else:
-        await writer.remove_node(node)
+
+    def operation(book: Book) -> None:
+        if service:
+            if record := book.service(node, service):
+                book.remove_service(record)
+            else:
+                book.confirm_absent(f'service ID "{service}"')
+        elif check:
+            if found := book.check(node, check):
+                book.remove_check(found)
+            else:
+                book.confirm_absent(f'check ID "{check}"')
+        else:
+            book.remove_node(node)
+
+    await writer(ask).request(operation)
     return ask.told(True)

@@ -24,7 +24,7 @@ SERVICES: Final = "consul/service/"
 SERVICE_IDS: Final = "consul/service-id/"
 CHECKS: Final = "consul/check/"
 CHECK_IDS: Final = "consul/check-id/"
-ALIVE: Final = "consul/alive/"
+ALIVE: Final = consul.ALIVE
 OUTPUTS: Final = "consul/says/"  # no longer than CHECKS: what fits there fits here
 SESSIONS: Final = "consul/session/"
 LOCKS: Final = "consul/lock/"
@@ -49,6 +49,11 @@ def instance_id(node: str, id: str) -> str:
     digest = consul.digest(f"{node}/{id}")
     kept = _UNFIT_ID.sub("-", text)[: limits.INSTANCE_ID_CHARS_MAX - len(digest) - 1]
     return f"{kept}-{digest}"
+
+
+def service_ids(node: str) -> str:
+    """Return a key prefix that covers the service IDs of a catalog node, and possibly those of similar node names."""
+    return SERVICE_IDS + instance_id(node, "").rpartition("-")[0]
 
 
 def escape(part: str) -> str:

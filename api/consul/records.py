@@ -180,6 +180,14 @@ def read(found: KeyRecord, kind: type[_Held]) -> _Held | None:
     return msgspec.structs.replace(record, create=found.create_revision, modify=found.mod_revision)
 
 
+def service_at(label: str, instance: str, found: KeyRecord | None) -> ServiceRecord | None:
+    """Decode the service record of an instance; ``None`` if it is absent, invalid or belongs to another instance."""
+    record = None if found is None else decode(found.value, ServiceRecord)
+    if record is None or (record.label, names.instance_id(record.node, record.id)) != (label, instance):
+        return None
+    return record
+
+
 def key_of(check: CheckRecord) -> str:
     """Where a check is kept."""
     return names.key(names.CHECKS, check.label, check.instance, check.id)

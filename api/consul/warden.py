@@ -15,16 +15,16 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Protocol
 
-from discovery.api.consul import names
+from discovery import levels
+from discovery.api.consul import names, writer
 from discovery.api.consul.book import Book
 from discovery.api.consul.directory import Directory
+from discovery.api.consul.records import CheckRecord, ServiceRecord
 from discovery.api.consul.wardship import Wardship
 from discovery.command import Command, TxnDone, Written
 from discovery.consensus import Leadership
 from discovery.errors import ClientError, RegistryError
-from discovery.model import Group, Instance, InstanceRecord, Lease
-from discovery.raft.types import RaftStatus
-from discovery.store import Store
+from discovery.model import Group, Instance, InstanceRecord
 from discovery.waiting import Waiting
 
 log: Final = logging.getLogger(__name__)
@@ -36,21 +36,11 @@ AT_ONCE: Final = 32  # keys looked at in one turn of the loop, some 2 ms, or wri
 ACTOR: Final = "consul"
 
 
-class Registry(Protocol):
+class Registry(writer.Registry, Protocol):
     """What the warden asks of ``discovery.registry.Registry``."""
 
-    store: Store
     lead: Leadership
     waiting: Waiting
-
-    async def write(self, command: Command, *, actor: str = "") -> Written | TxnDone:
-        """Apply a command through Raft."""
-
-    async def renew_lease(self, id: int) -> Lease:
-        """Renew one lease."""
-
-    def status(self) -> RaftStatus:
-        """Raft, for who the members are."""
 
 
 class Warden:
@@ -67,12 +57,14 @@ class Warden:
         self._critical: dict[str, tuple[int, float, float]] = {}
         self._term = 0
         self._wake = asyncio.Event()
-        self._book = Book(lambda: registry.store, self._write, registry.renew_lease, self._look)
         self._sessions = Wardship(lambda: registry.store, self._write, self._look)
         registry.waiting.followers.append(self)
 
     async def _write(self, command: Command) -> Written | TxnDone:
         return await self._registry.write(command, actor=ACTOR)
+
+    def _writer(self) -> writer.Writer:
+        return writer.Writer(self._registry, ACTOR)
 
     def _look(self) -> Directory:
         return Directory(self._registry.store, self._registry.status().members)
@@ -198,10 +190,10 @@ class Warden:
         """Whoever told of a check, or took it away, may have died before its services were in step."""
         prefix = names.CHECKS if key.startswith(names.CHECKS) else names.SERVICES
         label, instance, *_ = [*names.parts(key, prefix), ""]
-        await self._book.settle_at(label, instance)
+        await self._writer().run(lambda book: book.affected.add((label, instance)))
 
     async def _judge(self, key: str) -> None:
-        await self._book.expire(key)
+        await self._writer().run(lambda book: book.expire(key))
         check = self._look().check_at(key)
         if check is None or check.status != "critical" or not check.deregister_after_ms or not check.label:
             self._critical.pop(key, None)
@@ -221,11 +213,23 @@ class Warden:
             self._critical.pop(key, None)
             return
         record = self._look().record(check.instance, check.label)
-        if record is not None:
-            if not await self._book.condemn(check):
-                return  # somebody told of it just now: it is judged again
-            seconds = check.deregister_after_ms / 1000
-            detail = f"check {check.id} critical for {seconds:g} s: {check.output}"
+        if record is None or await self._deregister(record, check):
+            self._critical.pop(key, None)  # only now: what could not be written is tried again
+
+    async def _deregister(self, record: ServiceRecord, check: CheckRecord) -> bool:
+        """Remove a service unless its critical check has changed meanwhile; return whether it was removed."""
+        detail = f"check {check.id} critical for {check.deregister_after_ms / 1000:g} s: {check.output}"
+        fenced = self._registry.status().level < levels.ATOMIC
+        if fenced and not await self._writer().run(lambda book: book.fence(check)):
+            return False
+
+        def remove(book: Book) -> bool:
+            due = fenced or book.unchanged(check)
+            if due:
+                book.remove_service(record, "check_failed", detail)
+            return due
+
+        removed = await self._writer().run(remove)
+        if removed:
             log.info("service %s of Consul's API goes: %s", record.id, detail)
-            await self._book.remove_service(record, "check_failed", detail)
-        self._critical.pop(key, None)  # only now: what could not be written is tried again
+        return removed

@@ -17,7 +17,7 @@ import msgspec
 import pytest
 import uvloop
 
-from discovery import errors, limits
+from discovery import errors, levels, limits
 from discovery.api import Settings, make_app, serve
 from discovery.api.server import Server
 from discovery.command import Command, Failure, Found, Idempotency, Meta, TxnDone, Written, encode
@@ -87,6 +87,7 @@ class StandIn:
             workers=lambda: [(0, 0, True), (1, None, False)],
         )
         self.index = 0
+        self.apply_level = levels.LEVEL
         self.now_ms = START_MS
         self.failure: errors.RegistryError | None = None
         self.shown = (True, list[str]())
@@ -100,7 +101,7 @@ class StandIn:
 
     def _apply(self, data: bytes) -> Any:
         self.index += 1
-        outcome = self.store.apply(data, Meta(self.index, 1, self.now_ms))
+        outcome = self.store.apply(data, Meta(self.index, 1, self.now_ms, self.apply_level))
         if outcome.group is not None:
             self.waiting.applied(outcome.group)
         return outcome.result
@@ -290,6 +291,15 @@ def bound_socket() -> socket.socket:
 def registry() -> StandIn:
     """The registry behind the API."""
     return StandIn()
+
+
+@pytest.fixture(params=[levels.ATOMIC - 1, levels.LEVEL], ids="level{}".format)
+def level(request: pytest.FixtureRequest, registry: StandIn, monkeypatch: pytest.MonkeyPatch) -> int:
+    """Run a test with and without the Batch command."""
+    status = registry.status
+    monkeypatch.setattr(registry, "status", lambda: msgspec.structs.replace(status(), level=request.param))
+    registry.apply_level = request.param
+    return request.param
 
 
 @contextlib.asynccontextmanager

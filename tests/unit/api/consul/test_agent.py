@@ -10,6 +10,8 @@ import pytest
 
 from discovery.command import Evict, Txn, encode
 
+pytestmark = pytest.mark.usefixtures("level")
+
 WEB = {"Name": "web", "ID": "web-1", "Address": "10.0.0.7", "Port": 8080, "Tags": ["v1"], "Meta": {"version": "2"}}
 NATIVE = "/api/v1/namespaces/default/services/web/instances"
 

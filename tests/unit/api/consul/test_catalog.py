@@ -9,6 +9,8 @@ import pytest
 
 from discovery.model import InstanceRecord
 
+pytestmark = pytest.mark.usefixtures("level")
+
 NATIVE = "/api/v1/namespaces/default/services/web/instances"
 ROUTER = {
     "Node": "router",

@@ -9,10 +9,12 @@ from urllib.parse import quote
 
 import pytest
 
-from discovery import errors
+from discovery import errors, levels
 from discovery.api.consul import names
 from discovery.api.consul.warden import AT_ONCE, Warden
-from discovery.command import Deregister, Evict, Register, SetStatus, Txn, encode
+from discovery.command import Batch, Deregister, Evict, Register, SetStatus, Txn, encode
+
+pytestmark = pytest.mark.usefixtures("level")
 
 NATIVE = "/api/v1/namespaces/default/services/web/instances"
 PASS = "/v1/agent/check/pass/c"
@@ -49,12 +51,12 @@ def expire(registry: Any) -> None:
 
 
 def interrupt(registry: Any, kind: type, act: Any) -> None:
-    """Let ``act`` come in between, just before the first command of a kind."""
+    """Let ``act`` come in between, just before the first batch or command of a kind."""
     write = registry.write
     done: list[int] = []
 
     async def interrupted(command: Any, **more: Any) -> Any:
-        if isinstance(command, kind) and not done:
+        if isinstance(command, kind | Batch) and not done:
             done.append(1)
             await act()
         return await write(command, **more)
@@ -125,7 +127,11 @@ async def test_a_removal_that_failed_is_tried_again(
     assert (await client.ask("GET", f"{NATIVE}/web-1")).status == 404
 
 
-@pytest.mark.parametrize(("before", "answer"), [(Txn, 200), (Deregister, 404)])
+@pytest.mark.parametrize(
+    ("level", "before", "answer"),
+    [(levels.EXACT, Txn, 200), (levels.EXACT, Deregister, 404), (levels.ATOMIC, Batch, 200)],
+    indirect=["level"],
+)
 async def test_a_pass_that_is_taken_saves_its_service_at_the_last_moment(
     client: Any, registry: Any, warden: Warden, now: list[float], before: type, answer: int
 ) -> None:
@@ -179,6 +185,7 @@ OF_NODE = {"Node": "router", "Address": "192.0.2.1"}
 BAD = {"CheckID": "ping", "Name": "ping", "Status": "critical"}
 
 
+@pytest.mark.parametrize("level", [levels.EXACT], indirect=True)
 @pytest.mark.parametrize("elected", [False, True])
 @pytest.mark.parametrize("lost", [False, True])
 async def test_a_check_of_a_node_that_came_or_went_half_way_is_made_good(
@@ -224,7 +231,8 @@ async def test_who_registers_while_a_pass_comes_in_does_not_undo_it(client: Any,
         await client.ask("PUT", PASS)
 
     interrupt(registry, Register, passed)
-    await register(client)
+    moved = {"Name": "web", "ID": "web-1", "Address": "10.0.0.8", "Check": {"CheckID": "c", "TTL": "10s"}}
+    assert (await client.ask("PUT", "/v1/agent/service/register", moved)).status == 200
     assert (await checks(client), await status(client)) == ({"c": "passing"}, "ready")
 
 
@@ -239,6 +247,7 @@ async def test_who_registers_while_a_check_fails_does_not_revive_it(client: Any,
     assert (await checks(client), await status(client)) == ({"c": "critical"}, "not_ready")
 
 
+@pytest.mark.parametrize("level", [levels.EXACT], indirect=True)
 async def test_who_settles_late_sees_what_was_told_meanwhile(client: Any, registry: Any) -> None:
     await register(client)
     await client.ask("PUT", PASS)
