@@ -22,7 +22,7 @@ from aiohttp import HttpVersion10, HttpVersion11, hdrs, web
 from multidict import istr
 
 from discovery import limits
-from discovery.api import blocking, problem
+from discovery.api import blocking, budget, problem
 from discovery.api.accepting import listeners
 from discovery.api.access import audited, gate
 from discovery.api.body import Bodies, read_body
@@ -33,18 +33,19 @@ from discovery.api.consul.frame import TEXT, problem_text
 from discovery.api.elsewhere import Where, passed_on
 from discovery.api.guard import Guard, Rate
 from discovery.api.listed import Lists
-from discovery.api.problem import BadRequest
+from discovery.api.problem import BadRequest, ReadRejected
 from discovery.api.reading import Reading
 from discovery.api.route import Endpoint, Route, Router
 from discovery.api.routes import ROUTES
 from discovery.api.server import Connection, Server
 from discovery.api.sharing import Sharing
+from discovery.api.transfers import Transfers, is_large
 from discovery.api.watching import Watching
 from discovery.api.whole import Heads, is_plain
 from discovery.api.zipped import Zipper
 from discovery.checks.allowed import Allowed
 from discovery.errors import Forbidden, MethodNotAllowed, NotFound, RegistryError, Unauthorized
-from discovery.metrics import Exposition, HttpCounters, Streams
+from discovery.metrics import Exposition, HttpCounters, ReadCounts, Streams
 from discovery.model import Token
 
 log: Final = logging.getLogger(__name__)
@@ -107,7 +108,9 @@ class App:
         self._asked: object = None  # what the beginning of the last answer of :meth:`told` was made from
         self._begun = ""
         self.lists: Final = Lists()
-        self.sharing: Final = Sharing(registry.waiting, now, self._heads)
+        self.sharing: Final = Sharing(registry.waiting, lambda: registry.store.revision, now, self._heads)
+        self.transfers: Final = Transfers()
+        self._reads_rejected = 0
         self._reading: Final = Reading(self.sharing, Zipper(), self._heads)
         self.watching: Final = Watching(registry, settings.zone, now)
         self.counters: Final = HttpCounters()
@@ -141,6 +144,7 @@ class App:
                 route = found[0].name
                 response = await self._answer(request, found[0], found[1], query)
         except RegistryError as error:
+            self._reads_rejected += isinstance(error, ReadRejected)
             response = self._refused(request, error)
         except Exception as error:
             log.exception("defect in a handler: report it", extra={"route": route})
@@ -187,14 +191,19 @@ class App:
             if self._gate is not None:
                 await self._gate.admit(call, endpoint)
             if endpoint.kind in ("read", "follow"):
-                return await self._reading.answer(call, endpoint)
-            if endpoint.kind == "write":
-                await self._body(call, endpoint)
-            response = await endpoint.handler(call)
+                response = await self._reading.answer(call, endpoint)
+            else:
+                if endpoint.kind == "write":
+                    await self._body(call, endpoint)
+                elif route.name == "metrics":
+                    await budget.turn(route.name)
+                response = await endpoint.handler(call)
         except (Unauthorized, Forbidden) as error:
             if self._gate is not None:
                 self._gate.tell(call, error)
             raise
+        if endpoint.right == "read" and method != "HEAD" and is_large(response):
+            return await self.transfers.send(request, response)
         return response
 
     def _no_route(self, method: str, path: str) -> web.Response:
@@ -299,6 +308,11 @@ class App:
     def waiting_count(self) -> int:
         """Requests that wait for changes, watches among them."""
         return self.followers.count
+
+    @property
+    def reads(self) -> ReadCounts:
+        """The numbers of queued, shared and rejected reads."""
+        return ReadCounts(self.sharing.queued, self.sharing.shared, self._reads_rejected)
 
     @property
     def watch_count(self) -> int:

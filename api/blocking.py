@@ -30,12 +30,6 @@ class Followers:
         self.count = 0
         self.refused = 0
         self._clients: dict[str, int] = {}
-        self._turns: Final = asyncio.Semaphore(limits.WOKEN_ANSWERS_MAX)
-
-    async def turn(self) -> None:
-        """Return when it is the turn of one who was woken: so many in one turn of the loop make their answers."""
-        async with self._turns:
-            await asyncio.sleep(0)
 
     @contextlib.contextmanager
     def counted(self, client: str) -> Iterator[None]:

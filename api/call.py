@@ -105,9 +105,6 @@ class Followers(Protocol):
     def counted(self, client: str) -> AbstractContextManager[None]:
         """One more of ``client`` within the block. Raises Overloaded."""
 
-    async def turn(self) -> None:
-        """Return when one who was woken may make his answer."""
-
 
 class Sender(Protocol):
     """What a call needs of the application."""

@@ -20,11 +20,12 @@ import msgspec
 from aiohttp import web
 
 from discovery import limits
-from discovery.api import codec
+from discovery.api import budget, codec
 from discovery.api.assignment import TYPE, Wanted, assignment, parse
 from discovery.api.call import JSON, Call
 from discovery.api.paging import in_slices
 from discovery.api.schema import Body
+from discovery.api.sharing import Told
 from discovery.errors import TooLarge, Unavailable
 from discovery.rights import What
 from discovery.store import Store
@@ -43,9 +44,24 @@ _FIELDS: Final = msgspec.json.schema(_Request)["$defs"]["_Request"]["properties"
 REQUEST: Final = Body({}, more={"properties": _FIELDS, "additionalProperties": True})
 
 
-async def endpoints(call: Call) -> web.Response:
+async def endpoints(call: Call) -> web.StreamResponse:
     """``POST /v3/discovery:endpoints``."""
-    request = _request(call.body)
+    request, sharing = _request(call.body), call.app.sharing
+    key = ("envoy", request.version_info, *request.resource_names, call.access)
+    try:
+        made = await sharing.admit(call.request, lambda: key)
+    except Told as told:
+        return told.response
+    try:
+        call.app.still(call)
+        response = await _response(call, request)
+        await sharing.tell(made, response, 0, call.request)
+        return response
+    finally:
+        sharing.leave(made)
+
+
+async def _response(call: Call, request: _Request) -> web.Response:
     store = call.store
     if not store.history:
         raise Unavailable("this node knows no cluster yet: keep the endpoints you have, and ask again")
@@ -82,6 +98,7 @@ async def _resources(store: Store, wanted: dict[Wanted, str]) -> list[msgspec.Ra
                 f"the answer would pass {limits.ENVOY_ANSWER_BYTES_MAX} bytes: ask for fewer services at once"
             )
         found.append(msgspec.Raw(data))
+        await budget.checkpoint()
     return found
 
 

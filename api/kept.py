@@ -1,9 +1,9 @@
 """Connections that clients keep: one task answers request after request, as long as they are usual ones.
 
-aiohttp makes a task for each request, so that context variables do not leak; we have none, and the task with its two
-turns of the loop costs a heartbeat more than the renewal does. Whatever is unusual (a malformed head, a body that is
-still under way, pipelining, an upgrade) is left in the queue for aiohttp's own loop. This rests on private names of
-aiohttp, whose version is pinned for that (``docs/decisions/033``).
+aiohttp makes a task for each request, so that context variables do not leak. Our only one is the read ticket, which
+each read replaces, and the task with its two turns of the loop costs a heartbeat more than the renewal does. Whatever
+is unusual (a malformed head, a body that is still under way, pipelining, an upgrade) is left in the queue for aiohttp's
+own loop. This rests on private names of aiohttp, whose version is pinned for that (``docs/decisions/033``).
 """
 
 from __future__ import annotations

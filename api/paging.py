@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from typing import Final, TypeVar
@@ -10,12 +9,14 @@ from typing import Final, TypeVar
 import msgspec
 
 from discovery import limits
+from discovery.api import budget
 from discovery.api.call import Call
 from discovery.api.codec import decimal
 
 _Item = TypeVar("_Item")
-SLICE: Final = 200  # about a millisecond of work: a heartbeat takes some ten turns of the loop
+SLICE: Final = 200  # native list items that take about a millisecond to format
 LOOKED_AT: Final = 1_000  # things that are passed over: the same
+CHECKPOINT_ITEMS: Final = 32  # the same for the most expensive items, those of Consul's health lists
 PAGE_QUERY: Final = frozenset({"limit", "after"})
 
 
@@ -49,15 +50,15 @@ def only(names: Iterable[str], wanted: Callable[[str], bool]) -> Iterator[str | 
 
 
 async def in_slices(items: Iterable[_Item | None]) -> AsyncIterator[_Item]:
-    """The same items, with a turn of the loop after each :data:`SLICE`: others wait for a millisecond, not for all.
+    """Yield the same items, pausing whenever the read budget of this loop turn is used up.
 
     ``None`` is no item: much was looked at for it.
     """
     for number, item in enumerate(items, 1):
         if item is not None:
             yield item
-        if item is None or number % SLICE == 0:
-            await asyncio.sleep(0)
+        if item is None or number % CHECKPOINT_ITEMS == 0:
+            await budget.checkpoint()
 
 
 def len_of_nothing(_: object) -> int:
@@ -80,7 +81,7 @@ async def cut(
     total = 0
     for item in items:
         if item is None:
-            await asyncio.sleep(0)
+            await budget.checkpoint()
             continue
         total += size(item)
         if found and (len(found) == limit or total > limits.LIST_BYTES_MAX):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from discovery.api.codec import encode, shown
-from discovery.errors import ClientError, RegistryError, Unauthorized
+from discovery.errors import ClientError, Overloaded, RegistryError, Unauthorized
 
 CONTENT_TYPE: Final = "application/problem+json"
 
@@ -32,6 +32,10 @@ class ExpectationFailed(ClientError):
     """An ``Expect`` header other than ``100-continue`` (RFC 9110 section 10.1.1)."""
 
     code, title, status = "expectation_failed", "Expectation failed", 417
+
+
+class ReadRejected(Overloaded):
+    """A read that was shed under load. Every API answers it with 503 and ``Retry-After``."""
 
 
 def body(error: RegistryError) -> bytes:

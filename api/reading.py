@@ -6,19 +6,17 @@ by one change; the first of them has the answer made, and the others get the sam
 
 from __future__ import annotations
 
-import asyncio
 import re
 from typing import Final
 
 from aiohttp import hdrs, web
 
-from discovery import limits
 from discovery.api import blocking
-from discovery.api.call import INDEX, Call
+from discovery.api.call import BYTES, INDEX, Call
 from discovery.api.codec import refuse
 from discovery.api.route import Endpoint
-from discovery.api.server import Connection
 from discovery.api.sharing import Key, Sharing, Told
+from discovery.api.transfers import is_large
 from discovery.api.whole import Heads, is_shared, is_whole
 from discovery.api.zipped import Zipper
 from discovery.topics import index_of
@@ -33,7 +31,6 @@ class Reading:
         self._sharing: Final = sharing
         self._heads: Final = heads
         self._zipper: Final = zipper
-        self._making: Final = asyncio.Semaphore(limits.WOKEN_ANSWERS_MAX)
 
     async def answer(self, call: Call, endpoint: Endpoint) -> web.StreamResponse:
         """The answer to a read. Raises what the handler raises, and as :func:`discovery.api.blocking.wait` does."""
@@ -42,13 +39,12 @@ class Reading:
             waited = await self._fresh(call, endpoint, key)
             if endpoint.tagged and (same := self._unchanged(call, endpoint)) is not None:
                 return same
-            if waited and key is not None:
-                return await self._shared(call, endpoint, key)
+            response = await self._admitted(call, endpoint, waited and not call.strong)
         except Told as told:
             return told.response
-        call.brief = not waited and is_shared(call.request)
-        response = await (self._in_turn if waited else self._read)(call, endpoint)
-        return self._heads.of(response) if is_whole(response) and is_shared(call.request) else response
+        if is_whole(response) and is_shared(call.request) and not is_large(response):
+            return self._heads.of(response)
+        return response
 
     async def _fresh(self, call: Call, endpoint: Endpoint, key: Key | None) -> bool:
         """Return when it is time to read: after a change, if it waits for one, and as fresh as asked; if it waited."""
@@ -67,10 +63,18 @@ class Reading:
             call.strong = True
         return waited
 
-    async def _in_turn(self, call: Call, endpoint: Endpoint) -> web.StreamResponse:
-        """As :meth:`_read`, for those that one change has woken: so many at once that others have their turn."""
-        async with self._making:
-            return await self._read(call, endpoint)
+    async def _admitted(self, call: Call, endpoint: Endpoint, woken: bool) -> web.StreamResponse:
+        """Build the response within the read budget, for identical reads too. Raises as ``Sharing.admit``."""
+        made = await self._sharing.admit(call.request, lambda: _key(call, endpoint), woken)
+        try:
+            call.app.still(call)
+            call.brief = made is None and is_shared(call.request)
+            response = await self._read(call, endpoint)
+            if made is not None:
+                await self._sharing.tell(made, response, int(response.headers.get(INDEX, 0)), call.request)
+            return response
+        finally:
+            self._sharing.leave(made)
 
     async def _read(self, call: Call, endpoint: Endpoint) -> web.StreamResponse:
         call.tagged = endpoint.tagged
@@ -92,23 +96,11 @@ class Reading:
             return None
         return call.app.respond(304, None, "", {**call.as_of(index), hdrs.ETAG: f'W/"{tag}"'})
 
-    # What others have been waiting for too
 
-    async def _shared(self, call: Call, endpoint: Endpoint, key: Key) -> web.StreamResponse:
-        connection = call.request.protocol
-        assert isinstance(connection, Connection)
-        made = await self._sharing.made(key, call.store.revision)
-        try:
-            response = await self._in_turn(call, endpoint)
-            if response.status == 200:
-                await self._sharing.tell(made, response, int(response.headers[INDEX]), connection)
-            return response
-        finally:
-            self._sharing.leave(made)
-
-
-def _key(call: Call, endpoint: Endpoint) -> Key:
-    """What makes an answer, but for what was waited for."""
+def _key(call: Call, endpoint: Endpoint) -> Key | None:
+    """Return all that a response depends on besides the state; ``None`` for HEAD and for streamed responses."""
+    if call.request.method != "GET" or endpoint.kind == "follow" or endpoint.media == BYTES:
+        return None
     query = sorted((name, repr(value)) for name, value in call.query.items() if name not in blocking.QUERY)
     headers = call.request.headers
     path = call.request.raw_path.partition("?")[0]

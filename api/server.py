@@ -72,13 +72,15 @@ def client_of(address: str) -> str:
 class Connection(Kept):
     """One client connection."""
 
-    __slots__ = ("follower", "head_bytes", "peer", "server", "stream")
+    __slots__ = ("follower", "head_bytes", "in_transfer", "peer", "queued", "server", "stream")
 
     def __init__(self, server: Server, **settings: Any) -> None:
         super().__init__(server, **settings)
         self.server: Final = server
         self.peer = ""
         self.head_bytes = 0
+        self.queued = False  # its request is a read that waits for the budget
+        self.in_transfer = False  # its response is counted by discovery.api.transfers
         self.follower: Follower | None = None
         self.stream: Stream | None = None
 
@@ -129,6 +131,11 @@ class Connection(Kept):
     def waits(self) -> bool:
         """Whether no request is being answered."""
         return self._current_request is None and not self._messages
+
+    def is_stalled(self) -> bool:
+        """Return whether the client has stopped reading its response."""
+        waiting = self.server.sending.get(self)
+        return waiting is not None and self.server.now() - waiting[0] > limits.READ_STALL_S_MAX
 
     def end_soon(self) -> None:
         """The answer to the next request is the last one."""
@@ -227,12 +234,12 @@ class Server(web.Server):
     def holding(self, connection: Connection) -> None:
         """An answer waits for its client; when all that wait are too much, those that wait longest are cut off."""
         assert connection.transport is not None
-        size = connection.transport.get_write_buffer_size()
+        size = 0 if connection.in_transfer else connection.transport.get_write_buffer_size()
         self.sending[connection] = (self.now(), size)
         self.sending_bytes += size
         while self.sending_bytes > limits.HTTP_SENDING_BYTES_MAX:
             self.refused += 1
-            next(iter(self.sending)).drop()
+            next(one for one, (_, held) in self.sending.items() if held).drop()
         self._watch()
 
     def took(self, connection: Connection) -> None:
@@ -250,7 +257,11 @@ class Server(web.Server):
         return True
 
     def _close_waiting(self, candidates: dict[Connection, None]) -> bool:
-        """Close the oldest whose head is not whole, else one whose body is not, else an idle one."""
+        """Reject a queued read, else close the oldest with an incomplete head, then body, else an idle one."""
+        if (reader := next((one for one in reversed(candidates) if one.queued), None)) is not None:
+            self.refused += 1
+            reader.refuse(Overloaded("too many connections are waiting for reads; retry later or use another node"))
+            return True
         for unfinished in (self.opening, self.receiving):
             victim = next((one for one in candidates if one in unfinished), None)
             if victim is not None:

@@ -1,4 +1,7 @@
-"""One answer for all who waited for the same: made once, written to all of them before anybody is asked anything new.
+"""Admit reads to the read budget, and build one response for identical reads.
+
+A read joins an identical one that is still queued. The response is then built after both arrived, so it is as fresh as
+one of its own: sharing cannot break read-your-writes or a consistent read.
 
 Thousands that wait for one thing are woken by one change. The first of them has the answer made; its bytes, head and
 all, go to everybody who sits with him. Their next questions are read only afterwards, some at a time: most of what a
@@ -9,21 +12,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
 import msgspec
 from aiohttp import web
 
 from discovery import limits
+from discovery.api import budget
+from discovery.api.problem import BadRequest, ReadRejected
 from discovery.api.server import Connection
-from discovery.api.whole import Heads, Whole, is_whole
+from discovery.api.transfers import is_large
+from discovery.api.whole import Heads, Whole, is_shared, is_whole
 from discovery.waiting import Waiting
 
 KEPT_S: Final = 0.5  # for which an answer is shared, as long as the revision does not move
 LET_GO_S: Final = 1.0
-TURN_S: Final = 0.003
 WRITES: Final = 200  # in a turn: they reach the kernel after it, each in some 0.01 ms
+_QUEUE_TIMEOUT: Final = "timed out waiting for other reads on this node; retry later or use another node"
 
 Key = tuple[object, ...]
 """What makes an answer, but for what was waited for."""
@@ -32,7 +38,7 @@ Key = tuple[object, ...]
 class Told(Exception):
     """Who waited has his answer: ``response`` ends the request."""
 
-    def __init__(self, response: Whole) -> None:
+    def __init__(self, response: web.StreamResponse) -> None:
         super().__init__()
         self.response = response
 
@@ -49,31 +55,61 @@ class Seat:
         self.told = False
 
 
+class _Result(msgspec.Struct, frozen=True):
+    """A finished response. ``raw`` is its head and body, if they fit a single write."""
+
+    status: int
+    headers: Mapping[str, str]
+    body: bytes | None
+    raw: bytes | None
+
+    def response(self, request: web.BaseRequest) -> web.StreamResponse:
+        if self.raw is not None and is_shared(request):
+            return Whole(self.raw, self.status)
+        return web.Response(status=self.status, headers=self.headers, body=self.body)
+
+
 class Made(msgspec.Struct):
-    """An answer that is shared.
+    """A response that one request builds for all identical ones.
 
     Args:
-        until: monotonic seconds.
-        whole: comes to the bytes of the whole answer, ``None`` when it cannot be shared.
+        result: resolves to ``None`` if there is no response to share.
+        woken: a change has woken a blocking query for it, so others are likely to follow.
+        revision: of the state when building started; ``None`` while it is queued.
+        until: monotonic seconds until which woken blocking queries may still use it.
+        joined: other requests wait for it.
+        rejected: it was queued for too long.
     """
 
     key: Key
-    revision: int
-    until: float
-    whole: asyncio.Future[bytes | None]
+    result: asyncio.Future[_Result | None]
+    woken: bool
+    revision: int | None = None
+    until: float = float("inf")
+    joined: bool = False
+    rejected: bool = False
     size: int = 0
 
 
 class Sharing:
-    """Who waits for the same, and what they are told; one for each node."""
+    """The queued and shared reads of one node.
 
-    def __init__(self, waiting: Waiting, now: Callable[[], float], heads: Heads) -> None:
+    Attributes:
+        queued: reads that wait for the budget or for a shared response.
+        shared: reads answered with the response of another.
+    """
+
+    def __init__(self, waiting: Waiting, revision: Callable[[], int], now: Callable[[], float], heads: Heads) -> None:
         self._waiting: Final = waiting
+        self._revision: Final = revision
+        self._budget: Final = budget.current()
         self._heads: Final = heads
         self._now: Final = now
         self._seats: Final[dict[Key, dict[Seat, None]]] = {}
         self._made: Final[dict[Key, Made]] = {}
         self._bytes = 0
+        self.queued = 0
+        self.shared = 0
         self._clearing: asyncio.TimerHandle | None = None
 
     @contextlib.contextmanager
@@ -107,77 +143,144 @@ class Sharing:
         if seat.told:
             raise Told(Whole())
 
-    async def made(self, key: Key, revision: int) -> Made:
-        """An answer that the caller is to make for all, and then must :meth:`tell` or :meth:`leave`.
+    async def admit(self, request: web.BaseRequest, key: Callable[[], Key | None], woken: bool = False) -> Made | None:
+        """Wait until a read may start. Call this after any blocking wait or read barrier.
+
+        Args:
+            key: returns all that the response depends on besides the state, or ``None`` if it cannot be shared.
+            woken: it is a blocking query that a change has woken, and any response of this revision will do.
+
+        Returns:
+            The response that the caller builds for others too, if any. It must :meth:`tell` and finally :meth:`leave`.
 
         Raises:
-            Told: somebody has made it.
+            Told: an identical read has built the response.
+            ReadRejected: the read was queued for too long.
+            BadRequest: the client disconnected.
         """
-        known = self._made.get(key)
-        if known is not None and known.revision == revision and known.until > self._now():
-            data = await asyncio.shield(known.whole)
-            if data is not None:
-                raise Told(Whole(data))
-        made = Made(key, revision, self._now() + KEPT_S, asyncio.get_running_loop().create_future())
-        self._put(made)
+        budget.take_ticket(request.raw_path.partition("?")[0])
+        if not woken and self._budget.is_free():
+            return None
+        connection = request.protocol
+        assert isinstance(connection, Connection)
+        connection.queued = True
+        self.queued += 1
+        try:
+            return await self._queue(request, key(), woken)
+        finally:
+            connection.queued = False
+            self.queued -= 1
+
+    async def _queue(self, request: web.BaseRequest, key: Key | None, woken: bool) -> Made | None:
+        deadline = self._now() + limits.READ_QUEUE_S_MAX
+        if key is None:
+            await budget.pause()
+        elif (made := self._joinable(key, woken)) is not None:
+            await self._join(request, made, woken)
+        else:
+            return await self._lead(request, key, woken, deadline)
+        if self._now() > deadline:
+            raise ReadRejected(_QUEUE_TIMEOUT)
+        return None
+
+    def _joinable(self, key: Key, woken: bool) -> Made | None:
+        made = self._made.get(key)
+        if made is None or made.revision is None:
+            return made
+        return made if woken and made.revision == self._revision() and made.until > self._now() else None
+
+    async def _join(self, request: web.BaseRequest, made: Made, woken: bool) -> None:
+        """Raise the outcome of ``made``, or return if the request has to build its own response."""
+        made.joined = True
+        made.woken |= woken
+        result = await asyncio.shield(made.result)
+        await budget.pause()
+        if made.rejected:
+            raise ReadRejected(_QUEUE_TIMEOUT)
+        if result is not None:
+            self.shared += 1
+            raise Told(result.response(request))
+
+    async def _lead(self, request: web.BaseRequest, key: Key, woken: bool, deadline: float) -> Made:
+        self._forget(key)
+        made = self._made[key] = Made(key, asyncio.get_running_loop().create_future(), woken)
+        try:
+            if not self._budget.is_free():
+                await budget.pause()
+            if self._now() > deadline:
+                made.rejected = True
+                raise ReadRejected(_QUEUE_TIMEOUT)
+            if request.transport is None and not made.joined:
+                raise BadRequest("the client went away")
+        except BaseException:
+            self.leave(made)
+            raise
+        made.revision = self._revision()
         return made
 
-    def leave(self, made: Made) -> None:
-        """Nothing came of it that others could be told."""
-        if not made.whole.done():
-            made.whole.set_result(None)
+    def leave(self, made: Made | None) -> None:
+        """Stop building ``made``. Unless it was finished, the requests that joined build their own responses."""
+        if made is not None and not made.result.done():
+            made.result.set_result(None)
+            if self._made.get(made.key) is made:
+                self._forget(made.key)
 
-    async def tell(self, made: Made, response: web.StreamResponse, index: int, connection: Connection) -> None:
-        """Write the answer to who had it made, and to all that wait for the same and know less than ``index``.
+    async def tell(self, made: Made | None, response: web.StreamResponse, index: int, request: web.BaseRequest) -> None:
+        """Pass ``response`` to the requests that joined, and to blocking queries that know less than ``index``.
 
         Raises:
-            Told: always, if the answer can be shared.
+            Told: the response was written to ``request`` as well.
         """
-        if response.status != 200 or not is_whole(response) or connection.transport is None:
+        if made is None or not (made.joined or made.woken) or not isinstance(response, web.Response):
             return
-        data = self._heads.of(response).data
-        connection.transport.write(data)
-        self._finish(made, data)
+        body = response.body
+        assert body is None or isinstance(body, bytes)
+        raw = self._heads.of(response).data if is_whole(response) and not is_large(response) else None
+        self._finish(made, _Result(response.status, response.headers.copy(), body, raw))
+        transport = request.transport
+        if not made.woken or raw is None or response.status != 200 or not is_shared(request):
+            return
+        if transport is not None and not transport.is_closing():
+            transport.write(raw)
         seats = [seat for seat in self._seats.get(made.key, ()) if seat.index < index]
         if seats:
             with self._waiting.paused():
-                await self._write(seats, data)
+                await self._write(seats, raw)
             asyncio.get_running_loop().call_later(LET_GO_S, _let_go, seats)
         raise Told(Whole())
 
     async def _write(self, seats: list[Seat], data: bytes) -> None:
-        end, count = self._now() + TURN_S, 0
-        for seat in seats:
+        for count, seat in enumerate(seats, 1):
+            if count % WRITES == 0 or not self._budget.has_time():
+                await budget.pause()
             connection = seat.connection
             transport = connection.transport
-            if seat.gone or transport is None or transport.is_closing() or connection.writing_paused:
+            if seat.gone or seat.told or transport is None or transport.is_closing() or connection.writing_paused:
                 continue
             seat.told = True
             transport.write(data)
             connection.read_later()
-            count += 1
-            if count % WRITES == 0 or self._now() >= end:
-                await asyncio.sleep(0)
-                end = self._now() + TURN_S
+            self.shared += 1
 
     # What is kept for those who are woken a moment later
 
-    def _put(self, made: Made) -> None:
-        former = self._made.pop(made.key, None)
-        if former is not None:
-            self._bytes -= former.size
-        self._made[made.key] = made
-        self._clear_later()
+    def _forget(self, key: Key) -> None:
+        if (made := self._made.pop(key, None)) is not None:
+            self._bytes -= made.size
 
-    def _finish(self, made: Made, data: bytes) -> None:
-        made.whole.set_result(data)
+    def _finish(self, made: Made, result: _Result) -> None:
+        made.result.set_result(result)
         if self._made.get(made.key) is not made:
             return
-        made.size = len(data)
+        if not made.woken:
+            self._forget(made.key)
+            return
+        made.until = self._now() + KEPT_S
+        made.size = len(result.body or b"") + len(result.raw or b"")
         self._bytes += made.size
         while self._bytes > limits.SHARED_ANSWERS_BYTES_MAX:
-            oldest = next(iter(self._made))
-            self._bytes -= self._made.pop(oldest).size
+            self._forget(next(key for key, one in self._made.items() if one.size))
+        self._clear_later()
 
     def _clear_later(self) -> None:
         if self._clearing is None:
@@ -188,7 +291,7 @@ class Sharing:
         self._clearing = None
         now = self._now()
         for key in [key for key, made in self._made.items() if made.until <= now]:
-            self._bytes -= self._made.pop(key).size
+            self._forget(key)
         if self._made:
             self._clear_later()
 

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
+from discovery.api import budget
 from discovery.api.channel import Channel
 from discovery.api.lines import Piece
 from discovery.api.server import Connection
@@ -104,6 +105,10 @@ class Watcher:
         if self._woken is not None and not self._woken.done():
             self._woken.set_result(None)
 
+    async def _pause(self) -> None:
+        """Wait for the read budget. Edges have their own lane, so that they never queue behind other watchers."""
+        await budget.turn("feed" if self.channel.style.feed else "watch")
+
     async def _room(self) -> None:
         """Return when the connection takes more, or it ended."""
         while self.full and not self.ended:
@@ -186,7 +191,7 @@ class Watcher:
                     await self._room()
             if self.ended:
                 return
-            await self._hub.breath()
+            await self._pause()
 
     async def _catch_up(self) -> None:
         """Write what the change log has after the revision reached, until nothing is missing any more."""
@@ -208,7 +213,7 @@ class Watcher:
     async def _missed(self, groups: list[Group]) -> None:
         channel = self.channel
         await self._all(self._hub.pieces(channel.topic, groups, channel.style))
-        await self._hub.breath()
+        await self._pause()
         if not self.ended:
             self.revision = groups[-1].revision
 

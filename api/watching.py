@@ -71,7 +71,6 @@ class Watching:
         self._large = 0
         self._reading: Final[dict[Watcher, None]] = {}
         self._line: Final[dict[Watcher, None]] = {}
-        self._breath: Final = asyncio.Lock()
         self._turning = False
         self._ticker: asyncio.TimerHandle | None = None
         node.waiting.followers.append(self)
@@ -171,11 +170,6 @@ class Watching:
 
     def _present(self, state: State, channel: Channel) -> bool:
         return state.history == self.store.history and index_of(self.store, channel.topic) <= state.revision
-
-    async def breath(self) -> None:
-        """Let everybody else have a turn: of those who catch up, one goes on in a turn of the loop."""
-        async with self._breath:
-            await asyncio.sleep(0)
 
     # What happens
 

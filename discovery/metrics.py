@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from prometheus_client import CollectorRegistry, PlatformCollector, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
@@ -32,12 +32,24 @@ class Connections(Protocol):
     certificate: Callable[[], CertificateStatus | None]
 
 
+class ReadCounts(NamedTuple):
+    """Reads that are queued now, and the totals of shared and rejected reads."""
+
+    queued: int
+    shared: int
+    rejected: int
+
+
 class Following(Protocol):
     """Who follows changes: blocking queries and watches."""
 
     @property
     def waiting_count(self) -> int:
         """Requests that wait for changes, watches among them."""
+
+    @property
+    def reads(self) -> ReadCounts:
+        """The numbers of queued, shared and rejected reads."""
 
     @property
     def watch_count(self) -> int:
@@ -204,6 +216,10 @@ class _HttpCollector(Collector):
         following = self._following
         text = "Requests that wait for changes, watches among them."
         yield _gauge("discovery_http_followers", text, following.waiting_count)
+        reads = following.reads
+        yield _gauge("discovery_http_reads_queued", "Reads that wait for their turn.", reads.queued)
+        yield CounterMetricFamily("discovery_http_reads_shared", "Reads that shared a response.", reads.shared)
+        yield CounterMetricFamily("discovery_http_reads_rejected", "Reads rejected under load.", reads.rejected)
         yield _gauge("discovery_http_watches", "Watches that are being sent changes.", following.watch_count)
         ended = CounterMetricFamily(
             "discovery_http_watches_ended", "Watches that ended, by reason.", labels=("reason",)

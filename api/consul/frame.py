@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, NoReturn, TypeVar
 from urllib.parse import unquote_plus
 
@@ -17,12 +17,13 @@ import msgspec
 from aiohttp import web
 
 from discovery import consul, limits
+from discovery.api import budget
 from discovery.api.body import read_body
 from discovery.api.call import JSON, Call
 from discovery.api.codec import is_crowded
 from discovery.api.consul.blocking import catch_up, changed
 from discovery.api.paging import in_slices
-from discovery.api.server import Connection
+from discovery.api.problem import ReadRejected
 from discovery.api.sharing import Key, Made, Told
 from discovery.api.whole import is_shared
 from discovery.command import Command, TxnDone, Written
@@ -130,14 +131,28 @@ class Ask:
 
     # Reading
 
-    async def wait(self, *about: Topic) -> None:
-        """As fresh as asked for (``?consistent``), and not before one of ``about`` exceeds ``?index=``."""
+    async def wait(self, *about: Topic, consistent: bool = False) -> None:
+        """Block until one of ``about`` exceeds ``?index=``, if that is given, and then :meth:`admit` the read."""
         self.check_datacenter()
         index, wait_s = self.number("index"), self._wait_s()
+        consistent = self.flag("consistent") or consistent
+        woken = False
         if index:
-            await self._block(about, index, wait_s)
-        if self.flag("consistent"):
-            await self.call.registry.barrier()
+            key = self._key() if is_shared(self.call.request) and not consistent else None
+            woken = await catch_up(self.call, index, wait_s) and await changed(self.call, about, index, wait_s, key)
+            self.call.app.still(self.call)
+        await self.admit(consistent=consistent, woken=woken)
+
+    async def admit(self, *, consistent: bool = False, woken: bool = False) -> None:
+        """Wait for the read budget, after a read barrier if ``consistent``. Raises as ``Sharing.admit``.
+
+        Every read whose cost grows with the state calls this or :meth:`wait`, once, before it looks at the state.
+        """
+        call = self.call
+        if consistent:
+            await call.registry.barrier()
+        self.made = await call.app.sharing.admit(call.request, self._key, woken and not consistent)
+        call.app.still(call)
 
     async def other_than(
         self, known: object, look: Callable[[], tuple[Mark, Found]], *about: Topic
@@ -145,35 +160,30 @@ class Ask:
         """What ``look`` finds once its mark is not ``known``, or after the wait: of what clients know by no index."""
         clock = asyncio.get_running_loop().time
         end = clock() + self._wait_s()
+        self.call.app.sharing.leave(self.made)  # other requests must not inherit this wait
+        self.made = None
         while True:
+            await budget.turn(self.call.request.path)
+            self.call.app.still(self.call)
             revision, found = self.call.store.revision, look()
             left_s = end - clock()
             if found[0] != known or left_s <= 0 or self.call.registry.waiting.closed:
                 return found
             await changed(self.call, about, revision, left_s)
-            self.call.app.still(self.call)
-            await self.call.app.followers.turn()
 
     def _wait_s(self) -> float:
         wait_ms = duration_ms("wait", self.text("wait")) if self.text("wait") else WAIT_MS_DEFAULT
         return min(wait_ms, WAIT_MS_MAX) / 1000
 
-    async def _block(self, about: Sequence[Topic], index: int, wait_s: float) -> None:
-        app, key = self.call.app, self._key()
-        woken = await catch_up(self.call, index, wait_s) and await changed(self.call, about, index, wait_s, key)
-        app.still(self.call)
-        if key is not None and woken:
-            self.made = await app.sharing.made(key, self.call.store.revision)
-        await app.followers.turn()
-
     def _key(self) -> Key | None:
         """What makes the answer: the path, the query, and the address of ours that was asked, which some show."""
         request = self.call.request
-        if not is_shared(request) or self.flag("consistent") or request.transport is None:
+        if request.method != "GET" or request.transport is None:
             return None
         query = ((name, *values) for name, values in self._values.items() if name not in _OF_THE_WAIT)
         address = request.transport.get_extra_info("sockname")
-        return ("consul", request.raw_path.partition("?")[0], *sorted(query), str(address), self.call.access)
+        blocking = bool(self.text("index").strip("0"))  # changes the default consistency of keys and sessions
+        return ("consul", request.raw_path.partition("?")[0], *sorted(query), blocking, str(address), self.call.access)
 
     def index(self, *about: Topic) -> int:
         """The index of what was read: never 0, and within a history never falling."""
@@ -267,19 +277,18 @@ def plain(handler: Handler) -> Callable[[Call], Awaitable[web.StreamResponse]]:
         try:
             ask = Ask(call)
             response = await handler(ask)
-            if ask.made is not None:
-                connection = call.request.protocol
-                assert isinstance(connection, Connection)
-                await call.app.sharing.tell(ask.made, response, int(response.headers.get(INDEX, 0)), connection)
+            await call.app.sharing.tell(ask.made, response, int(response.headers.get(INDEX, 0)), call.request)
             return response
         except Told as told:
             return told.response
+        except ReadRejected:
+            raise  # keeps its 503 and Retry-After
         except Refusal as refusal:
             return call.app.respond(refusal.status, refusal.text.encode(), TEXT)
         except RegistryError as error:
             return call.app.respond(_STATUS.get(error.status, error.status), problem_text(error), TEXT)
         finally:
-            if ask is not None and ask.made is not None:
+            if ask is not None:
                 call.app.sharing.leave(ask.made)
 
     answer.__doc__ = handler.__doc__

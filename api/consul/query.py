@@ -7,7 +7,7 @@ other datacenters and sessions are refused by name; ``Near`` is taken and does n
 from __future__ import annotations
 
 import uuid
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from aiohttp import web
@@ -146,7 +146,7 @@ async def delete(ask: Ask) -> web.Response:
 async def list_all(ask: Ask) -> web.Response:
     """``GET /v1/query``."""
     await ask.wait(_ABOUT)
-    return ask.read([definition(one) for one in _queries(ask.call.store)], _ABOUT)
+    return await ask.read_list(map(definition, _queries(ask.call.store)), _ABOUT)
 
 
 async def get(ask: Ask) -> web.Response:
@@ -163,21 +163,26 @@ async def execute(ask: Ask) -> web.Response:
     """``GET /v1/query/{id}/execute``, by id or name; ``?limit=N``. Without ``OnlyPassing`` also what warns."""
     ask.check_datacenter()
     limit = ask.number("limit")
-    if ask.flag("consistent"):
-        await ask.call.registry.barrier()
+    await ask.admit(consistent=ask.flag("consistent"))
     query = _find(ask.call.store, ask.call.parameters["id"])
     if query is None or not (query.service == SERVERS or ask.call.sees(names.NAMESPACE, names.label(query.service))):
         refuse("Query not found", 404)
-    directory = Directory.of(ask)
-    found = [entry for entry in entries(directory, query.service) if _chosen(query, directory, entry)]
-    told = {
-        "Service": query.service,
-        "Nodes": [shown_instance(directory, entry) for entry in (found[:limit] if limit else found)],
-        "DNS": definition(query)["DNS"],
-        "Datacenter": DATACENTER,
-        "Failovers": 0,
-    }
-    return ask.read(told, *about_service(query.service))
+    head = {"Service": query.service, "DNS": definition(query)["DNS"], "Datacenter": DATACENTER, "Failovers": 0}
+    nodes = _results(query, Directory.of(ask), limit)
+    return await ask.read_list(nodes, *about_service(query.service), within=(head, "Nodes"))
+
+
+def _results(query: QueryRecord, directory: Directory, limit: int | None) -> Iterator[dict[str, Any] | None]:
+    """Yield the first ``limit`` matching instances (0 or ``None``: all), and ``None`` for each one skipped."""
+    count = 0
+    for entry in entries(directory, query.service):
+        if not _chosen(query, directory, entry):
+            yield None
+            continue
+        yield shown_instance(directory, entry)
+        count += 1
+        if count == limit:
+            return
 
 
 def _chosen(query: QueryRecord, directory: Directory, entry: Entry) -> bool:
@@ -194,6 +199,7 @@ def _chosen(query: QueryRecord, directory: Directory, entry: Entry) -> bool:
 async def explain(ask: Ask) -> web.Response:
     """``GET /v1/query/{id}/explain``: the query itself, as there are no templates."""
     ask.check_datacenter()
+    await ask.admit()
     query = _find(ask.call.store, ask.call.parameters["id"])
     if query is None:
         refuse("Query not found", 404)

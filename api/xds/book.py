@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Final, Protocol
 
 from discovery import limits
-from discovery.api import assignment
+from discovery.api import assignment, budget
 from discovery.api.assignment import Wanted
 from discovery.api.paging import in_slices
 from discovery.api.xds import messages
@@ -132,7 +132,6 @@ class Book:
         self._touched: Final[dict[Service, None]] = {}
         self._turning = False
         self._encoding: Final = asyncio.Lock()
-        self._breath: Final = asyncio.Lock()
         self.followed = 0
         node.waiting.followers.append(self)
 
@@ -142,9 +141,8 @@ class Book:
         return bool(self._node.store.history)
 
     async def breath(self) -> None:
-        """Let everybody else have a turn: of all streams with something to do one goes on in a turn of the loop."""
-        async with self._breath:
-            await asyncio.sleep(0)
+        """Wait for the read budget, behind the other streams that have work to do."""
+        await budget.turn("xds")
 
     # Who follows what
 

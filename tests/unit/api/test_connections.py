@@ -270,12 +270,12 @@ async def test_who_does_not_read_gets_no_further_answers(client: Any, dial: Dial
     await fill(client)
     reader, writer = await dial(LIST * 20)
     await until(lambda: client.server.sending)
-    assert client.server.sending_bytes < 6_000_000
+    assert client.server.pages.transfers.size < 6_000_000
     assert client.server.requests_count <= 8 + 3
     head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), 10)
     assert head.startswith(b"HTTP/1.1 200 ")
     writer.transport.abort()
-    await until(lambda: client.server.sending_bytes == 0)
+    await until(lambda: client.server.pages.transfers.size == 0)
     assert not caplog.records
 
 
@@ -287,18 +287,19 @@ async def test_answers_that_nobody_takes_are_dropped_in_time(
     await until(lambda: client.server.sending)
     monkeypatch.setattr(limits, "HTTP_SEND_S_MAX", 0.05)
     await until(lambda: not client.server.sending)
-    assert client.server.sending_bytes == 0
+    await until(lambda: client.server.pages.transfers.size == 0)
 
 
 async def test_answers_that_nobody_takes_are_bounded_together(
     client: Any, dial: Dial, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "HTTP_SENDING_BYTES_MAX", 8_000_000)
+    monkeypatch.setattr(limits, "READ_BODIES_BYTES_MAX", 8_000_000)
     await fill(client)
-    for _ in range(6):
-        await dial(LIST)
-    await until(lambda: client.server.requests_count == 14)
-    assert client.server.sending_bytes <= 8_000_000
+    for number in range(6):
+        await client.ask("PUT", "/api/v1/kv/version", b"%d" % number)
+        reader, _ = await dial(LIST)
+        await reader.readline()
+        assert client.server.pages.transfers.size <= 8_000_000
     assert len(client.server.sending) < 6
     assert (await client.ask("GET", "/healthz")).status == 200
 

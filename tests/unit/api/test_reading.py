@@ -189,9 +189,10 @@ async def test_who_was_told_and_is_not_woken_can_go_on_soon(client: Any, registr
     server = client.server.pages
     key, at = list(server.sharing._seats)
     [seat] = server.sharing._seats[at]
-    made = await server.sharing.made(key, 1)
+    request = seat.connection._current_request
+    made = await server.sharing.admit(request, lambda: key, woken=True)
     with pytest.raises(Told):
-        await server.sharing.tell(made, server.respond(200, b"told", "text/plain"), 99, seat.connection)
+        await server.sharing.tell(made, server.respond(200, b"told", "text/plain"), 99, request)
     assert [(await task).body for task in (one, other)] == [b"told"] * 2
     async with asyncio.timeout(30):
         while key in server.sharing._seats:
@@ -249,25 +250,3 @@ async def test_one_clock_forgets_them_however_often_the_same_is_asked(
         await registry.write(Put("a", b"%d" % number))
         await asyncio.gather(*tasks)
     assert len(cleared) <= (loop.time() - began) / 0.05
-
-
-async def test_of_those_that_are_woken_only_some_are_answered_at_once(
-    client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    now, most = 0, 0
-
-    async def counted(*arguments: Any) -> Any:
-        nonlocal now, most
-        now += 1
-        most = max(most, now)
-        await asyncio.sleep(0.002)
-        now -= 1
-        return await shown(*arguments)
-
-    shown = handlers._shown
-    monkeypatch.setattr(handlers, "_shown", counted)
-    await fill(registry)
-    tasks = [task for n in range(30) for task in await waiting(client, 1, f"{WEB}/instances?limit={n + 1}&", 1)]
-    await client.ask("PUT", f"{WEB}/instances/web-9", {"address": "10.0.0.9"})
-    assert {answer.status for answer in await asyncio.gather(*tasks)} == {200}
-    assert 1 < most <= limits.WOKEN_ANSWERS_MAX

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 from typing import Any
@@ -147,35 +146,6 @@ async def test_long_lists_are_made_in_slices_also_where_little_of_them_is_wanted
         assert answer.status == 200
         assert len(looked_at) >= 20
         json.loads(answer.body)
-
-
-async def test_those_who_are_woken_at_once_answer_some_at_a_time(
-    client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    path = "/v1/catalog/service/web"
-    index = (await client.ask("GET", path)).headers["X-Consul-Index"]
-    turns, many = [0], 3 * limits.WOKEN_ANSWERS_MAX + 1
-    made: list[int] = []
-
-    async def count() -> None:
-        while True:
-            turns[0] += 1
-            await asyncio.sleep(0)
-
-    def entries(*_: Any) -> list[Any]:
-        made.append(turns[0])
-        return []
-
-    monkeypatch.setattr(catalog, "entries", entries)
-    asked = [asyncio.create_task(client.ask("GET", f"{path}?near={n}&index={index}&wait=60s")) for n in range(many)]
-    while len(registry.waiting._topics.members.get(("service", "default", "web"), ())) < many:
-        await asyncio.sleep(0.01)
-    counting = asyncio.create_task(count())
-    await client.ask("PUT", "/v1/agent/service/register", {"Name": "web", "Address": "10.0.0.7"})
-    await asyncio.gather(*asked)
-    counting.cancel()
-    assert len(made) == many
-    assert max(Counter(made).values()) <= 2 * limits.WOKEN_ANSWERS_MAX
 
 
 async def test_those_who_wait_for_the_same_get_one_answer_and_can_go_on(

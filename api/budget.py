@@ -1,0 +1,127 @@
+"""The time that all reads together may take in one turn of the event loop.
+
+Raft, heartbeats and writes never wait here. However many clients read, they delay a turn by at most
+``limits.READ_TURN_S_MAX`` plus the one step that was running when that time ran out.
+
+Reads wait in lanes, one per request path. Lanes are served round-robin, so a popular service does not hold up the
+others. Within a lane the oldest read runs first, so few responses are half built at any time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from bisect import insort
+from collections.abc import Callable
+from contextvars import ContextVar
+from operator import attrgetter
+from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+from discovery import limits
+
+WAKES: Final = 64  # per turn; those that find the time used up keep their place
+
+
+class Ticket(NamedTuple):
+    """The place of a read in the queue."""
+
+    lane: str
+    number: int
+
+
+class _Waiter:
+    __slots__ = ("number", "wakeup")
+
+    def __init__(self, number: int) -> None:
+        self.number: Final = number
+        self.wakeup = asyncio.get_running_loop().create_future()
+
+
+class Budget:
+    """The read scheduler of one event loop."""
+
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        self.now = now
+        self._lanes: Final[dict[str, list[_Waiter]]] = {}  # the lane to serve next comes first
+        self._deadline: float | None = None  # None until a read runs in this turn
+        self._scheduled = False
+
+    def has_time(self) -> bool:
+        """Return whether a read may take another step in this turn. The first call of a turn starts its clock."""
+        if self._deadline is not None:
+            return self.now() < self._deadline
+        self._deadline = self.now() + limits.READ_TURN_S_MAX
+        self._schedule()
+        return True
+
+    def is_free(self) -> bool:
+        """Return whether a new read may start without queueing."""
+        return not self._lanes and self.has_time()
+
+    async def wait(self, ticket: Ticket) -> None:
+        """Queue until a later turn has time for ``ticket``."""
+        waiter = _Waiter(ticket.number)
+        insort(self._lanes.setdefault(ticket.lane, []), waiter, key=attrgetter("number"))
+        self._schedule()
+        try:
+            await waiter.wakeup
+            while not self.has_time():
+                waiter.wakeup = asyncio.get_running_loop().create_future()
+                await waiter.wakeup
+        finally:
+            lane = self._lanes.pop(ticket.lane)
+            lane.remove(waiter)
+            if lane:
+                self._lanes[ticket.lane] = lane
+
+    def _schedule(self) -> None:
+        if not self._scheduled:
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._next_turn)
+
+    def _next_turn(self) -> None:
+        self._scheduled = False
+        self._deadline = None
+        if not self._lanes:
+            return
+        rounds = itertools.zip_longest(*itertools.islice(self._lanes.values(), WAKES))
+        for waiter in itertools.islice(filter(None, itertools.chain.from_iterable(rounds)), WAKES):
+            if not waiter.wakeup.done():
+                waiter.wakeup.set_result(None)
+        self._schedule()  # runs after the tasks that were just woken
+
+
+_budgets: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, Budget]] = WeakKeyDictionary()
+_ticket: Final[ContextVar[Ticket | None]] = ContextVar("ticket", default=None)
+_numbers: Final = itertools.count()
+
+
+def current() -> Budget:
+    """Return the budget of the running loop, which the HTTP and xDS servers share."""
+    loop = asyncio.get_running_loop()
+    return _budgets.get(loop) or _budgets.setdefault(loop, Budget())
+
+
+def take_ticket(lane: str) -> Ticket:
+    """Give the current task the last place in ``lane``. It keeps that place until it takes another ticket."""
+    ticket = Ticket(lane, next(_numbers))
+    _ticket.set(ticket)
+    return ticket
+
+
+async def turn(lane: str) -> None:
+    """Wait at the end of ``lane``. Streams call this before each piece of work."""
+    await current().wait(take_ticket(lane))
+
+
+async def pause() -> None:
+    """Continue the current read in a later turn."""
+    await current().wait(_ticket.get() or take_ticket(""))
+
+
+async def checkpoint() -> None:
+    """Pause the current read if this turn's time is used up. The state may change meanwhile."""
+    if not current().has_time():
+        await pause()

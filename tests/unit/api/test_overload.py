@@ -1,0 +1,372 @@
+"""Many readers at once: bounded work per loop turn, shared responses, load shedding and large bodies."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import pkgutil
+import socket
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Any
+
+import pytest
+
+from discovery import limits, tokens
+from discovery.api import budget
+from discovery.command import Put, Register
+from discovery.model import Instance, Port
+
+NATIVE = "/api/v1/namespaces/default/services/web/instances"
+HEALTH = "/v1/health/service/web"
+ENVOY = "/v3/discovery:endpoints"
+OPERATOR, OWN = tokens.mint("operator@n1", ("operate",))
+INSTANCES = 250
+FORMATTERS = {  # the function that each read calls once per instance
+    f"{NATIVE}?limit=1{{:03}}": "view.instance",
+    "/api/v1/instances?limit=1{:03}": "view.instance",
+    "/api/v1/events?limit=3{:02}": "view.event",
+    "/api/v1/sd/prometheus?index={}": "prometheus._labels",
+    f"{ENVOY}?{{}}": "assignment._endpoint",
+    f"{HEALTH}?passing&near={{}}": "consul.directory.Directory._entry",
+    "/v1/health/state/any?near={}": "consul.directory.Directory._entry",
+    "/v1/catalog/service/web?near={}": "consul.directory.Directory._entry",
+    "/v1/catalog/services?near={}": "consul.directory.Directory._entry",
+    "/v1/query/web/execute?near={}": "consul.directory.Directory._entry",
+}
+
+
+class Reader:
+    """A client with its own connection, which sends without yielding to the loop."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.reader, self.writer = reader, writer
+        self.headers: dict[str, str] = {}
+
+    def send(self, path: str, header: str = "Accept: */*") -> None:
+        method, body = "GET", ""
+        if path.startswith(ENVOY):
+            method, path, body = "POST", ENVOY, json.dumps({"resource_names": ["web.default"], "version_info": path})
+        head = f"{method} {path} HTTP/1.1\r\nHost: localhost\r\n{header}\r\nContent-Length: {len(body)}\r\n\r\n"
+        self.writer.write((head + body).encode())
+
+    async def response(self) -> tuple[int, bytes]:
+        async with asyncio.timeout(60):
+            status, *lines = (await self.reader.readuntil(b"\r\n\r\n")).decode().strip().split("\r\n")
+            self.headers = dict(line.split(": ", 1) for line in lines)
+            return int(status.split()[1]), await self.reader.readexactly(int(self.headers["Content-Length"]))
+
+
+@pytest.fixture
+async def connect() -> AsyncIterator[Any]:
+    opened: list[Reader] = []
+
+    async def readers(client: Any, count: int, source: str = "127.0.0.1") -> list[Reader]:
+        for _ in range(count):
+            opened.append(Reader(*await asyncio.open_connection("127.0.0.1", client.port, local_addr=(source, 0))))
+            opened[-1].send("/healthz")
+            await opened[-1].response()
+        for connection in client.server.connections:  # as on a real network, the kernel cannot take a whole response
+            if connection.transport is not None:
+                connection.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2**17)
+        return opened[-count:]
+
+    yield readers
+    for one in opened:
+        one.writer.transport.abort()
+
+
+@pytest.fixture(autouse=True)
+def _one_step_per_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "READ_TURN_S_MAX", 0.0)
+    monkeypatch.setattr(limits, "READ_QUEUE_S_MAX", 600.0)
+
+
+async def register(registry: Any, *numbers: int) -> None:
+    for number in numbers:
+        spec = Instance("default", "web", f"web-{number}", ("10.0.0.7",), (Port("http", 80),))
+        await registry.write(Register(spec, True, 10_000, True, 0, 0, number + 1))
+
+
+@pytest.fixture
+async def web(client: Any, registry: Any) -> None:
+    await register(registry, *range(INSTANCES))
+    await client.ask("POST", "/v1/query", {"Name": "web", "Service": {"Service": "web"}})
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(20):
+        while not condition():
+            await asyncio.sleep(0.002)
+
+
+async def responses(readers: list[Reader]) -> list[tuple[int, bytes]]:
+    return await asyncio.gather(*(one.response() for one in readers))
+
+
+@contextlib.contextmanager
+def calls_per_turn(*names: str) -> Iterator[Counter[int]]:
+    """Count the calls of functions below ``discovery.api`` in each turn of the loop."""
+    calls: Counter[int] = Counter()
+    turn = 0
+
+    async def count_turns() -> None:
+        nonlocal turn
+        while True:
+            turn += 1
+            await asyncio.sleep(0)
+
+    def counted(function: Any) -> Any:
+        return lambda *arguments: calls.update([turn]) or function(*arguments)
+
+    counting = asyncio.create_task(count_turns())
+    with pytest.MonkeyPatch.context() as patch:
+        for name in {f"discovery.api.{name}" for name in names}:
+            patch.setattr(name, counted(pkgutil.resolve_name(name)))
+        yield calls
+    counting.cancel()
+
+
+@contextlib.contextmanager
+def saturated() -> Iterator[None]:
+    """Leave reads no time at all within the block."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(budget.Budget, "has_time", lambda _: False)
+        yield
+
+
+@pytest.mark.parametrize("path", FORMATTERS)
+async def test_work_per_turn_does_not_grow_with_distinct_reads(client: Any, web: None, connect: Any, path: str) -> None:
+    readers = await connect(client, 10)
+    with calls_per_turn(FORMATTERS[path]) as calls:
+        for number, reader in enumerate(readers):
+            reader.send(path.format(number))
+        assert {status for status, _ in await responses(readers)} == {200}
+    assert 0 < max(calls.values()) <= INSTANCES
+
+
+async def test_all_apis_share_one_budget(client: Any, web: None, connect: Any) -> None:
+    watcher, *readers = await connect(client, 1 + len(FORMATTERS))
+    with calls_per_turn(*FORMATTERS.values()) as calls:
+        watcher.send("/api/v1/watch")
+        for path, reader in zip(FORMATTERS, readers, strict=True):
+            reader.send(path.format(0))
+        assert {status for status, _ in await responses(readers)} == {200}
+    assert max(calls.values()) <= INSTANCES
+
+
+@pytest.mark.parametrize("path", [f"{NATIVE}?limit=1{{:03}}", f"{HEALTH}?near={{}}"])
+async def test_woken_blocking_queries_stay_within_the_budget(
+    client: Any, registry: Any, connect: Any, path: str
+) -> None:
+    await register(registry, 0)
+    readers = await connect(client, 30)
+    for number, reader in enumerate(readers):
+        reader.send(f"{path.format(number)}&index=1")
+    await until(lambda: client.server.pages.waiting_count == 30)
+    with calls_per_turn(*FORMATTERS.values()) as calls:
+        await register(registry, 1)
+        assert {status for status, _ in await responses(readers)} == {200}
+    assert list(calls.values()) == [2] * 30
+
+
+@pytest.mark.parametrize("path", FORMATTERS)
+async def test_identical_reads_share_a_response(client: Any, web: None, connect: Any, path: str) -> None:
+    readers = await connect(client, 12)
+    with calls_per_turn(FORMATTERS[path]) as calls:
+        for number, reader in enumerate(readers):
+            reader.send(path.format(0), f"Connection: {'close' if number % 2 else 'keep-alive'}")
+        [(status, _)] = set(await responses(readers))
+    assert status == 200
+    assert calls.total() <= 2 * INSTANCES  # the first starts before the others arrive
+
+
+@pytest.mark.parametrize("write", ["registration", "heartbeat"])
+async def test_read_never_shares_a_response_that_started_before_it(
+    client: Any, registry: Any, connect: Any, write: str
+) -> None:
+    await register(registry, 0)
+    late, *early = await connect(client, 4)
+    release, builds, remaining_ms = asyncio.Event(), [], 1_000
+
+    async def remaining(ids: list[int]) -> dict[int, int]:
+        builds.append(found := dict.fromkeys(ids, remaining_ms))
+        await release.wait()
+        return found
+
+    registry.remaining = remaining
+    with saturated():
+        for reader in early:
+            reader.send(NATIVE)
+        await until(lambda: client.server.pages.reads.queued == 3)
+    await until(lambda: builds)
+    remaining_ms = 9_000
+    await register(registry, *([1] if write == "registration" else []))
+    with saturated():
+        late.send(NATIVE)
+        await until(lambda: client.server.pages.reads.queued == 3)
+    release.set()
+    found = json.loads((await late.response())[1])["instances"]
+    assert [one["lease"]["remaining"] for one in found] == [9] * (2 if write == "registration" else 1)
+
+
+@pytest.mark.parametrize("path", [f"{NATIVE}?consistency=strong", f"{HEALTH}?consistent"])
+async def test_shared_consistent_reads_each_pass_a_barrier(client: Any, registry: Any, connect: Any, path: str) -> None:
+    readers = await connect(client, 5)
+    for reader in readers:
+        reader.send(path)
+    await responses(readers)
+    assert registry.barriers == 5
+    assert client.server.pages.reads.shared
+
+
+@pytest.fixture
+async def closed(node: Any, registry: Any) -> AsyncIterator[tuple[Any, str, str]]:
+    """A node that requires tokens, the operator's token, and one that cannot read the service ``web``."""
+    async with node(registry, "none", OWN) as client:
+        body = {"name": "limited", "allow": ["read:default/other"]}
+        created = await client.ask("POST", "/api/v1/tokens", body, {"Authorization": f"Bearer {OPERATOR}"})
+        await register(registry, 0, 1)
+        yield client, f"Authorization: Bearer {OPERATOR}", f"Authorization: Bearer {created.json['token']}"
+
+
+@pytest.mark.parametrize("path", [HEALTH, "/api/v1/instances", "/api/v1/sd/prometheus", ENVOY])
+async def test_queued_reads_are_not_shared_across_tokens(closed: Any, connect: Any, path: str) -> None:
+    client, *headers = closed
+    readers = await connect(client, 2)
+    with saturated():
+        for reader, header in zip(readers, headers, strict=True):
+            reader.send(path, header)
+        await until(lambda: client.server.pages.reads.queued == 2)
+    assert [b"10.0.0.7" in body for _, body in await responses(readers)] == [True, False]
+
+
+@pytest.mark.parametrize("path", ["/v1/health/state/any", "/v1/catalog/services", "/api/v1/instances"])
+async def test_blocking_queries_are_not_shared_across_tokens(
+    closed: Any, registry: Any, connect: Any, path: str
+) -> None:
+    client, *headers = closed
+    readers = await connect(client, 2)
+    for reader, header in zip(readers, headers, strict=True):
+        reader.send(f"{path}?index={registry.store.revision}", header)
+    await until(lambda: client.server.pages.waiting_count == 2)
+    await register(registry, 2)
+    assert [b"web" in body for _, body in await responses(readers)] == [True, False]
+
+
+async def test_writes_and_heartbeats_do_not_wait_for_reads(client: Any, web: None, connect: Any) -> None:
+    [reader] = await connect(client, 1)
+    service = {"Name": "api", "Address": "10.0.0.8", "Check": {"TTL": "10s"}}
+    with saturated():
+        reader.send(HEALTH)
+        await until(lambda: client.server.pages.reads.queued)
+        assert (await client.ask("PUT", f"{NATIVE}/web-0/heartbeat")).status == 200
+        assert (await client.ask("PUT", f"{NATIVE}/new", {"address": "10.0.0.8"})).status == 201
+        assert (await client.ask("PUT", "/v1/agent/service/register", service)).status == 200
+        assert (await client.ask("PUT", "/v1/agent/check/pass/service:api")).status == 200
+        assert (await client.ask("GET", "/healthz")).status == 200
+    assert (await reader.response())[0] == 200
+
+
+async def test_queued_read_gives_up_its_connection_to_a_heartbeat(
+    client: Any, registry: Any, connect: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", 3)
+    await register(registry, 0)
+    readers = await connect(client, 3)
+    with saturated():
+        for reader in reversed(readers):
+            reader.send(HEALTH)
+        await until(lambda: client.server.pages.reads.queued == 3)
+        assert (await client.ask("PUT", f"{NATIVE}/web-0/heartbeat")).status == 200
+    assert [status for status, _ in await responses(readers)] == [200, 200, 503]
+
+
+@pytest.mark.parametrize("path", [NATIVE, HEALTH, ENVOY, "/v1/kv/?recurse", "/api/v1/watch"])
+async def test_read_queued_too_long_gets_503_with_retry_after(
+    client: Any, connect: Any, monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    monkeypatch.setattr(limits, "READ_QUEUE_S_MAX", 0.0)
+    readers = await connect(client, 2)
+    with saturated():
+        for reader in readers:
+            reader.send(path)
+        await until(lambda: client.server.pages.reads.queued == 2)
+    assert [status for status, _ in await responses(readers)] == [503, 503]
+    assert [reader.headers["Retry-After"] for reader in readers] == ["1", "1"]
+    assert b"discovery_http_reads_rejected_total 2" in (await client.ask("GET", "/metrics")).body
+
+
+async def test_identical_invalid_reads_each_get_their_error(client: Any, connect: Any) -> None:
+    readers = await connect(client, 5)
+    for reader in readers:
+        reader.send(f"{HEALTH}?filter=(")
+    assert [status for status, _ in await responses(readers)] == [400] * 5
+
+
+LARGE = "/api/v1/kv/?prefix=true"
+
+
+@pytest.fixture
+async def large(registry: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A list of 2.8 MB, and space for one copy of it."""
+    monkeypatch.setattr(limits, "HTTP_SENDING_BYTES_MAX", 4_000_000)
+    monkeypatch.setattr(limits, "READ_BODIES_BYTES_MAX", 4_000_000)
+    monkeypatch.setattr(limits, "READ_STALL_S_MAX", 600.0)
+    for number in range(4):
+        await registry.write(Put(str(number), bytes(limits.VALUE_BYTES_MAX)))
+
+
+async def test_large_shared_response_reaches_every_reader(
+    client: Any, registry: Any, large: None, connect: Any
+) -> None:
+    readers = await connect(client, 12)
+    for reader in readers:
+        reader.send(f"{LARGE}&index=4")
+    await until(lambda: client.server.pages.waiting_count == 12)
+    await registry.write(Put("new", b""))
+    [(status, body)] = set(await responses(readers))
+    assert (status, len(json.loads(body)["items"])) == (200, 5)
+    await until(lambda: client.server.pages.transfers.size == 0)
+    readers[0].send("/healthz")
+    assert (await readers[0].response())[0] == 200
+
+
+async def test_large_response_is_rejected_rather_than_truncating_another(
+    client: Any, large: None, connect: Any
+) -> None:
+    first, second = await connect(client, 2)
+    first.send(LARGE)
+    await until(lambda: client.server.sending)
+    second.send(f"{LARGE}&limit=3")
+    assert ((await second.response())[0], second.headers["Retry-After"]) == (503, "1")
+    assert (await first.response())[0] == 200
+
+
+async def test_one_client_cannot_take_all_space_for_large_responses(client: Any, large: None, connect: Any) -> None:
+    first, second = await connect(client, 2)
+    [other] = await connect(client, 1, "127.0.0.2")
+    first.send(LARGE)
+    await until(lambda: client.server.sending)
+    second.send("/api/v1/kv/0")
+    assert (await second.response())[0] == 503
+    other.send("/api/v1/kv/0")
+    assert (await other.response())[0] == 200
+
+
+async def test_stalled_reader_is_disconnected_when_its_space_is_needed(
+    client: Any, large: None, connect: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "READ_STALL_S_MAX", 0.0)
+    stalled, prompt = await connect(client, 2)
+    stalled.send(LARGE)
+    await until(lambda: client.server.sending)
+    async with asyncio.timeout(20):
+        status = 503
+        while status == 503:
+            prompt.send(f"{LARGE}&limit=3")
+            status, _ = await prompt.response()
+    assert status == 200
+    with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
+        await stalled.response()
