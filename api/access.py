@@ -11,7 +11,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from typing import Final
+from typing import Final, Protocol, runtime_checkable
 
 from aiohttp import hdrs, web
 from msgspec import structs
@@ -106,7 +106,7 @@ class Gate:
         self._own: Final = own
         self._wall: Final = wall
         self._known: Final[dict[str, Holder]] = {}
-        self._watching: Final[dict[object, tuple[Token, Callable[[], object]]]] = {}
+        self._watching: Final[dict[object, tuple[Access, Callable[[], object]]]] = {}
         self._looker: asyncio.TimerHandle | None = None
         self._next: asyncio.Task[bool] | None = None
         self._caught_up_at = float("-inf")
@@ -165,11 +165,11 @@ class Gate:
     @contextlib.contextmanager
     def watching(self, access: Access, end: Callable[[], object]) -> Iterator[None]:
         """Have ``end`` called as soon as the token is worth nothing, within the block."""
-        if not isinstance(access, Holder):
+        if access is self._anonymous:
             yield
             return
         key = object()
-        self._watching[key] = (access.token, end)
+        self._watching[key] = (access, end)
         self._look_later()
         try:
             yield
@@ -182,8 +182,10 @@ class Gate:
 
     def _look(self) -> None:
         self._looker = None
-        for token, end in list(self._watching.values()):
-            if not self._good(token):
+        for access, end in list(self._watching.values()):
+            try:
+                self.check(access)
+            except Unauthorized:
                 end()
         if self._watching:
             self._look_later()
@@ -225,8 +227,40 @@ class Gate:
         return True
 
 
+@runtime_checkable
+class EdgeRegistry(Protocol):
+    """The part of :class:`discovery.replica.Replica` that an :class:`EdgeGate` needs."""
+
+    token_required: bool
+
+
+class EdgeGate(Gate):
+    """A gate that checks tokens only while the edge's cluster refuses anonymous reads.
+
+    An edge redirects every other request to a node, so reading is the only permission to inherit.
+    """
+
+    def __init__(self, registry: Registry, own: Token | None) -> None:
+        super().__init__(registry, rights.of("none"), own)
+        assert isinstance(registry, EdgeRegistry)
+        self._edge: Final[EdgeRegistry] = registry
+
+    async def admit(self, call: Call, endpoint: Endpoint) -> None:
+        """Authorize the request if the cluster is closed. Raises Unauthorized, Forbidden."""
+        if self._edge.token_required:
+            await super().admit(call, endpoint)
+
+    def check(self, access: Access) -> None:
+        """Also reject a waiting request that was admitted before the cluster closed. Raises Unauthorized."""
+        if access is rights.FULL and self._edge.token_required:
+            raise Unauthorized("the cluster now requires a token: repeat the request with one")
+        super().check(access)
+
+
 def gate(registry: Registry, anonymous: str, own: Token | None) -> Gate | None:
     """Who judges, if anybody must: not where who shows no token may do everything."""
+    if anonymous == rights.INHERIT:
+        return EdgeGate(registry, own)
     return None if anonymous == "operate" else Gate(registry, rights.of(anonymous), own)
 
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from discovery import config_rules, limits
+from discovery import config_edge, config_rules, limits
 from discovery.config_schema import BY_KEY, OPTIONS, SECTIONS, Config, Option, Settings, error
 from discovery.errors import ConfigError
 
@@ -58,6 +58,7 @@ def examine(file: Path | None, env: Mapping[str, str], flags: Mapping[str, Any])
     _put_variables(settings, env)
     _put_flags(settings, flags)
     _drop_unfit(settings)
+    config_edge.put_defaults(settings, env)
     return config_rules.check(_convert(settings), settings), settings
 
 

@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from discovery import limits
+from discovery import limits, rights, trust
 from discovery.config_schema import Config, Settings
+
+
+def put_defaults(settings: Settings, env: Mapping[str, str]) -> None:
+    """Make an edge as closed as its cluster unless ``http.anonymous`` is set.
+
+    An edge that presents a client certificate must not pass the data on to clients with no credentials at all.
+    """
+    if settings.values.get("edge.follow"):
+        bypasses_mtls = env.get(trust.CERT) and not settings.values.get("http.client_ca")
+        settings.values.setdefault("http.anonymous", "none" if bypasses_mtls else rights.INHERIT)
 
 
 def _nodes(config: Config, settings: Settings) -> None:

@@ -17,6 +17,7 @@ import msgspec
 
 from discovery import config_edge, config_faults, config_forward, config_networks, config_servers, limits, model
 from discovery.config_schema import Config, Settings
+from discovery.rights import INHERIT
 
 SECRET_BYTES_MIN: Final = 16  # a shorter one could be guessed from one recorded handshake
 HOST_NAME: Final = re.compile(
@@ -328,7 +329,7 @@ def _words(config: Config, settings: Settings) -> None:
     for key, value, words in (
         ("log.format", config.log.format, FORMATS),
         ("log.level", config.log.level, LEVELS),
-        ("http.anonymous", config.http.anonymous, ANONYMOUS),
+        ("http.anonymous", config.http.anonymous, (*ANONYMOUS, INHERIT) if config.edge.follow else ANONYMOUS),
     ):
         if value not in words:
             settings.refuse(key, f"must be {' or '.join(words)}", value)

@@ -62,7 +62,9 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("http.key", "text", "Key of that certificate"),
     Option("http.client_ca", "text", "Authorities of which clients must show a certificate"),
     Option(
-        "http.anonymous", "text", "What requests without a token may do: none, read, register or operate  [operate]"
+        "http.anonymous",
+        "text",
+        "What requests without a token may do: none, read, register or operate  [operate; edges: inherit]",
     ),
     Option("http.rate_limit", "integer", "Requests a second from one address, 0 = no limit  [0]"),
     Option("http.insecure", "boolean", "Serve HTTP beyond loopback without tokens"),
@@ -97,6 +99,12 @@ OPTIONS: Final[tuple[Option, ...]] = (
     ),
     Option("edge.follow", "list", "Node to follow, http://HOST:PORT (repeat)", short="follow"),
     Option("edge.token_file", "text", "File with a token that may read everything", short="token_file"),
+    Option(
+        "edge.accept_history",
+        "text",
+        "History id of an unrelated cluster that may replace this edge's state",
+        short="accept_history",
+    ),
     Option("raft.listen", "text", "Raft address  [127.0.0.1:8300]", short="raft"),
     Option("raft.advertise", "text", "Raft address that peers dial, HOST:PORT"),
     Option("raft.secret_file", "text", "File with the cluster secret"),
@@ -185,6 +193,7 @@ class Edge(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     follow: tuple[str, ...] = ()
     token_file: str = ""
+    accept_history: str = ""
 
 
 class Raft(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

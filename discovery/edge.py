@@ -40,12 +40,20 @@ from discovery.replica import Replica
 logger: Final = logging.getLogger("discovery.edge")  # not __main__
 
 FILE: Final = "edge.state"
+METADATA_FILE: Final = "edge.json"
 SAVE_EVERY_S: Final = 5.0
 SAVE_PART: Final = 0.01  # of the time at most
 TELL_S: Final = 0.5
 LOCK_S: Final = 1.0
 LOCK_POLL_S: Final = 0.02
 _COLLECT_AFTER: Final = 50_000
+
+
+class Metadata(msgspec.Struct, frozen=True):
+    """The attributes of :class:`Replica` that are saved next to its state."""
+
+    token_required: bool
+    previous_histories: tuple[str, ...] = ()
 
 
 class Kept:
@@ -61,6 +69,9 @@ class Kept:
         if (self._directory.path / "identity.json").exists():
             raise ConfigError(f"data_dir {config.data_dir}: belongs to a node of a cluster: give --data-dir")
         self._saved: tuple[str, int, object] = ("", 0, None)
+        self._metadata_path = self._directory.path / METADATA_FILE
+        self._saved_metadata: Metadata | None = None
+        self._has_token = bool(config.edge.token_file)
 
     def close(self) -> None:
         """Give the directory free."""
@@ -68,6 +79,9 @@ class Kept:
 
     def load(self, replica: Replica) -> None:
         """Begin with what was saved, if it can be read."""
+        metadata = self._load_metadata()
+        replica.token_required = metadata.token_required
+        replica.previous_histories.extend(metadata.previous_histories)
         try:
             with self._path.open("rb") as file:
                 store = stream.unpack(iter(lambda: file.read(2**18), b""))
@@ -81,6 +95,16 @@ class Kept:
         replica.install(store, age_s)
         logger.info("beginning with the state at revision %d, the latest %.0f s ago", store.revision, age_s)
 
+    def _load_metadata(self) -> Metadata:
+        """Read the metadata. Without it, assume a closed cluster if the edge itself uses a token."""
+        try:
+            return msgspec.json.decode(self._metadata_path.read_bytes(), type=Metadata)
+        except FileNotFoundError:
+            return Metadata(token_required=self._has_token)
+        except (OSError, ValueError, msgspec.MsgspecError) as error:
+            logger.warning("cannot read %s, requiring a token until a node answers: %s", self._metadata_path, error)
+            return Metadata(token_required=True)
+
     async def save(self, replica: Replica) -> None:
         """Write what has changed since."""
         store = replica.store
@@ -88,9 +112,14 @@ class Kept:
         if not store.history:
             return
         latest_at = time.time() - replica.staleness_ms() / 1000
+        metadata = Metadata(replica.token_required, tuple(replica.previous_histories))
+        snapshot = store.snapshot() if now != self._saved else None
         try:
-            if now != self._saved:
-                await asyncio.to_thread(_write, self._path, stream.pack(store.snapshot()))
+            if metadata != self._saved_metadata:  # first, so that a crash cannot leave private data marked as open
+                await asyncio.to_thread(_write, self._metadata_path, [msgspec.json.encode(metadata)])
+                self._saved_metadata = metadata
+            if snapshot is not None:
+                await asyncio.to_thread(_write, self._path, stream.pack(snapshot))
                 self._saved = now
             os.utime(self._path, (latest_at, latest_at))
             self._path.chmod(0o600)  # former versions let everybody read it
@@ -137,7 +166,9 @@ class Edge:
         self._hub = Hub(nodes=bool(config.dns.consul_zone))
         self._replica = Replica(config.id, self._hub)
         self._front = Front(settings, self._replica)
-        self._follower = Follower(self._replica, config.edge.follow, config.edge.token_file, config.zone)
+        self._follower = Follower(
+            self._replica, config.edge.follow, config.edge.token_file, config.zone, config.edge.accept_history
+        )
         self._replica.samples.append(self._samples)
 
     def _end(self, what: str, error: BaseException) -> None:

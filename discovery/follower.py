@@ -1,7 +1,8 @@
 """How an edge follows the nodes over HTTP: one at a time, another when that one is silent, behind or without a leader.
 
-Within one history it never takes an older state than it has; another history (a restored backup) it takes only from a
-node that knows a leader, so that a node which slept through the restore cannot bring back what was.
+Within one history it never takes an older state than it has. It takes another history only if that comes from a restore
+or the operator named it: a newly bootstrapped cluster would empty DNS. The node must also know a leader, so that one
+which missed the restore cannot bring back the previous state.
 """
 
 from __future__ import annotations
@@ -12,17 +13,19 @@ import random
 import ssl
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 import aiohttp
 
 from discovery import feed, limits, stream, trust
 from discovery.errors import ConfigError, CorruptData, Unavailable
 from discovery.replica import Replica
+from discovery.store import staging
 
 logger: Final = logging.getLogger(__name__)
 
 PATH: Final = "/api/v1/feed"
+CLUSTER_PATH: Final = "/api/v1/cluster"
 CONNECT_S: Final = 2.0
 SILENT_S: Final = 3.0  # a node says something every second
 STATE_SILENT_S: Final = 30.0
@@ -44,6 +47,7 @@ class Follower:
         urls: of the nodes. Each follower begins with another, so that many spread over them.
         token_file: with the token to show, read again for each connection; empty: none.
         zone: that the cluster must serve; empty: any.
+        accept_history: id of a history to follow even if it does not come from a restore.
 
     Attributes:
         url: of the node that is followed, or that was last.
@@ -53,11 +57,15 @@ class Follower:
         states: how many whole states were read.
     """
 
-    def __init__(self, replica: Replica, urls: Sequence[str], token_file: str = "", zone: str = "") -> None:
+    def __init__(
+        self, replica: Replica, urls: Sequence[str], token_file: str = "", zone: str = "", accept_history: str = ""
+    ) -> None:
         self._replica = replica
         self._urls = random.sample(urls, len(urls))  # no secret
         self._token_file = token_file
         self._zone = zone
+        self._accept_history = accept_history
+        self._refused_histories: dict[str, str] = {}  # the last one, by node URL
         self._session: aiohttp.ClientSession | None = None
         self._heard = self._damaged = False
         self._complained_at = float("-inf")
@@ -112,9 +120,11 @@ class Follower:
         finally:
             self.following = False
 
-    def _get(self, query: dict[str, str], silent_s: float, path: str = PATH) -> aiohttp.client._RequestContextManager:
+    def _get(
+        self, query: dict[str, str], silent_s: float, path: str = PATH, *, anonymous: bool = False
+    ) -> aiohttp.client._RequestContextManager:
         assert self._session is not None
-        token = Path(self._token_file).read_text("ascii").strip() if self._token_file else ""
+        token = Path(self._token_file).read_text("ascii").strip() if self._token_file and not anonymous else ""
         return self._session.get(
             self.url + path,
             params=query,
@@ -129,6 +139,19 @@ class Follower:
             self._tls = now, trust.context()
         return self._tls[1]
 
+    async def _requires_token(self, feed_response: aiohttp.ClientResponse) -> bool:
+        """Find out whether the node refuses anonymous reads. Raises Left if its answer is inconclusive.
+
+        Once per connection is enough, because a node ends its feeds when it closes. Probing works with every version.
+        """
+        if not self._token_file:
+            return feed_response.status == 401
+        async with self._get({}, SILENT_S, CLUSTER_PATH, anonymous=True) as response:
+            if response.status in (401, 403):
+                return True
+            await _check(response)
+            return False
+
     # Changes
 
     async def _changes(self) -> bool:
@@ -137,6 +160,8 @@ class Follower:
         async with self._get({"history": store.history, "since": str(store.revision)}, SILENT_S) as response:
             if response.status == 410:
                 return False
+            if response.status in (200, 401) and response.headers.get("X-Registry-History") == store.history:
+                self._replica.token_required = await self._requires_token(response)
             await _check(response)
             splitter = feed.Splitter()
             async for data in response.content.iter_any():
@@ -178,11 +203,13 @@ class Follower:
         async with self._get({}, STATE_SILENT_S) as response:
             await _check(response)
             self._judge(response)
+            token_required = await self._requires_token(response)
             pieces = [data async for data in response.content.iter_any()]
         store = await asyncio.to_thread(stream.unpack, pieces)
         self._damaged = False
         self.states += 1
         logger.info("read the state at revision %d, %d bytes", store.revision, sum(map(len, pieces)))
+        self._replica.token_required = token_required
         self._replica.install(store)
 
     def _judge(self, response: aiohttp.ClientResponse) -> None:
@@ -190,18 +217,34 @@ class Follower:
         if self._zone and (zone := headers["X-Registry-Zone"]) != self._zone:
             text = f"the cluster of {self.url} serves the zone {zone}: give --zone {zone}"
             raise Left(text) if own.history else ConfigError(text)  # what is answered already goes on
-        if headers["X-Registry-History"] == own.history and int(headers["X-Registry-Revision"]) < own.revision:
-            raise Left(f"it is at revision {headers['X-Registry-Revision']}, before {own.revision}")
-        stale = int(headers["X-Registry-Staleness-Ms"]) >= limits.STALE_AFTER_S * 1000
-        if own.history not in ("", headers["X-Registry-History"]) and stale:
+        history, revision = headers["X-Registry-History"], int(headers["X-Registry-Revision"])
+        if history == own.history and revision < own.revision:
+            raise Left(f"it is at revision {revision}, before {own.revision}")
+        if own.history in ("", history):
+            return
+        if int(headers["X-Registry-Staleness-Ms"]) >= limits.STALE_AFTER_S * 1000:
             raise Left("it has another history and knows no leader")
+        if history == self._accept_history:
+            return
+        if history in self._replica.previous_histories:
+            self._refuse_history(history, "its cluster has been replaced; stop that node")
+        if revision < staging.STEP:  # a new cluster counts from 0
+            self._refuse_history(history, "its cluster is new; restore a backup there (docs/recovery.md)")
+
+    def _refuse_history(self, history: str, advice: str) -> NoReturn:
+        """Raise Left with the remedy, and log it at once the first time."""
+        reason = f"{advice}, or discard the state of this edge by restarting it with --accept-history {history}"
+        if self._refused_histories.get(self.url) != history:
+            self._refused_histories[self.url] = history
+            logger.warning("refusing to follow an unrelated cluster: %s: %s", self.url, reason)
+        raise Left(reason)
 
     # Strong reads
 
     async def latest(self) -> int:
         """A revision that holds all that was acknowledged before this call. Raises Unavailable."""
         try:
-            async with self._get({"consistency": "strong"}, limits.BARRIER_TIMEOUT_S, "/api/v1/cluster") as response:
+            async with self._get({"consistency": "strong"}, limits.BARRIER_TIMEOUT_S, CLUSTER_PATH) as response:
                 await _check(response)
                 if response.headers["X-Registry-History"] != self._replica.store.history:
                     raise Left("it has another history")

@@ -195,6 +195,7 @@ FEED_BACKLOG_BYTES_MAX: Final = 64 * 1024 * 1024
 FEED_WORKER_FRAME_BYTES_MAX: Final = 1024 * 1024  # what a worker may send in one frame
 FEED_CONNECTIONS_MAX: Final = 128
 FEED_STATES_MAX: Final = 4  # whole states that a node sends to edges at once; who comes within 5 s shares one
+EDGE_HISTORIES_MAX: Final = 64
 EDGE_NODES_MAX: Final = 32  # that an edge may follow
 FEED_HELLO_S_MAX: Final = 5.0
 FEED_SYNC_S_MAX: Final = 30.0  # without taking more of a whole view; single groups have VISIBLE_TIMEOUT_S

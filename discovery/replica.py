@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, NoReturn
 
@@ -44,6 +45,8 @@ class Replica:
 
     Attributes:
         ask: asks the node that is followed for a revision that holds all that was acknowledged; raises Unavailable.
+        token_required: whether the cluster refuses anonymous reads, as last observed.
+        previous_histories: ids of the histories that this edge has left, oldest first.
     """
 
     def __init__(self, node_id: str, hub: Hub, clock: Callable[[], float] = time.monotonic) -> None:
@@ -55,6 +58,8 @@ class Replica:
         self.evictions = NoEvictions()
         self.lead = Leadership(node_id, clock)
         self.ask: Callable[[], Awaitable[int]] = _nobody
+        self.token_required = False
+        self.previous_histories: deque[str] = deque(maxlen=limits.EDGE_HISTORIES_MAX)
         self._clock = clock
         self._fresh_at = clock()
         self._told = stream.State(None, 0, 0, 0)
@@ -64,6 +69,8 @@ class Replica:
 
     def install(self, store: Store, age_s: float | None = None) -> None:
         """Go on from a whole state; workers resume or read it whole. ``age_s``: how old it is, if it was kept here."""
+        if self.store.history not in ("", store.history):
+            self.previous_histories.append(self.store.history)
         self.store = store
         if age_s is not None:
             self._fresh_at = self._clock() - age_s

@@ -21,6 +21,8 @@ import msgspec
 Right = Literal["open", "read", "register", "operate"]
 
 LEVEL: Final[dict[str, int]] = {"open": 0, "read": 1, "register": 2, "operate": 3}
+INHERIT: Final = "inherit"
+"""The value of ``http.anonymous`` with which an edge requires a token whenever its cluster does."""
 RULE: Final = (
     "must be read, register or operate, alone or with where it holds: read:NAMESPACE, register:NAMESPACE/SERVICE, "
     "read:key:KEY; a name may end in *"

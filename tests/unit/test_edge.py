@@ -10,8 +10,8 @@ import pytest
 
 from discovery.command import Found, Meta, Put, encode
 from discovery.config import load
-from discovery.config_schema import Config
-from discovery.edge import FILE, Kept
+from discovery.config_schema import Config, replaced
+from discovery.edge import FILE, METADATA_FILE, Kept
 from discovery.errors import ConfigError
 from discovery.hub import Hub
 from discovery.replica import Replica
@@ -84,6 +84,46 @@ async def test_a_damaged_file_is_passed_over(config: Config, damage: bytes | Non
     edge = replica()
     Kept(config).load(edge)
     assert edge.store.history == ""
+
+
+@pytest.mark.parametrize("has_token", [False, True])
+@pytest.mark.parametrize("record", ["open", "closed", "damaged", "missing"])
+async def test_access_after_a_restart(config: Config, record: str, has_token: bool) -> None:
+    before, after = await saved(config), replica()
+    before.token_required = record == "closed"
+    kept = Kept(replaced(config, "edge.token_file", "edge.token" if has_token else ""))
+    await kept.save(before)
+    file = Path(config.data_dir) / METADATA_FILE
+    if record == "damaged":
+        file.write_bytes(b"")
+    elif record == "missing":  # as left by 0.1.0
+        file.unlink()
+    kept.load(after)
+    assert after.token_required == (has_token if record == "missing" else record != "open")
+
+
+def test_edge_with_a_token_is_closed_before_its_first_sync(config: Config) -> None:
+    edge = replica()
+    Kept(replaced(config, "edge.token_file", "edge.token")).load(edge)
+    assert edge.token_required
+
+
+@pytest.mark.parametrize(
+    ("env", "expected"),
+    [
+        ({}, "inherit"),
+        ({"DISCOVERY_HTTP_ANONYMOUS": "operate"}, "operate"),
+        ({"DISCOVERY_CERT_FILE": "edge.pem"}, "none"),
+        ({"DISCOVERY_CERT_FILE": "edge.pem", "DISCOVERY_HTTP_ANONYMOUS": "read"}, "read"),
+    ],
+)
+def test_anonymous_setting_of_an_edge(env: dict[str, str], expected: str) -> None:
+    assert load(None, env, {"follow": ("https://127.0.0.1:1",)}).http.anonymous == expected
+
+
+def test_node_cannot_inherit_access() -> None:
+    with pytest.raises(ConfigError, match="must be none or read"):
+        load(None, {}, {"http_anonymous": "inherit"})
 
 
 def test_two_edges_do_not_share_a_directory_nor_an_edge_that_of_a_node(config: Config) -> None:

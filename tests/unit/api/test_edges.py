@@ -49,14 +49,14 @@ class Edge:
 
 @contextlib.asynccontextmanager
 async def following(
-    *nodes: Any, zone: str = "", token_file: str = "", store: Store | None = None
+    *nodes: Any, zone: str = "", token_file: str = "", store: Store | None = None, accept_history: str = ""
 ) -> AsyncIterator[Edge]:
     """An edge of nodes given by their clients."""
     urls = [f"http://127.0.0.1:{one.port}" for one in nodes]
     replica = Replica("e1", Hub())
     if store is not None:
         replica.install(store, 0.0)
-    follower = Follower(replica, urls, token_file, zone)
+    follower = Follower(replica, urls, token_file, zone, accept_history)
     task = asyncio.create_task(follower.run())
     try:
         yield Edge(replica, follower, task)
@@ -111,12 +111,36 @@ async def test_another_history_counts_only_where_a_leader_is_known(registry, nod
     other._apply(encode(Found("h2")))
     other.stale_ms = 60_000 * stale
     await other.write(Put("restored", b""))
-    async with node(other) as client, following(client, store=copy(registry)) as edge:
+    async with node(other) as client, following(client, store=copy(registry), accept_history="h2") as edge:
         if stale:
             await until(lambda: client.server.requests_count >= 4)
         else:
             await until(lambda: edge.knows("restored"))
         assert edge.replica.store.history == ("h1" if stale else "h2")
+
+
+@pytest.mark.parametrize("closed", [False, True])
+async def test_unrelated_cluster_changes_neither_state_nor_access(registry, node, closed: bool) -> None:
+    other = type(registry)()
+    other.store = Store()
+    other._apply(encode(Found("h3")))
+    async with (
+        node(other, "operate" if closed else "none") as client,
+        following(client, store=copy(registry), accept_history="h2") as edge,
+    ):
+        edge.replica.token_required = closed
+        await until(lambda: client.server.requests_count >= 3)
+        assert (edge.replica.store.history, edge.replica.token_required) == ("h1", closed)
+
+
+async def test_closing_a_cluster_closes_a_chain_of_edges(registry, node) -> None:
+    first = Replica("e0", Hub())
+    first.install(copy(registry))
+    async with node(first, "inherit") as client, following(client) as second:
+        await until(lambda: second.follower.following)
+        assert not second.replica.token_required
+        first.token_required = True
+        await until(lambda: second.replica.token_required)
 
 
 async def test_what_is_compacted_is_read_anew(registry, client, monkeypatch) -> None:
@@ -194,7 +218,7 @@ async def test_a_token_is_known_at_an_edge_once_it_was_made(registry, client, no
 
 def test_what_an_edge_keeps_is_as_young_as_its_tokens(tmp_path) -> None:
     """They move no revision: one that was revoked would be good again after a restart."""
-    config = SimpleNamespace(data_dir=str(tmp_path))
+    config = SimpleNamespace(data_dir=str(tmp_path), edge=SimpleNamespace(token_file=""))
     replica = Replica("e1", Hub())
     replica.store.apply(encode(Found("h1")), Meta(1, 1, 0))
     kept = Kept(config)

@@ -1,0 +1,41 @@
+"""An edge with default settings requires a token whenever its cluster does."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from discovery.testing.cluster import eventually, running_cluster
+from discovery.testing.edges import running_edge
+
+SECRET = "kv/secrets/db"
+
+
+def bearer(token: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token.strip()}"}
+
+
+def test_edge_of_a_closed_cluster_requires_a_token_until_the_cluster_opens(tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "nodes", 1, options=["--http-anonymous", "none"]) as cluster:
+        [node] = cluster
+        operator = bearer((node.data / "operator-token").read_text())
+        assert node.request("PUT", SECRET, b"password", headers=operator).status == 200
+        token = node.request("POST", "tokens", {"name": "edges", "allow": ["read"]}, headers=operator).json()["token"]
+        file = tmp_path / "edge.token"
+        file.write_text(token)
+        with running_edge(tmp_path / "edges", cluster.urls, options=["--token-file", str(file)]) as edge:
+
+            def assert_closed() -> None:
+                assert edge.request("GET", SECRET).status == 401
+                assert edge.request("GET", "feed").status == 401
+                assert edge.request("GET", "/v1/catalog/services").status == 403
+                assert edge.request("GET", SECRET, headers=bearer(token)).body == b"password"
+
+            assert_closed()
+            node.kill()
+            assert edge.terminate() == 0
+            edge.restart()
+            assert_closed()
+
+            node.options = ["--http-anonymous", "read"]
+            node.restart()
+            eventually(lambda: edge.request("GET", SECRET).body == b"password", what="anonymous reads")
