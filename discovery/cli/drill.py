@@ -22,9 +22,11 @@ if TYPE_CHECKING:
     from discovery.drill.report import Report
 
 NAMES: Final = (
-    "leader-kill", "leader-pause", "partition", "node-kill", "heartbeat-stop", "mass-expiry", "rolling-restart", "all",
+    "leader-kill", "leader-pause", "partition", "node-kill", "heartbeat-stop", "mass-expiry", "read-storm",
+    "rolling-restart", "all",
 )  # fmt: skip
 MASS_MAX: Final = 20_000
+READERS_MAX: Final = 800  # a node accepts 1,024 connections per address, and the other drill clients need some
 CALLING_OFF: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
 
@@ -41,7 +43,8 @@ On any other cluster, a file says how (docs/drill.md), with {id} for the node:
   discovery drill leader-kill node-kill --config drill.toml --server http://10.0.0.1:8500
 
 \b
-It writes only keys below drill/ and instances in the namespace drill, and removes them.
+It writes only keys below drill/, instances in the namespace drill and, for read-storm, one
+service default/drill-storm-*, and removes them. A fault that is not observed fails the drill.
 Ctrl-C, SIGTERM and a terminal that goes away end it in order: nodes are brought back, the
 report holds what was measured.
 Exit codes: 0 all passed; 1 one failed, the cluster was not fit, or called off; 2 usage.""",
@@ -51,9 +54,10 @@ Exit codes: 0 all passed; 1 one failed, the cluster was not fit, or called off; 
 @click.option("--yes", is_flag=True, help="Do not ask before anything is killed")
 @click.option("--json", "json_file", type=click.Path(path_type=Path), metavar="FILE", help="Write the report as JSON")
 @click.option("--html", "html_file", type=click.Path(path_type=Path), metavar="FILE", help="Write the report as a page")
-@click.option("--short", is_flag=True, help="Short waits, little load: all in less than a minute")
+@click.option("--short", is_flag=True, help="Short waits, little load: all in about a minute")
 @click.option("--rounds", type=click.IntRange(1, 100), default=1, metavar="N", help="Kill or freeze so often  [1]")
 @click.option("--mass", type=click.IntRange(1, MASS_MAX), metavar="N", help="Instances that die at once  [1000]")
+@click.option("--readers", type=click.IntRange(2, READERS_MAX), metavar="N", help="Clients in the read storm  [400]")
 @click.option("--write-gap", "write_gap_s", type=options.Duration(), metavar="S", help="Longest pause in writes")
 @click.option("--dns-gap", "dns_gap_s", type=options.Duration(), metavar="S", help="Longest pause in DNS")
 @click.option("--lateness", "lateness_s", type=options.Duration(), metavar="S", help="Latest eviction after the TTL")
@@ -66,7 +70,8 @@ def drill(scenarios: Sequence[str], **given: Any) -> None:
     leader-kill      kill the leader          heartbeat-stop   some services die
     leader-pause     freeze the leader        mass-expiry      many die at once
     node-kill        kill a follower          rolling-restart  restart all, in turn
-    partition        cut the leader off       all              all that is possible
+    partition        cut the leader off       read-storm       flood both HTTP APIs
+    all              all that is possible
     """  # noqa: D301 -- \b is click's
     from discovery.drill.plan import BadPlan  # not at the head: the client commands start without all this
     from discovery.drill.summary import summary
@@ -95,6 +100,8 @@ def _order(scenarios: Sequence[str], given: dict[str, Any]) -> Order:
     scale = dataclasses.replace(SHORT if given["short"] else Scale(), rounds=given["rounds"])
     if given["mass"]:
         scale = dataclasses.replace(scale, mass=given["mass"])
+    if given["readers"]:
+        scale = dataclasses.replace(scale, readers=given["readers"])
     limits = Limits(
         given["write_gap_s"], given["dns_gap_s"], given["lateness_s"], 1.0 if given["strict"] else TOLERANCE
     )
@@ -149,11 +156,14 @@ def _leave(chosen: Chosen, yes: bool) -> None:
     click.echo(f"The cluster of {nodes} is healthy.", err=True)
     for result in chosen.skipped:
         click.echo(f"Not rehearsed: {result.name}: {result.skipped}", err=True)
-    if not chosen.acts or yes:
+    if yes or not (chosen.acts or chosen.floods):
         return
-    assert chosen.actor is not None
-    names = ", ".join(scenario.name for scenario in chosen.scenarios)
-    click.echo(f"Its nodes will be killed, frozen or restarted ({names}) by {chosen.actor.about}.", err=True)
+    if chosen.acts:
+        assert chosen.actor is not None
+        names = ", ".join(scenario.name for scenario in chosen.scenarios if scenario.acts)
+        click.echo(f"Its nodes will be killed, frozen or restarted ({names}) by {chosen.actor.about}.", err=True)
+    if chosen.floods:
+        click.echo("Its nodes will be flooded with reads, which delays the reads of other clients.", err=True)
     if not sys.stdin.isatty():
         raise click.UsageError("nobody can be asked whether to go on: say --yes")
     click.confirm("Go on?", abort=True, err=True)

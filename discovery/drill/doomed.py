@@ -79,6 +79,8 @@ class Fleet:
             async with asyncio.TaskGroup() as tasks:
                 for _ in range(min(REGISTERING_MAX, self.count)):
                     tasks.create_task(some())
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
         finally:
             keeping.cancel()
 
@@ -95,6 +97,8 @@ class Fleet:
         service, instance, address = self.place(number)
         url = self.urls[number % len(self.urls)]
         path = f"{url}/api/v1/namespaces/{self.namespace}/services/{service}/instances/{instance}"
+        if self.count <= REGISTERING_MAX:  # DNS is queried next, and a busy follower may lag
+            path += "?visible=cluster"
         async with session.put(path, json={"address": address, "ttl": self.ttl_s}) as response:
             if response.status not in (200, 201):
                 raise RuntimeError(f"registration of {service}/{instance} answered {response.status}")

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Final
 
-from discovery.drill.record import NO_ANSWER, SERVFAIL, Attempt, Reply, Span, longest_pause, without
+from discovery.drill.record import NO_ANSWER, SERVFAIL, Attempt, ReadCounts, Reply, Span, longest_pause, without
 
 TOLERANCE: Final = 10.0
 DNS_GAP_S_GOAL: Final = 0.25
@@ -23,9 +23,11 @@ GAP_S_GOALS: Final[Mapping[str, float]] = {  # longest pause in writes, by scena
     "node-kill": 0.25,
     "heartbeat-stop": 0.25,
     "mass-expiry": 0.25,
+    "read-storm": 0.5,
     "rolling-restart": 0.1,
 }
 ELECTION_LATENESS_S_GOAL: Final = 1.5  # the leader dies 1 s after the last heartbeat of what is to be evicted
+STORM_LATENESS_S_GOAL: Final = 1.0
 MASS_LATENESS_S_GOALS: Final = ((5_000, 0.3), (1_000_000, 1.0))  # up to so many at once: the last one late by
 SPAN_S_MIN: Final = 0.05  # a shorter stretch of time says nothing about a probe of 100 questions a second
 
@@ -101,6 +103,8 @@ class Evidence:
         leavings: of instances that stopped heartbeating.
         doomed: how many those were.
         stall_s: longest time in which the drill's own process did not get to run.
+        reads: the outcomes of a read storm, by URL.
+        elections: how far the Raft term advanced.
     """
 
     span: Span
@@ -114,6 +118,8 @@ class Evidence:
     leavings: Sequence[Leaving] = ()
     doomed: int = 0
     stall_s: float = 0.0
+    reads: Mapping[str, ReadCounts] = field(default_factory=dict)
+    elections: int = 0
 
 
 def judge(scenario: str, evidence: Evidence, limits: Limits) -> list[Measure]:
@@ -126,6 +132,8 @@ def judge(scenario: str, evidence: Evidence, limits: Limits) -> list[Measure]:
     measures += [_never("risen_writes", "Refused writes that took effect", evidence.risen)]
     if evidence.leavings:
         measures += _lateness(scenario, evidence, limits)
+    if evidence.reads:
+        measures += _storm(evidence)
     stall = "gaps shorter than this may be the drill's own"
     return [
         *measures,
@@ -176,6 +184,17 @@ def _wrong(evidence: Evidence) -> Measure:
     return _never("wrong_answers", "Wrong DNS answers", found)
 
 
+def _storm(evidence: Evidence) -> list[Measure]:
+    reads = evidence.reads.values()
+    deferred = f"{sum(counts.deferred for counts in reads):,} more were told to retry"
+    errors = _some(f"{url}: {counts.error}" for url, counts in evidence.reads.items() if counts.failed)
+    return [
+        Measure("elections", "Leader elections", evidence.elections, "", 0, 0),
+        Measure("failed_reads", "Failed reads", sum(counts.failed for counts in reads), "", 0, 0, errors),
+        Measure("answered_reads", "Answered reads", sum(counts.answered for counts in reads), detail=deferred),
+    ]
+
+
 def _never(key: str, label: str, found: Sequence[str]) -> Measure:
     return Measure(key, label, len(found), "", 0, 0, _some(found))
 
@@ -206,6 +225,8 @@ def lateness_goal(scenario: str, doomed: int) -> float:
     """By when what is dead shall be gone from every node, in seconds after its TTL."""
     if scenario == "leader-kill":
         return ELECTION_LATENESS_S_GOAL
+    if scenario == "read-storm":
+        return STORM_LATENESS_S_GOAL
     if scenario == "mass-expiry":
         return next(goal for most, goal in MASS_LATENESS_S_GOALS if doomed <= most)
     return LATENESS_S_GOAL

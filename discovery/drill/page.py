@@ -65,8 +65,8 @@ def _head(report: Report) -> Iterator[str]:
         yield f'<h1 class="{FAILED}"><span>✗</span> The cluster passed {passed} of {total} rehearsals</h1>'
     nodes = ", ".join(f"<b>{escape(node)}</b> ({escape(url)})" for node, url in report.nodes.items())
     yield (
-        f"<p>On {escape(_date(report.started))}, for {_length(report.seconds)}, nodes and services of a running "
-        "cluster were made to fail on purpose, while independent clients wrote to it and asked every node for names "
+        f"<p>On {escape(_date(report.started))}, for {_length(report.seconds)}, a drill ran against a live "
+        "cluster, while independent clients wrote to it and asked every node for names "
         f"the whole time: {report.writes:,} writes were confirmed and {report.answers:,} DNS questions answered. "
         f"The nodes: {nodes}.</p>"
     )
@@ -123,7 +123,9 @@ def _harm(result: Result) -> str:
 
 def _section(result: Result) -> Iterator[str]:
     yield f'<section id="{escape(result.name)}"><h2>{escape(result.title)} '
-    yield f'<small class="{result.verdict}">{WORDS[result.verdict]}</small></h2><p>{escape(result.story)}</p>'
+    yield f'<small class="{result.verdict}">{WORDS[result.verdict]}</small></h2>'
+    if result.story:
+        yield f"<p>{escape(result.story)}</p>"
     if result.skipped:
         yield f'<p class="note">Not rehearsed: {escape(result.skipped)}</p>'
     if result.failure:

@@ -18,28 +18,13 @@ import aiohttp
 import msgspec
 
 from discovery.drill.load import running, session
+from discovery.drill.record import ReadCounts
 from discovery.process import raise_file_limit
 
 READ_TIMEOUT: Final = aiohttp.ClientTimeout(total=30.0)
 RETRY_S: Final = 0.1
 CHILD_TIMEOUT_S: Final = 30.0
 _STARTED: Final = b"started\n"
-
-
-class ReadCounts(msgspec.Struct):
-    """Outcomes of the reads of one URL. Reads still in flight at the end are not counted.
-
-    Args:
-        answered: complete 200 responses.
-        deferred: 429 and 503 responses with ``Retry-After``. The client waits that long.
-        failed: other responses, truncated bodies, connection errors and timeouts.
-        error: the reason for the last failure.
-    """
-
-    answered: int = 0
-    deferred: int = 0
-    failed: int = 0
-    error: str = ""
 
 
 class _Job(msgspec.Struct):

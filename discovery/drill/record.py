@@ -56,6 +56,23 @@ class Reply:
     port: int
 
 
+@dataclass(slots=True)
+class ReadCounts:
+    """Outcomes of the reads of one URL. Reads still in flight at the end are not counted.
+
+    Args:
+        answered: complete 200 responses.
+        deferred: 429 and 503 responses with ``Retry-After``. The client waits that long.
+        failed: other responses, truncated bodies, connection errors and timeouts.
+        error: the reason for the last failure.
+    """
+
+    answered: int = 0
+    deferred: int = 0
+    failed: int = 0
+    error: str = ""
+
+
 @dataclass(frozen=True, slots=True)
 class Span:
     """A stretch of time."""

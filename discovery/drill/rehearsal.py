@@ -72,6 +72,11 @@ class Chosen:
         """Whether anything is done to a node."""
         return any(scenario.acts for scenario in self.scenarios)
 
+    @property
+    def floods(self) -> bool:
+        """Whether a scenario overloads the nodes with requests."""
+        return any(scenario.floods for scenario in self.scenarios)
+
 
 async def rehearse(
     order: Order, leave: Callable[[Chosen], None], say: Callable[[str], None], stop: asyncio.Event
@@ -109,7 +114,7 @@ def choose(order: Order, target: Target) -> Chosen:
     if actor is None and why:
         raise BadPlan(why)
     scenarios = [ALL[name] for name, reason in reasons.items() if not reason]
-    skipped = [Result(n, ALL[n].title, ALL[n].story, skipped=reason) for n, reason in reasons.items() if reason]
+    skipped = [Result(n, ALL[n].title, "", skipped=reason) for n, reason in reasons.items() if reason]
     return Chosen(target, actor, scenarios, skipped)
 
 
@@ -148,7 +153,7 @@ async def _perform(order: Order, chosen: Chosen, stage: Stage, stop: asyncio.Eve
     finally:
         await asyncio.shield(asyncio.ensure_future(_finish(stage)))
     why = "called off" if stop.is_set() else "the one before did not end well"
-    results += [Result(one.name, one.title, one.story, skipped=why) for one in chosen.scenarios[len(results) :]]
+    results += [Result(one.name, one.title, "", skipped=why) for one in chosen.scenarios[len(results) :]]
     replies = [reply for probe in stage.probes.values() for found in probe.replies.values() for reply in found]
     return Report(
         __version__,
@@ -179,11 +184,11 @@ async def _play(scenario: Scenario, stage: Stage, limits: Limits, stop: asyncio.
     try:
         evidence = await stage.evidence()
     except Unfit as problem:
-        return Result(scenario.name, scenario.title, scenario.story, failure=failure or str(problem))
+        return Result(scenario.name, scenario.title, "", failure=failure or str(problem))
     result = Result(
         scenario.name,
         scenario.title,
-        scenario.story,
+        "" if failure else scenario.story,
         judge(scenario.name, evidence, limits),
         timeline(evidence, stage.notes.marks, stage.reigns),
         failure=failure,
@@ -252,9 +257,9 @@ async def _remove_writes(target: Target, say: Callable[[str], None]) -> None:
     """In steps, as very many are not removed at once; a cluster of feature level 1 knows neither bound nor steps."""
     path, more = f"/api/v1/kv/{WRITTEN}/?prefix=true", True
     while more:
-        status, body = await _ask(target, "DELETE", f"{path}&limit={DELETIONS_PER_COMMAND_MAX}")
+        status, body = await target.request("DELETE", f"{path}&limit={DELETIONS_PER_COMMAND_MAX}")
         if status == 409:
-            status, body = await _ask(target, "DELETE", path)
+            status, body = await target.request("DELETE", path)
         if status >= 300:
             say(f"COULD NOT remove the keys below {WRITTEN}/, do it by hand: {body.get('detail') or status}")
         more = status < 300 and bool(body.get("more"))
@@ -268,28 +273,5 @@ async def _send(
     Raises:
         Unfit: no node could.
     """
-    status, body = await _ask(target, method, path, json, data)
+    status, body = await target.request(method, path, json, data)
     return body if status < 300 else {}
-
-
-async def _ask(
-    target: Target, method: str, path: str, json: object = None, data: bytes | None = None
-) -> tuple[int, dict[str, object]]:
-    """Status and answer of the first node that does not fail.
-
-    Raises:
-        Unfit: no node could, or the token is not enough.
-    """
-    reason = "no node answers"
-    for url in target.urls:
-        try:
-            async with target.http.request(method, url + path, json=json, data=data) as response:
-                body = await response.json(content_type=None) if response.status != 204 else {}
-                if response.status in (401, 403):
-                    raise Unfit(str(body.get("detail")))
-                if response.status < 500:
-                    return response.status, dict(body)
-                reason = str(body.get("detail"))
-        except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as problem:
-            reason = f"{url}: {problem or type(problem).__name__}"
-    raise Unfit(reason)

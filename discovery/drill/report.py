@@ -53,6 +53,7 @@ class Result:
     """One scenario: what was done and what came of it.
 
     Args:
+        story: what happened; empty unless the scenario ran to its end.
         skipped: why it was not rehearsed; empty when it was.
         failure: what kept it from its end; empty when nothing did.
     """
@@ -162,9 +163,13 @@ def timeline(evidence: Evidence, marks: Sequence[Mark], reigns: Sequence[Reign])
         failed,
         {node: _strip(span, step, count, names, evidence.expected) for node, names in evidence.replies.items()},
         {node: _moved(outages, span) for node, outages in evidence.outages.items()},
-        [Mark(mark.at - span.begin, mark.text, mark.act) for mark in marks if span.holds(mark.at)],
+        [Mark(mark.at - span.begin, mark.text, mark.act) for mark in sorted(marks, key=_time) if span.holds(mark.at)],
         _reigns(reigns, span),
     )
+
+
+def _time(mark: Mark) -> float:
+    return mark.at
 
 
 def _strip(

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
 from discovery.drill.stage import Play, Stage
+from discovery.drill.storm import LargeService
 
 FEW: Final = 5
 BEFORE_KILL_S: Final = 1.0
@@ -22,6 +24,7 @@ class Scenario:
         story: what is done and what must hold, for a manager.
         acts: what must be possible to do to every node.
         nodes: how many the cluster needs at least.
+        floods: whether it overloads the nodes, which needs confirmation as ``acts`` do.
     """
 
     name: str
@@ -30,6 +33,7 @@ class Scenario:
     play: Play
     acts: frozenset[str] = frozenset()
     nodes: int = 3
+    floods: bool = False
 
 
 async def _leader_kill(stage: Stage) -> None:
@@ -50,7 +54,7 @@ async def _leader_pause(stage: Stage) -> None:
     for _ in range(stage.scale.rounds):
         leader = await stage.leader()
         await stage.act("pause", leader, f"freeze the leader {leader}")
-        await asyncio.sleep(stage.scale.pause_s)
+        await stage.hold(leader)
         await stage.mend(leader)
         await asyncio.sleep(stage.scale.settle_s)
 
@@ -59,7 +63,7 @@ async def _partition(stage: Stage) -> None:
     for _ in range(stage.scale.rounds):
         leader = await stage.leader()
         await stage.act("partition", leader, f"cut the leader {leader} off")
-        await asyncio.sleep(stage.scale.pause_s)
+        await stage.hold(leader)
         await stage.mend(leader)
         await asyncio.sleep(stage.scale.settle_s)
 
@@ -84,6 +88,28 @@ async def _mass_expiry(stage: Stage) -> None:
     fleet = await stage.fleet(stage.scale.mass, stage.scale.doomed_ttl_s)
     await stage.doom(fleet)
     await stage.bury(fleet, "mass-expiry")
+
+
+async def _read_storm(stage: Stage) -> None:
+    """Flood the leader, then a follower. A few instances die during each storm and must still be evicted."""
+    scale, target = stage.scale, stage.target
+    service = LargeService(target, f"drill-storm-{stage.run}", scale.storm_instances)
+    async with service.registered():
+        nodes = {"leader": await stage.leader()}
+        if len(target.places) > 1:
+            nodes["follower"] = await stage.follower()
+        first_term = await target.term()
+        for role, node in nodes.items():
+            async with service.storm(node, scale.readers) as reads:
+                end = time.monotonic() + scale.storm_s
+                stage.mark(f"{scale.readers:,} clients list {scale.storm_instances:,} instances at the {role} {node}")
+                fleet = await stage.fleet(FEW, scale.ttl_s)
+                await stage.doom(fleet)
+                await stage.bury(fleet, "read-storm")
+                await asyncio.sleep(end - time.monotonic())
+            stage.notes.reads |= reads
+            stage.mark(f"{node} answered {sum(counts.answered for counts in reads.values()):,} reads", act=False)
+            stage.notes.elections = max(stage.notes.elections, await target.term() - first_term)
 
 
 async def _rolling_restart(stage: Stage) -> None:
@@ -145,6 +171,15 @@ ALL: Final[Mapping[str, Scenario]] = {
             "together, and those that live must not suffer.",
             _mass_expiry,
             nodes=1,
+        ),
+        Scenario(
+            "read-storm",
+            "Many clients read at once",
+            "Many clients listed a large service without pause, through the native API and the Consul API. The "
+            "cluster must keep its leader and its healthy services, and must still evict dead ones on time.",
+            _read_storm,
+            nodes=1,
+            floods=True,
         ),
         Scenario(
             "rolling-restart",

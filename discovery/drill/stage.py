@@ -10,12 +10,13 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from discovery.drill.actor import Actor
+from discovery.drill.actor import Actor, CannotAct
 from discovery.drill.doomed import Fleet, watch
+from discovery.drill.faults import Fault, confirm
 from discovery.drill.judge import Evidence, Leaving, lateness_goal
 from discovery.drill.load import DnsProbe, Instances, Writers, running
 from discovery.drill.plan import UNDO
-from discovery.drill.record import Mark, Reign, Span
+from discovery.drill.record import Mark, ReadCounts, Reign, Span
 from discovery.drill.target import Target, Unfit
 
 NAMESPACE: Final = "drill"
@@ -40,6 +41,10 @@ class Scale:
         settle_s: how long is watched after what was done.
         mass: instances that die at once.
         rounds: how often each node is killed or frozen.
+        confirm_s: how long a fault may take to show after its command has exited.
+        readers: clients in a read storm.
+        storm_instances: size of the service that they list.
+        storm_s: minimum duration of the storm at each node.
     """
 
     ttl_s: float = 5.0
@@ -48,11 +53,17 @@ class Scale:
     settle_s: float = 3.0
     mass: int = 1000
     rounds: int = 1
+    confirm_s: float = 30.0
+    readers: int = 400
+    storm_instances: int = 1000
+    storm_s: float = 10.0
     writes_per_second: float = 100.0
     questions_per_second: float = 100.0  # at each node
 
 
-SHORT: Final = Scale(ttl_s=3.0, doomed_ttl_s=2.0, pause_s=4.0, settle_s=1.0, mass=200)
+SHORT: Final = Scale(
+    ttl_s=3.0, doomed_ttl_s=2.0, pause_s=4.0, settle_s=1.0, mass=200, confirm_s=5.0, readers=100, storm_s=3.0
+)
 
 
 @dataclass
@@ -65,6 +76,8 @@ class Notes:
     outages: dict[str, list[Span]] = field(default_factory=dict)
     leavings: list[Leaving] = field(default_factory=list)
     doomed: int = 0
+    reads: dict[str, ReadCounts] = field(default_factory=dict)
+    elections: int = 0
 
 
 class Stage:
@@ -79,7 +92,7 @@ class Stage:
         self.target, self.actor, self.scale, self.run = target, actor, scale, run
         self._say = say
         self._began = time.monotonic()
-        self._broken: dict[str, tuple[str, float]] = {}
+        self._broken: dict[str, tuple[Fault, float]] = {}
         self._fleets = 0
         self._stalls: list[tuple[float, float]] = []
         self.reigns: list[Reign] = []
@@ -132,22 +145,58 @@ class Stage:
         return next(node for node in self.target.places if node != leader)
 
     async def act(self, act: str, node: str, words: str) -> None:
-        """Do something to a node. What breaks it is remembered, so that :meth:`restore` brings it back."""
+        """Cause a fault and wait until it is observed. Only an observed fault enters the timeline.
+
+        :meth:`restore` undoes the command in either case.
+
+        Raises:
+            CannotAct: the command failed or had no effect.
+        """
         assert self.actor is not None
-        self.mark(words)
-        if act in UNDO:
-            self._broken[node] = UNDO[act], time.monotonic()
-        await self.actor.do(act, node)
+        self.say(f"  {words}")
+        fault, since = Fault(act, node, self.target.places), time.monotonic()
+        self._broken[node] = fault, since
+        try:
+            await confirm(self.target, fault, self.scale.confirm_s, self.actor.do(act, node))
+        finally:
+            if fault.confirmed:
+                self.notes.marks.append(Mark(since, words))
+        if not fault.confirmed:
+            raise CannotAct(
+                f"the {act} command for {node} succeeded, but the fault was not observed within "
+                f"{self.scale.confirm_s:g} s: {fault.doubts}; check that it acts on the right host, process and port"
+            )
+
+    async def hold(self, node: str) -> None:
+        """Leave the leader frozen or cut off for longer than a TTL.
+
+        Raises:
+            CannotAct: the fault ended by itself.
+            Unfit: no other node took over.
+        """
+        fault, since = self._broken[node]
+        await asyncio.sleep(since + self.scale.pause_s - time.monotonic())
+        current = Fault(fault.act, node, self.target.places)
+        await confirm(self.target, current, self.scale.confirm_s)
+        if not current.confirmed:
+            self._broken[node] = current, since  # the length of the outage is unknown, so it is not drawn
+            raise CannotAct(
+                f"the {fault.act} of {node} ended before the {UNDO[fault.act]} command: {current.doubts}; "
+                "check whether a watchdog or another tool undid it"
+            )
+        if not any(reign.since > since and reign.leader not in (None, node) for reign in self.reigns):
+            raise Unfit(f"no other node became leader during the {fault.act} of {node}; check the nodes' logs")
 
     async def mend(self, node: str) -> None:
         """Bring a broken node back, and wait until it serves and all is well."""
         assert self.actor is not None
-        undo, since = self._broken[node]
+        fault, since = self._broken[node]
+        undo = UNDO[fault.act]
         self.mark(f"{undo} {node}")
         await self.actor.do(undo, node)
         await self.target.wait_ready(node, RECOVER_S_MAX)
         del self._broken[node]
-        self._note_outage(node, undo, since)
+        self._note_outage(fault, since)
         await self.target.wait_healthy(RECOVER_S_MAX)
         self.mark(f"{node} serves again", act=False)
 
@@ -157,23 +206,27 @@ class Stage:
         Args:
             wait_s: how long to wait for a node to serve again, so that what it missed until then counts as our doing.
         """
-        for node, (undo, since) in list(self._broken.items()):
+        for node, (fault, since) in list(self._broken.items()):
             assert self.actor is not None
+            undo = UNDO[fault.act]
             try:
                 await self.actor.do(undo, node)
             except Exception as problem:
                 self.say(f"COULD NOT {undo} {node}, do it by hand: {problem}")
                 continue
-            self.mark(f"{undo} {node}")
+            if fault.confirmed:
+                self.mark(f"{undo} {node}")
+            else:
+                self.say(f"  {undo} {node}, as a precaution")
             del self._broken[node]
             with contextlib.suppress(Unfit):
                 await self.target.wait_ready(node, wait_s)
-            self._note_outage(node, undo, since)
+            self._note_outage(fault, since)
 
-    def _note_outage(self, node: str, undo: str, since: float) -> None:
+    def _note_outage(self, fault: Fault, since: float) -> None:
         """Until now the node was down, and that was our doing; one that was cut off must go on answering."""
-        if undo != UNDO["partition"]:
-            self.notes.outages.setdefault(node, []).append(Span(since, time.monotonic()))
+        if fault.confirmed and fault.act != "partition":
+            self.notes.outages.setdefault(fault.node, []).append(Span(since, time.monotonic()))
 
     # Instances that die
 
@@ -232,6 +285,8 @@ class Stage:
             notes.leavings,
             notes.doomed,
             max((stall for moment, stall in self._stalls if span.holds(moment)), default=0.0),
+            notes.reads,
+            notes.elections,
         )
 
     async def _evicted(self, notes: Notes) -> list[str]:

@@ -53,6 +53,11 @@ class Target:
         """Of all nodes."""
         return [place.url for place in self.places.values()]
 
+    @property
+    def token(self) -> str:
+        """The bearer token that requests carry, or an empty string."""
+        return self.http.headers.get("Authorization", "").removeprefix("Bearer ")
+
     async def get(self, url: str, path: str, limit: aiohttp.ClientTimeout = LOOK) -> Any:
         """A JSON answer of one node. Raises one of the client's errors; ``ValueError`` when it is refused."""
         async with self.http.get(url + path, timeout=limit) as response:
@@ -61,10 +66,32 @@ class Target:
                 raise ValueError(str(body.get("detail") or f"answered {response.status}"))
             return body
 
-    async def cluster(self, node: str) -> Any | None:
+    async def request(
+        self, method: str, path: str, json: object = None, data: bytes | None = None
+    ) -> tuple[int, dict[str, object]]:
+        """Status and answer of the first node that does not fail.
+
+        Raises:
+            Unfit: no node could, or the token is not enough.
+        """
+        reason = "no node answers"
+        for url in self.urls:
+            try:
+                async with self.http.request(method, url + path, json=json, data=data) as response:
+                    body = await response.json(content_type=None) if response.status != 204 else {}
+                    if response.status in (401, 403):
+                        raise Unfit(str(body.get("detail")))
+                    if response.status < 500:
+                        return response.status, dict(body)
+                    reason = str(body.get("detail"))
+            except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as problem:
+                reason = f"{url}: {problem or type(problem).__name__}"
+        raise Unfit(reason)
+
+    async def cluster(self, node: str, limit: aiohttp.ClientTimeout = LOOK) -> Any | None:
         """The cluster as one node sees it, or ``None``."""
         try:
-            return await self.get(self.places[node].url, "/api/v1/cluster")
+            return await self.get(self.places[node].url, "/api/v1/cluster", limit)
         except _API_ERRORS:
             return None
 
@@ -144,6 +171,11 @@ class Target:
             gone = [event for event in events if event["kind"] == "expired" and event["revision"] > after]
             return [f"{event['service']}/{event['id']}" for event in gone]
         raise Unfit("no node tells what was evicted")
+
+    async def term(self) -> int:
+        """Return the highest Raft term that any node reports."""
+        views = await asyncio.gather(*map(self.cluster, self.places))
+        return max((int(view["term"]) for view in views if view), default=0)
 
     async def revision(self) -> int:
         """The newest revision that any node knows."""

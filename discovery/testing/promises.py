@@ -33,6 +33,8 @@ async def until(condition: Callable[[], bool], what: str, timeout_s: float = PAT
 def left_behind(node: Node) -> tuple[list[str], list[str]]:
     """Services that have instances, and keys, which a drill should have removed."""
     services = node.request("GET", "namespaces/drill/services").json()["services"]
+    default = node.request("GET", "namespaces/default/services").json()["services"]
+    services += [one for one in default if one["name"].startswith("drill-storm-")]
     keys = node.request("GET", "kv/drill?prefix=true").json()["items"]
     return [one["name"] for one in services if one["instances"]], [one["key"] for one in keys]
 

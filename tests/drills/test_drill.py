@@ -20,7 +20,15 @@ from discovery.testing.promises import left_behind
 
 Say = Callable[[str], None]
 DISCOVERY = str(Path(sys.executable).with_name("discovery"))
-SCENARIOS = ["leader-kill", "leader-pause", "node-kill", "heartbeat-stop", "mass-expiry", "rolling-restart"]
+SCENARIOS = [
+    "leader-kill",
+    "leader-pause",
+    "node-kill",
+    "heartbeat-stop",
+    "mass-expiry",
+    "read-storm",
+    "rolling-restart",
+]
 NEVER = {"wrong_answers", "false_evictions", "lost_writes", "risen_writes"}
 
 
@@ -82,6 +90,8 @@ def test_all_that_is_possible_is_rehearsed_reported_and_removed(run: Run, tmp_pa
         assert {measures[key] for key in NEVER} == {0}
         assert measures["write_gap"] > 0
         assert {f"dns_gap.{node.id}" for node in run.cluster} <= measures.keys()
+    storm = {measure["key"]: measure["value"] for measure in results["read-storm"]["measures"]}
+    assert (storm["elections"], storm["failed_reads"], storm["answered_reads"] > 0) == (0, 0, True)
     assert report["writes"] > 500
     assert report["answers"] > 1000
     assert re.search(r"kill the leader n\d", err), "it says what it does while it does it"
@@ -113,9 +123,24 @@ def test_ctrl_c_brings_back_what_was_frozen_and_reports_what_was_measured(run: R
     eventually(lambda: left_behind(run.cluster.nodes[0]) == ([], []), 30, "a clean cluster")
 
 
-def test_it_asks_before_it_kills(run: Run) -> None:
+def test_read_storm_removes_its_service_when_interrupted(run: Run) -> None:
+    drill = run.drill("read-storm", "--yes", "--readers", "2")
+    assert drill.stderr is not None
+    assert any("2 clients list 1,000 instances" in line for line in drill.stderr)
+    processes = Processes()
+    (generator,) = [process for process in processes.all() if process.parent == drill.pid]
+    drill.send_signal(signal.SIGINT)
+    out, _ = drill.communicate(timeout=30)
+    assert "CALLED OFF" in out
+    assert processes.find(generator.pid) is None
+    listed = run.cluster.nodes[0].request("GET", "namespaces/default/services?consistency=strong").json()
+    assert listed["services"] == []
+
+
+@pytest.mark.parametrize("scenario", ["node-kill", "read-storm"])
+def test_it_asks_before_it_kills(run: Run, scenario: str) -> None:
     before = run.supervisors()
-    drill = run.drill("node-kill")
+    drill = run.drill(scenario)
     _, err = drill.communicate(timeout=30)
     assert drill.returncode == 2
     assert "say --yes" in err

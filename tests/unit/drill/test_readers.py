@@ -8,7 +8,8 @@ from collections import Counter
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from discovery.drill.readers import ReadCounts, reading
+from discovery.drill.readers import reading
+from discovery.drill.record import ReadCounts
 
 
 async def test_readers_count_each_outcome_and_honor_retry_after() -> None:

@@ -38,7 +38,7 @@ def test_every_scenario_has_a_goal_and_a_name_on_the_command_line() -> None:
 
 def test_all_is_what_the_commands_allow() -> None:
     played, skipped = chosen("all")
-    assert played == ["leader-kill", "node-kill", "heartbeat-stop", "mass-expiry"]
+    assert played == ["leader-kill", "node-kill", "heartbeat-stop", "mass-expiry", "read-storm"]
     assert skipped == {
         "leader-pause": "there is no command to pause or resume n1",
         "partition": "there is no command to heal or partition n1",
@@ -53,7 +53,7 @@ def test_a_scenario_that_was_named_and_cannot_be_played_is_refused() -> None:
 
 def test_two_nodes_are_too_few_to_kill_one() -> None:
     played, skipped = chosen("all", nodes=2)
-    assert played == ["heartbeat-stop", "mass-expiry"]
+    assert played == ["heartbeat-stop", "mass-expiry", "read-storm"]
     assert skipped["leader-kill"] == "needs 3 nodes, the cluster has 2"
 
 

@@ -1,0 +1,86 @@
+"""Confirm that a fault took effect. A command that exits with 0 does not prove it.
+
+Every fault makes the other nodes lose contact with the node. Every fault except a partition also stops its HTTP API.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Iterable, Mapping
+from typing import Any, Final
+
+import aiohttp
+
+from discovery.drill.load import running
+from discovery.drill.target import POLL_S, Target
+
+SILENCE_MS: Final = 1000  # after this long without a response, a node counts as unreachable
+_PROBE_TIMEOUT: Final = aiohttp.ClientTimeout(total=SILENCE_MS / 1000)
+
+
+class Fault:
+    """The observed effects of one command on one node."""
+
+    def __init__(self, act: str, node: str, members: Iterable[str]) -> None:
+        self.act = act
+        self.node = node
+        # Node id -> why its latest response does not confirm the fault.
+        self._doubts = {member: f"{member} has not reported" for member in members}
+        if act == "partition":
+            del self._doubts[node]
+        self.witnesses = list(self._doubts)
+
+    @property
+    def confirmed(self) -> bool:
+        """Whether every witness has confirmed the fault."""
+        return not self._doubts
+
+    @property
+    def doubts(self) -> str:
+        """The observations that contradict the fault."""
+        return ", ".join(self._doubts.values())
+
+    def observe(self, witness: str, view: Mapping[str, Any] | None) -> None:
+        """Record a node's response to ``GET /api/v1/cluster``; ``None`` means no response.
+
+        A confirmation is final, because a service manager may restart a killed node at once.
+        """
+        if witness in self._doubts:
+            self._doubts[witness] = self._doubt(witness, view)
+            if not self._doubts[witness]:
+                del self._doubts[witness]
+
+    def _doubt(self, witness: str, view: Mapping[str, Any] | None) -> str:
+        if witness == self.node:
+            return "" if view is None else f"{witness} still answers HTTP requests"
+        if view is None:
+            return f"{witness} does not answer"
+        connected = any(member["id"] == self.node and _in_contact(member) for member in view["members"])
+        return f"{witness} is still in contact with {self.node}" if connected else ""
+
+
+def _in_contact(member: Mapping[str, Any]) -> bool:
+    silence_ms = member["last_contact_ms"]
+    return bool(member["alive"] and silence_ms is not None and silence_ms < SILENCE_MS)
+
+
+async def confirm(target: Target, fault: Fault, timeout_s: float, command: Awaitable[None] | None = None) -> None:
+    """Poll the nodes while ``command`` runs and for up to ``timeout_s`` after it, until the fault is confirmed."""
+    done = asyncio.Event()
+
+    async def poll(witness: str) -> None:
+        while not done.is_set():
+            fault.observe(witness, await target.cluster(witness, _PROBE_TIMEOUT))
+            if fault.confirmed:
+                done.set()
+            await asyncio.sleep(POLL_S)
+
+    async with running(*map(poll, fault.witnesses)):
+        try:
+            if command is not None:
+                await command
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(done.wait(), timeout_s)
+        finally:
+            done.set()

@@ -1,0 +1,66 @@
+"""A drill fails when its commands succeed without causing the fault."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from discovery.drill.plan import ACTS, parse
+from discovery.drill.rehearsal import Order, rehearse
+from discovery.drill.report import Result
+from discovery.drill.stage import SHORT
+from discovery.testing.cluster import Cluster, eventually, running_cluster
+
+NO_EFFECT = "[commands]\n" + "".join(f'{act} = "true"\n' for act in ACTS)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
+        path = "namespaces/system/services/discovery/instances"
+        eventually(lambda: len(cluster.nodes[0].request("GET", path).json()["instances"]) == 3)
+        yield cluster
+
+
+async def play(cluster: Cluster, scenario: str, plan: str) -> Result:
+    order = Order([scenario], cluster.urls, plan=parse(plan), scale=replace(SHORT, confirm_s=1.0))
+    (result,) = (await rehearse(order, lambda _: None, print, asyncio.Event())).results
+    return result
+
+
+@pytest.mark.timeout(180)
+def test_plan_of_true_commands_fails_and_reports_no_fault(cluster: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "plan.toml").write_text(NO_EFFECT)
+    line = [str(Path(sys.executable).with_name("discovery")), "drill", "all", "--yes", "--short"]
+    line += ["--config", "plan.toml", "--json", "r.json", "--html", "r.html", "--server", cluster.urls[0]]
+    drill = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert drill.returncode == 1, drill.stdout
+    assert "FAILED: 0 of 1" in drill.stdout, drill.stderr
+    assert "still answers HTTP requests" in drill.stdout
+    assert {result["story"] for result in json.loads((tmp_path / "r.json").read_text())["results"]} == {""}
+    page = (tmp_path / "r.html").read_text()
+    assert [claim for claim in ("was killed", "kill the leader", "down by the drill", "was cut") if claim in page] == []
+
+
+@pytest.mark.parametrize("scenario", ["leader-pause", "partition", "node-kill", "rolling-restart"])
+async def test_scenario_fails_when_its_command_has_no_effect(cluster: Cluster, scenario: str) -> None:
+    result = await play(cluster, scenario, NO_EFFECT)
+    assert "the fault was not observed" in result.failure
+    assert result.timeline is not None
+    assert result.timeline.down == {}
+    assert [mark for mark in result.timeline.marks if mark.act] == []
+
+
+async def test_pause_that_ends_by_itself_fails(cluster: Cluster) -> None:
+    plan = NO_EFFECT
+    for node in cluster:
+        pid = node.node_process()
+        plan += f"[nodes.{node.id}]\npause = ['sh', '-c', 'kill -STOP {pid}; sleep 3; kill -CONT {pid}']\n"
+    assert "ended before the resume command" in (await play(cluster, "leader-pause", plan)).failure

@@ -1,0 +1,42 @@
+"""Which observations confirm a fault."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from discovery.drill.faults import Fault
+
+NODES = ("n1", "n2", "n3")
+CONNECTED = {"members": [{"id": "n1", "alive": True, "last_contact_ms": 20}]}
+SILENT = {"members": [{"id": "n1", "alive": True, "last_contact_ms": 1500}]}
+CLOSED = {"members": [{"id": "n1", "alive": False, "last_contact_ms": None}]}
+
+
+@pytest.mark.parametrize(
+    ("act", "views", "doubts"),
+    [
+        ("kill", (None, CLOSED, CLOSED), ""),
+        ("pause", (None, SILENT, SILENT), ""),
+        ("partition", (CONNECTED, SILENT, CLOSED), ""),
+        ("stop", (CONNECTED, CLOSED, CLOSED), "n1 still answers HTTP requests"),
+        ("kill", (None, CONNECTED, SILENT), "n2 is still in contact with n1"),
+        ("partition", (CONNECTED, SILENT, CONNECTED), "n3 is still in contact with n1"),
+        ("kill", (None, None, None), "n2 does not answer, n3 does not answer"),
+    ],
+)
+def test_fault_needs_confirmation_from_every_witness(act: str, views: tuple[Any, ...], doubts: str) -> None:
+    fault = Fault(act, "n1", NODES)
+    for node, view in zip(NODES, views, strict=True):
+        assert not fault.confirmed
+        fault.observe(node, view)
+    assert (fault.confirmed, fault.doubts) == (not doubts, doubts)
+
+
+def test_fault_stays_confirmed_after_an_automatic_restart() -> None:
+    fault = Fault("kill", "n1", NODES)
+    for node, view in zip(NODES, (None, CLOSED, CLOSED), strict=True):
+        fault.observe(node, view)
+        fault.observe(node, CONNECTED)
+    assert fault.confirmed
