@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
@@ -12,7 +11,7 @@ import msgspec
 from aiohttp import web
 
 from discovery import limits, rights, validate
-from discovery.api import codec, spec, view
+from discovery.api import budget, codec, spec, view
 from discovery.api.answers import Heartbeats
 from discovery.api.call import JSON, Call, new_lease_id
 from discovery.api.listed import Listed, listed
@@ -342,8 +341,7 @@ async def _shown(call: Call, records: Sequence[InstanceRecord]) -> list[view.Ins
     zone = call.app.zone
     shown: list[view.InstanceView] = []
     for start in range(0, len(records), SLICE):
-        if start:
-            await asyncio.sleep(0)
+        await budget.checkpoint()
         shown += [
             view.instance(record, held.get(record.lease), remaining.get(record.lease), zone)
             for record in records[start : start + SLICE]

@@ -350,16 +350,16 @@ async def test_who_looks_through_all_instances_lets_others_have_their_turn(
     monkeypatch.setattr(instance, "LOOKED_AT", 10)
     for number in range(100):
         await client.ask("PUT", f"{WEB}-{number // 10}/instances/w{number:02}", {**BODY, "hostname": None})
-    steps, sleep = [], asyncio.sleep
+    steps = []
 
-    async def turn(delay: float) -> None:
-        steps.append(delay)
+    async def turn() -> None:
+        steps.append(1)
         if len(steps) == 5:  # who was to come goes, and one comes that was passed by
             await registry.write(Deregister("default", "web-9", "w99"))
             await registry.write(Deregister("default", "web-5", "w55"))
-        await sleep(delay)
+        await asyncio.sleep(0)
 
-    monkeypatch.setattr(paging.asyncio, "sleep", turn)
+    monkeypatch.setattr(paging.budget, "checkpoint", turn)
     answer = await client.ask("GET", "/api/v1/instances?tag=none")
     assert (answer.status, answer.json["instances"]) == (200, [])
     assert len(steps) >= 9
