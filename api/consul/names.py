@@ -17,8 +17,8 @@ from discovery.rights import EVERYTHING, Right, What
 NAMESPACE: Final = consul.NAMESPACE
 NODE: Final = consul.NODE
 
-ALL: Final = "consul/"
-KV: Final = "consul/kv/"
+ALL: Final = consul.ALL
+KV: Final = consul.KV
 NODES: Final = consul.NODES
 SERVICES: Final = "consul/service/"
 SERVICE_IDS: Final = "consul/service-id/"

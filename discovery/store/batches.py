@@ -7,14 +7,13 @@ from __future__ import annotations
 
 from itertools import islice
 
-import msgspec
-
-from discovery import limits, validate
+from discovery import levels, limits, validate
 from discovery.command import Batch, Deregister, Failure, Guards, Register, Result, SetStatus
 from discovery.errors import FieldError
 from discovery.store import registrations
+from discovery.store.quotas import Growth
 from discovery.store.tables import Tables
-from discovery.store.transactions import _no_room
+from discovery.store.transactions import over_former_limits
 from discovery.store.work import Work, full, invalid, unknown_lease
 
 
@@ -121,7 +120,25 @@ def _lease_refusal(work: Work, batch: Batch) -> Failure | None:
 
 
 def _capacity_refusal(work: Work, batch: Batch) -> Failure | None:
-    """Check the sum of all additions against the limits. As in a transaction, deletions earn no credit."""
+    """Check the net growth against the quotas."""
+    if work.level < levels.QUOTAS:
+        return _former_capacity_refusal(work, batch)
+    growth = Growth(work)
+    growth.add_leases(len(batch.grants))
+    for key in batch.deletes:
+        growth.delete_key(key)
+    for put in batch.puts:
+        growth.put_key(put.key, put.value)
+    for change in batch.instances:
+        if isinstance(change, Register):
+            growth.put_instance(change.instance)
+        elif isinstance(change, Deregister) and (record := work.tables.catalog.instance(*target(change))):
+            growth.delete_instance(record)
+    return growth.refusal()
+
+
+def _former_capacity_refusal(work: Work, batch: Batch) -> Failure | None:
+    """Check a dry run against the limits of levels 1 to 6, where deletions earn no credit."""
     catalog = work.tables.catalog
     registered = [target(change) for change in batch.instances if isinstance(change, Register)]
     instances = [names for names in registered if catalog.instance(*names) is None]
@@ -133,4 +150,4 @@ def _capacity_refusal(work: Work, batch: Batch) -> Failure | None:
     ):
         if added and present + added > limit:
             return full(what, limit)
-    return _no_room(work, [msgspec.structs.replace(put, lease=0) for put in batch.puts])
+    return over_former_limits(work, batch.puts)

@@ -8,11 +8,29 @@ gone stands in ``gone`` for as long as the change log remembers it, and afterwar
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
-from discovery.model import Change, InstanceRecord, ServiceRecord
+from discovery.model import Change, Instance, InstanceRecord, Service, ServiceRecord
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+def instance_size(spec: Instance) -> int:
+    """Return the bytes that an instance counts for in quotas. Changing the result requires a new feature level.
+
+    Status and weight are left out, so that a health change never needs capacity.
+    """
+    return len(_encode((
+        spec.namespace, spec.service, spec.id, spec.addresses, spec.ports,
+        spec.hostname, spec.tags, spec.meta, spec.networks, spec.checks,
+    )))  # fmt: skip
+
+
+def settings_size(spec: Service) -> int:
+    """Return the bytes that service settings count for in quotas. Changing the result requires a new feature level."""
+    return len(_encode((spec.namespace, spec.name, spec.virtual_ips, spec.ports, spec.external_name)))
 
 
 class ServiceState(msgspec.Struct, gc=False):
@@ -46,7 +64,7 @@ class NamespaceState(msgspec.Struct, gc=False):
 class Catalog:
     """All services of all namespaces. Reading is O(answer), a change O(1)."""
 
-    __slots__ = ("changed", "gone", "instances", "namespaces", "services")
+    __slots__ = ("bytes", "changed", "gone", "instances", "namespaces", "services")
 
     def __init__(self) -> None:
         self.namespaces: dict[str, NamespaceState] = {}
@@ -54,6 +72,7 @@ class Catalog:
         self.changed = 0
         self.instances = 0
         self.services = 0
+        self.bytes = 0
 
     def find(self, namespace: str, service: str) -> ServiceState | None:
         """The service's state, or ``None`` when it has neither settings nor instances."""
@@ -78,8 +97,15 @@ class Catalog:
         for namespace in self.namespaces.values():
             yield from namespace.services.values()
 
-    def put_instance(self, record: InstanceRecord) -> None:
-        """Add or replace an instance; the change is of ``record.mod_revision``."""
+    def service_size(self, namespace: str, service: str) -> int | None:
+        """Return the bytes of a service's settings: 0 if it has none, ``None`` if the service does not exist."""
+        state = self.find(namespace, service)
+        if state is None:
+            return None
+        return 0 if state.record is None else settings_size(state.record.spec)
+
+    def put_instance(self, record: InstanceRecord) -> tuple[int | None, int]:
+        """Add or replace an instance at ``record.mod_revision``. Return its size before (``None``: new) and after."""
         spec = record.spec
         state = self._touch(spec.namespace, spec.service, record.mod_revision)
         old = state.instances.get(spec.id)
@@ -91,9 +117,12 @@ class Catalog:
         if spec.status == "ready":
             state.ready += 1
         state.instances[spec.id] = record
+        before, after = None if old is None else instance_size(old.spec), instance_size(spec)
+        self.bytes += after - (before or 0)
+        return before, after
 
-    def remove_instance(self, record: InstanceRecord, revision: int) -> None:
-        """Remove an instance that is there."""
+    def remove_instance(self, record: InstanceRecord, revision: int) -> int:
+        """Remove an existing instance and return its size."""
         spec = record.spec
         state = self._touch(spec.namespace, spec.service, revision)
         del state.instances[spec.id]
@@ -104,10 +133,15 @@ class Catalog:
         self.gone[(state.namespace, state.name, spec.id)] = revision
         if not state.instances and state.record is None:
             self._bury(state, revision)
+        size = instance_size(spec)
+        self.bytes -= size
+        return size
 
     def put_service(self, record: ServiceRecord) -> None:
         """Add or replace a service's settings."""
-        self._touch(record.spec.namespace, record.spec.name, record.mod_revision).record = record
+        spec = record.spec
+        self.bytes += settings_size(spec) - (self.service_size(spec.namespace, spec.name) or 0)
+        self._touch(spec.namespace, spec.name, record.mod_revision).record = record
 
     def note_change(self, namespace: str, service: str, revision: int) -> ServiceRecord | None:
         """Something else about a service that has settings changed; those settings. Without any nothing is noted."""
@@ -117,6 +151,7 @@ class Catalog:
     def remove_service(self, namespace: str, service: str, revision: int) -> None:
         """Remove the settings of a service that has them."""
         state = self._touch(namespace, service, revision)
+        self.bytes -= self.service_size(namespace, service) or 0
         state.record = None
         if not state.instances:
             self._bury(state, revision)

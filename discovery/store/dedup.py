@@ -13,9 +13,26 @@ from typing import Final
 import msgspec
 
 from discovery import levels, limits
-from discovery.command import Command, Failure, Get, Idempotency, Result, SetStatus, Txn
+from discovery.command import (
+    Command,
+    Deregister,
+    DropToken,
+    Failure,
+    Get,
+    Guarded,
+    Idempotency,
+    Register,
+    Result,
+    Revoke,
+    SetStatus,
+    Switch,
+    Txn,
+)
+from discovery.store.catalog import Catalog
+from discovery.store.ledger import IDEMPOTENCY_KEYS, Ledger, share
 
 _FORMER_AGE_MS: Final = 600_000
+_FULL: Final = Failure("overloaded", "too many Idempotency-Keys within ten minutes: repeat later")
 
 
 class Kept(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -46,34 +63,47 @@ def _answers_much(command: Command) -> bool:
     return isinstance(command, SetStatus)
 
 
+def is_essential(command: Command, catalog: Catalog) -> bool:
+    """Return whether a command must pass a full table: a revocation, deregistration, failure report or restore."""
+    match command:
+        case Guarded():
+            return is_essential(command.command, catalog)
+        case SetStatus():
+            return command.status != "ready"
+        case Register(instance=spec, status_given=True) if spec.status != "ready":
+            record = catalog.instance(spec.namespace, spec.service, spec.id)
+            return record is not None and record.spec.status != spec.status
+        case _:
+            return isinstance(command, DropToken | Deregister | Revoke | Switch)
+
+
 class Dedup:
     """Results by Idempotency-Key, oldest first."""
 
-    __slots__ = ("bytes", "kept", "order")
+    __slots__ = ("_ledger", "bytes", "kept", "order")
 
-    def __init__(self) -> None:
+    def __init__(self, ledger: Ledger) -> None:
+        self._ledger = ledger
         self.kept: dict[str, Kept] = {}
         self.order: deque[str] = deque()
         self.bytes = 0
 
-    def find(self, request: Idempotency, command: Command, now_ms: int, level: int) -> Result | None:
-        """The answer to a request seen before, a refusal, or ``None``: apply it, then :meth:`keep` the result.
+    def find(self, request: Idempotency, now_ms: int, level: int) -> Result | None:
+        """The answer to a request seen before, the refusal of an invalid key, or ``None`` for a new request.
 
         Args:
-            level: the feature level in force: an older version forgets sooner, and gives all of the room to anybody;
-                all must do alike.
+            level: the feature level in force: an older version forgets sooner, and all must do alike.
         """
         self._expire(now_ms - (limits.IDEMPOTENCY_AGE_MS if level >= levels.BOUNDED else _FORMER_AGE_MS))
         kept = self.kept.get(request.key)
         if kept is None:
-            halved = level >= levels.EXACT and _answers_much(command)
-            return self._refuse(request, limits.IDEMPOTENCY_BYTES_MAX // (2 if halved else 1))
+            return self._validate(request)
         if kept.digest == request.digest:
             return _decoder.decode(kept.result)
         text = "this Idempotency-Key was used for another request: take a new key for each new request"
         return Failure("idempotency_mismatch", text, "Idempotency-Key", "must be new for another request")
 
-    def _refuse(self, request: Idempotency, room: int) -> Failure | None:
+    def _validate(self, request: Idempotency) -> Failure | None:
         most = limits.IDEMPOTENCY_KEY_CHARS_MAX
         if not 1 <= len(request.key) <= most:
             rule = f"must be 1..{most} characters"
@@ -81,13 +111,63 @@ class Dedup:
         if len(request.digest) > limits.IDEMPOTENCY_DIGEST_BYTES_MAX:
             rule = f"must be at most {limits.IDEMPOTENCY_DIGEST_BYTES_MAX} bytes"
             return Failure("invalid_input", f"the digest of the request {rule}", "digest", rule)
-        if len(self.kept) >= limits.IDEMPOTENCY_KEYS_MAX or self.bytes >= room:
-            return Failure("overloaded", "too many Idempotency-Keys within ten minutes: repeat later")
         return None
 
-    def keep(self, request: Idempotency, now_ms: int, result: Result) -> None:
-        """Remember the result of a request for ``limits.IDEMPOTENCY_AGE_MS``."""
-        self.add(request.key, Kept(request.digest, now_ms, _encoder.encode(result)))
+    def refusal(self, command: Command, owner: str, level: int) -> Failure | None:
+        """Return the failure if the table, or the owner's share of it, cannot take the result of a new request."""
+        keys_max, bytes_max = limits.IDEMPOTENCY_KEYS_MAX, limits.IDEMPOTENCY_BYTES_MAX
+        if len(self.kept) >= keys_max or self.bytes >= bytes_max:
+            return _FULL
+        if not owner:
+            halved = level >= levels.EXACT and _answers_much(command)
+            return _FULL if halved and self._unowned("idempotency_bytes", self.bytes) >= bytes_max // 2 else None
+        if self._within_share(owner, keys_max, bytes_max):
+            return None
+        text = f"quota exceeded: token {owner} sent too many Idempotency-Keys within ten minutes: repeat later"
+        return Failure("overloaded", text)
+
+    def has_reserve(self, owner: str) -> bool:
+        """Return whether the result of an essential command can be stored although :meth:`refusal` refused it."""
+        percent = 100 + limits.IDEMPOTENCY_RESERVE_PERCENT
+        keys_max = limits.IDEMPOTENCY_KEYS_MAX * percent // 100
+        bytes_max = limits.IDEMPOTENCY_BYTES_MAX * percent // 100
+        if owner:
+            return self._within_share(owner, keys_max, bytes_max)
+        return len(self.kept) < keys_max and self.bytes < bytes_max
+
+    def _within_share(self, owner: str, keys_max: int, bytes_max: int) -> bool:
+        count, size = self._ledger.owned("idempotency_keys", owner), self._ledger.owned("idempotency_bytes", owner)
+        return count < share(keys_max, len(self.kept), count) and size < share(bytes_max, self.bytes, size)
+
+    def _unowned(self, resource: str, used: int) -> int:
+        return used - sum(self._ledger.usage[resource].values())
+
+    def unexpired(self, now_ms: int) -> tuple[dict[str, int], dict[str, int]]:
+        """Return the number and bytes of unexpired results by owner, where ``""`` stands for no owner.
+
+        Only the next keyed request removes expired results, so an idle table can look full when it is not.
+        """
+        oldest = now_ms - limits.IDEMPOTENCY_AGE_MS
+        if not self.order or self.kept[self.order[-1]].time_ms <= oldest:
+            return {}, {}
+        counts, sizes = (
+            {**self._ledger.usage[resource], "": self._unowned(resource, used)}
+            for resource, used in (("idempotency_keys", len(self.kept)), ("idempotency_bytes", self.bytes))
+        )
+        owners = self._ledger.owners.get(IDEMPOTENCY_KEYS, {})
+        for key, kept in self.kept.items():
+            if kept.time_ms > oldest:
+                break
+            owner = owners.get(key, "")
+            counts[owner] -= 1
+            sizes[owner] -= len(kept.result)
+        return counts, sizes
+
+    def keep(self, request: Idempotency, now_ms: int, result: Result, owner: str) -> None:
+        """Remember the result of a request for ``limits.IDEMPOTENCY_AGE_MS`` and charge it to ``owner``."""
+        encoded = _encoder.encode(result)
+        self.add(request.key, Kept(request.digest, now_ms, encoded))
+        self._ledger.add(IDEMPOTENCY_KEYS, request.key, owner, len(encoded))
 
     def add(self, key: str, kept: Kept) -> None:
         """Add the newest entry."""
@@ -102,4 +182,7 @@ class Dedup:
 
     def _expire(self, oldest: int) -> None:
         while self.order and self.kept[self.order[0]].time_ms <= oldest:
-            self.bytes -= len(self.kept.pop(self.order.popleft()).result)
+            key = self.order.popleft()
+            size = len(self.kept.pop(key).result)
+            self.bytes -= size
+            self._ledger.remove(IDEMPOTENCY_KEYS, key, size)

@@ -11,6 +11,7 @@ from discovery import limits, validate
 from discovery.command import Checkpoint, Evict, Failure, Found, Grant, LeaseEffect, Result, Revoke, Unbrake
 from discovery.store.brakes import braked_services, dependent_instances
 from discovery.store.leases import Held
+from discovery.store.quotas import Growth
 from discovery.store.registrations import taken
 from discovery.store.work import Work, full, invalid
 
@@ -26,6 +27,10 @@ def grant(work: Work, command: Grant) -> Result:
         return taken(command.id)
     if len(held) >= limits.LEASES_MAX:
         return full("leases", limits.LEASES_MAX)
+    growth = Growth(work)
+    growth.add_leases(1)
+    if refusal := growth.refusal():
+        return refusal
     work.start_lease(command.id, command.ttl_ms, own=False)
     return work.written(created=True, lease=work.brief(command.id))
 

@@ -4,8 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from discovery import consul
 from discovery.model import Change, KeyRecord
+from discovery.store.ledger import CONSUL_RECORDS, KEYS, Scope
 from discovery.store.order import Order
+
+
+def key_scope(key: str) -> Scope:
+    """Return the quota that a key counts against: the Consul API's own records have a separate one."""
+    return CONSUL_RECORDS if key.startswith(consul.ALL) and not key.startswith(consul.KV) else KEYS
 
 
 class Keyspace:
@@ -14,12 +21,14 @@ class Keyspace:
     The order holds every key once that lives or is gone (deleted, its index still known).
     """
 
-    __slots__ = ("_order", "bytes", "changed", "gone", "records")
+    __slots__ = ("_order", "bytes", "changed", "consul_bytes", "consul_records", "gone", "records")
 
     def __init__(self) -> None:
         self.records: dict[str, KeyRecord] = {}
         self.gone: dict[str, int] = {}
         self.bytes = 0
+        self.consul_records = 0  # included in the totals
+        self.consul_bytes = 0
         self.changed = 0
         self._order = Order(self._index)
 
@@ -35,9 +44,20 @@ class Keyspace:
             self._order.add(key, revision)
 
     def _keep(self, key: str, record: KeyRecord) -> None:
-        old = self.records.get(key)
-        self.bytes += len(record.value) + (len(key) if old is None else -len(old.value))
+        before = self.size(key)
+        self._count(key, int(before is None), len(key) + len(record.value) - (before or 0))
         self.records[key] = record
+
+    def _count(self, key: str, count: int, size: int) -> None:
+        self.bytes += size
+        if key_scope(key) is CONSUL_RECORDS:
+            self.consul_records += count
+            self.consul_bytes += size
+
+    def size(self, key: str) -> int | None:
+        """Return the size of a key with its value, or ``None`` if it does not exist."""
+        record = self.records.get(key)
+        return None if record is None else len(key) + len(record.value)
 
     def load(self, key: str, record: KeyRecord) -> None:
         """Add a key of a snapshot, in any order of keys and revisions; :meth:`arrange` must follow before any read."""
@@ -49,7 +69,7 @@ class Keyspace:
 
     def remove(self, key: str, revision: int) -> None:
         """Remove a key that is there."""
-        self.bytes -= len(key) + len(self.records.pop(key).value)
+        self._count(key, -1, -len(key) - len(self.records.pop(key).value))
         self.gone[key] = revision
         self.changed = revision
         self._order.touch(key, revision)

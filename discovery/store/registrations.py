@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
-from discovery import limits, validate
+from discovery import levels, limits, validate
 from discovery.command import DeleteService, Deregister, Failure, Guarded, Register, Result, SetService, SetStatus
 from discovery.errors import FieldError
 from discovery.model import Instance, InstanceRecord, ServiceRecord, Status, lease_text
 from discovery.store.catalog import ServiceState
+from discovery.store.quotas import Growth
 from discovery.store.work import Work, full, invalid, moved, unknown_lease
 
 
@@ -28,6 +29,8 @@ def register(work: Work, command: Register) -> Result:
         return lease
     if record is not None and _same(work, record, spec, lease):
         return _renew(work, record, lease)
+    if refusal := _over_quota(work, record, spec, lease[0]):
+        return refusal
     taken_over = record is not None and record.lease not in (0, command.holder, command.join)
     return _replace(work, record, spec, lease, "replaced by another holder" if taken_over else "")
 
@@ -49,6 +52,18 @@ def put_permanent(work: Work, command: Register) -> None:
     spec, _ = _settled_spec(work, command, state, record)
     if record is None or record.lease or record.spec != spec:
         _replace(work, record, spec, (0, 0, False), "replaced by another holder" if record and record.lease else "")
+
+
+def _over_quota(work: Work, old: InstanceRecord | None, spec: Instance, lease_id: int) -> Failure | None:
+    if work.is_own_registration(spec):
+        return None
+    leases = work.tables.leases
+    growth = Growth(work)
+    growth.put_instance(spec)
+    if lease_id and lease_id not in leases.held:
+        replaces_lease = old is not None and old.lease and leases.held[old.lease].own and leases.count(old.lease) == 1
+        growth.add_leases(0 if replaces_lease else 1)
+    return growth.refusal()
 
 
 def _settled_spec(
@@ -87,6 +102,8 @@ def _refused(
     if state is not None and state.record is not None and state.record.spec.type == "external":
         text = f"service {state.name} is external and has no instances: change its type first"
         return Failure("conflict", text, "type", "must not be external")
+    if work.level >= levels.QUOTAS:
+        return None
     catalog = work.tables.catalog
     if record is None and catalog.instances >= limits.INSTANCES_MAX:
         return full("instances", limits.INSTANCES_MAX)
@@ -114,7 +131,9 @@ def _settled_lease(
         return invalid(errors)
     if command.new_lease in leases:
         return taken(command.new_lease)
-    return full("leases", limits.LEASES_MAX) if len(leases) >= limits.LEASES_MAX else (command.new_lease, ttl_ms, True)
+    if work.level < levels.QUOTAS and len(leases) >= limits.LEASES_MAX:
+        return full("leases", limits.LEASES_MAX)
+    return command.new_lease, ttl_ms, True
 
 
 def _joined(work: Work, command: Register) -> tuple[int, int, bool] | Failure:
@@ -268,6 +287,10 @@ def set_service(work: Work, command: SetService) -> Result:
         return full("services", limits.SERVICES_MAX)
     if old is not None and old.spec == spec:
         return work.written(dns=old.mod_revision, service=old)
+    growth = Growth(work)
+    growth.put_service(spec)
+    if refusal := growth.refusal():
+        return refusal
     created, version = (work.revision, 1) if old is None else (old.create_revision, old.version + 1)
     record = ServiceRecord(spec, created, work.revision, version)
     work.put_service(record)

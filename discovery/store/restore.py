@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby
 from typing import Any, Final
@@ -10,9 +11,10 @@ import msgspec
 
 from discovery.errors import CorruptData
 from discovery.model import Change, Event, Group, InstanceRecord, Token
-from discovery.store.catalog import NamespaceState, ServiceState
+from discovery.store.catalog import NamespaceState, ServiceState, instance_size, settings_size
 from discovery.store.history import ChangeLog
 from discovery.store.leases import Held
+from discovery.store.ledger import OwnerRow, Scope
 from discovery.store.snapshot import (
     FORMAT,
     LENGTH,
@@ -92,6 +94,7 @@ class Loader:
             "staged": self._staged,
             "brakes": self._brakes,
             "tokens": self._tokens,
+            "owners": self._owners,
         }
 
     def rows(self, section: str, raw: msgspec.Raw) -> None:
@@ -145,6 +148,7 @@ class Loader:
             parent = catalog.namespaces[namespace]
             parent.services[name] = ServiceState(parent.name, name, record, {}, 0, changed)
             catalog.services += 1
+            catalog.bytes += 0 if record is None else settings_size(record.spec)
 
     def _leases(self, rows: list[LeaseRow]) -> None:
         ttls = self.tables.shared.ttls
@@ -163,6 +167,7 @@ class Loader:
             state.instances[spec.id] = record
             state.ready += spec.status == "ready"
             catalog.instances += 1
+            catalog.bytes += instance_size(spec)
             if record.lease:
                 leases.attach(record.lease, spec)
 
@@ -204,6 +209,28 @@ class Loader:
 
     def _tokens(self, rows: list[Token]) -> None:
         self.tables.tokens.update((one.name, one) for one in rows)
+
+    def _owners(self, rows: list[OwnerRow]) -> None:
+        for scope, name, owner in rows:
+            shared_name, size = self._owned_record(scope, name)
+            self.tables.ledger.add(scope, shared_name, sys.intern(owner), size)
+
+    def _owned_record(self, scope: Scope, name: Any) -> tuple[str | int, int]:
+        """Return a record's name, shared with the record where possible, and its size. Raises KeyError."""
+        tables = self.tables
+        match scope:
+            case "instances", namespace, service:
+                spec = tables.catalog.namespaces[namespace].services[service].instances[name].spec
+                return spec.id, instance_size(spec)
+            case "services", namespace, _:
+                state = tables.catalog.namespaces[namespace].services[name]
+                return state.name, tables.catalog.service_size(namespace, name) or 0
+            case "leases", _, _:
+                return self.lease_ids[name], 0
+            case "idempotency_keys", _, _:
+                return name, len(tables.dedup.kept[name].result)
+            case _:
+                return name, len(tables.keys.records[name].value) + len(name)
 
     def _settle(self, head: Head) -> None:
         tables = self.tables

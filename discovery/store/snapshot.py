@@ -19,6 +19,7 @@ from discovery import levels, limits
 from discovery.model import Event, Group, InstanceRecord, KeyRecord, ServiceRecord, Token
 from discovery.store.dedup import Kept
 from discovery.store.leases import Held
+from discovery.store.ledger import OwnerRow, owner_rows
 from discovery.store.tables import Staged, Tables
 
 FORMAT: Final = 1
@@ -76,10 +77,11 @@ SECTIONS: Final[dict[str, Any]] = {
     "staged": StagedRow,
     "brakes": BrakeRow,
     "tokens": Token,
+    "owners": OwnerRow,
 }
 CONTENT: Final = ("namespaces", "services", "leases", "instances", "keys", "tokens")
 """The sections that a backup holds: what is, without what happened."""
-OWN: Final = frozenset({"dedup", "staged"})
+OWN: Final = frozenset({"dedup", "staged", "owners"})
 """The sections that only nodes need: edges get the others."""
 
 
@@ -94,6 +96,7 @@ class Snapshot:
         "_keys",
         "_leases",
         "_namespaces",
+        "_owners",
         "_services",
         "_staged",
         "_tokens",
@@ -124,6 +127,7 @@ class Snapshot:
         self._groups: list[Group] = tables.log.groups.copy()
         self._events = tables.events.events.copy()
         self._dedup: dict[str, Kept] = tables.dedup.kept.copy()
+        self._owners = tables.ledger.copy_owners()
         self._staged: list[StagedRow] = _staged_rows(tables.staged)
         self._tokens = [tables.tokens[name] for name in sorted(tables.tokens)]
         self._brakes: list[BrakeRow] = [
@@ -206,6 +210,7 @@ class Snapshot:
             "staged": self._staged,
             "brakes": self._brakes,
             "tokens": self._tokens,
+            "owners": owner_rows(self._owners, ordered),
         }
 
 

@@ -30,6 +30,7 @@ REVISION_MAX: Final = 2**62
 SERIAL_STEP_MAX: Final = 2**31 - 2**24
 """Secondaries see a step of 2**31 as going back (RFC 1982). The margin covers changes until their next transfer."""
 FORCE_HINT: Final = "to replace its contents, run `discovery snapshot restore --force` (API: ?force=true)"
+_FORMER_BYTES_MAX: Final = 2**30
 _DAMAGE: Final = (CorruptData, InvalidInput, KeyError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 _AT_ODDS: Final = "the restore was given up, or another one has begun: begin anew"
 
@@ -84,7 +85,6 @@ class Checked(Loader):
             self._saw(record.mod_revision)
         super()._services(rows)
         _once("service", sum(len(parent.services) for parent in catalog.namespaces.values()), catalog.services)
-        _bounded("services", catalog.services, limits.SERVICES_MAX)
 
     def _leases(self, rows: list[LeaseRow]) -> None:
         held = self.tables.leases.held
@@ -93,7 +93,6 @@ class Checked(Loader):
             _keep(validate.lease_id(number, "id") + validate.ttl(ttl_ms))
         super()._leases([(number, ttl_ms, version, None, own) for number, ttl_ms, version, _, own in rows])
         _once("lease", len(held), count)
-        _bounded("leases", len(held), limits.LEASES_MAX)
 
     def _instances(self, rows: list[InstanceRecord]) -> None:
         for record in rows:
@@ -104,7 +103,6 @@ class Checked(Loader):
         super()._instances(rows)
         for record in rows:
             self._attached(record.lease)
-        _bounded("instances", self.tables.catalog.instances, limits.INSTANCES_MAX)
 
     def _shared(self, row: InstanceRecord, state: ServiceState) -> InstanceRecord:
         errors: list[FieldError] = []
@@ -124,8 +122,6 @@ class Checked(Loader):
         for _, record in rows:
             self._attached(record.lease)
         _once("key", len(keys.records), count)
-        _bounded("keys", len(keys.records), limits.KEYS_MAX)
-        _bounded("bytes of keys", keys.bytes, limits.KEYS_BYTES_MAX)
 
     def _tokens(self, rows: list[Token]) -> None:
         count = len(self.tables.tokens) + len(rows)
@@ -133,7 +129,6 @@ class Checked(Loader):
             _keep(validate.token(token))
         super()._tokens(rows)
         _once("token", len(self.tables.tokens), count)
-        _bounded("tokens", count, limits.TOKENS_MAX)
 
     def _saw(self, revision: int) -> None:
         self.newest = max(self.newest, revision)
@@ -158,6 +153,16 @@ def _bounded(what: str, count: int, most: int) -> None:
         raise InvalidInput(f"the backup holds more than {most} {what}, the limit of a registry")
 
 
+def _check_former_limits(tables: Tables) -> None:
+    """Apply the limits of levels 1 to 6. From level 7, data above a quota can be restored."""
+    _bounded("services", tables.catalog.services, limits.SERVICES_MAX)
+    _bounded("leases", len(tables.leases.held), limits.LEASES_MAX)
+    _bounded("instances", tables.catalog.instances, limits.INSTANCES_MAX)
+    _bounded("keys", len(tables.keys.records), limits.KEYS_MAX)
+    _bounded("bytes of keys", tables.keys.bytes, limits.KEYS_BYTES_MAX)
+    _bounded("tokens", len(tables.tokens), limits.TOKENS_MAX)
+
+
 def stage(work: Work, command: Stage) -> Result:
     """Take the next part of a backup."""
     tables = work.tables
@@ -168,12 +173,13 @@ def stage(work: Work, command: Stage) -> Result:
     staged = tables.staged if command.position else Staged(command.id, work.time_ms)
     if staged is None or (staged.id, len(staged.parts)) != (command.id, command.position):
         return Failure("conflict", _AT_ODDS)
-    if staged.size + len(command.frames) > limits.RESTORE_BYTES_MAX:
-        return Failure("too_large", f"a backup to restore must be at most {limits.RESTORE_BYTES_MAX} bytes")
+    bytes_max = limits.RESTORE_BYTES_MAX if work.level >= levels.QUOTAS else _FORMER_BYTES_MAX
+    if staged.size + len(command.frames) > bytes_max:
+        return Failure("too_large", f"a backup to restore must be at most {bytes_max} bytes")
     loaded = _loaded(staged)
     if isinstance(loaded, Failure):
         return loaded
-    if (damage := _add(loaded, command.frames)) is not None:
+    if (damage := _add(loaded, command.frames, bounded=work.level < levels.QUOTAS)) is not None:
         staged.loaded = None  # it holds half a part
         return damage
     staged.add(command.frames, work.time_ms)
@@ -193,9 +199,11 @@ def _loaded(staged: Staged) -> Checked | Failure:
     return loaded
 
 
-def _add(loaded: Checked, part: bytes) -> Failure | None:
+def _add(loaded: Checked, part: bytes, *, bounded: bool = False) -> Failure | None:
     try:
         loaded.add(part)
+        if bounded:
+            _check_former_limits(loaded.tables)
     except _DAMAGE as error:
         detail = f"it names what it does not hold: {error}" if isinstance(error, KeyError) else str(error)
         return Failure("invalid_input", f"the backup cannot be restored: {detail}")

@@ -15,11 +15,22 @@ import msgspec
 
 from discovery import command as commands
 from discovery import levels, limits
-from discovery.command import Envelope, Failure, Idempotency, LeaseEffect, Meta, Result
+from discovery.command import Command, Failure, Idempotency, LeaseEffect, Meta, Result
 from discovery.model import Event, Group, InstanceRecord, KeyRecord, Lease, ServiceRecord, Token
-from discovery.store import batches, following, grants, registrations, restore, staging, tokens, transactions, verdicts
+from discovery.store import (
+    batches,
+    following,
+    grants,
+    quotas,
+    registrations,
+    restore,
+    staging,
+    tokens,
+    transactions,
+    verdicts,
+)
 from discovery.store.brakes import policy_of
-from discovery.store.dedup import only_reads
+from discovery.store.dedup import is_essential, only_reads
 from discovery.store.leases import Held
 from discovery.store.snapshot import Snapshot
 from discovery.store.tables import Tables
@@ -132,30 +143,35 @@ class Store:
             # As a version without this kind would: nothing at all, not even the log time moves.
             return Outcome(Failure("invalid_input", f"needs feature level {needed}, the cluster is at {meta.level}"))
         now_ms = max(self._tables.time_ms, meta.time_ms)
+        work = Work(self._tables, meta.term, now_ms, envelope.actor, meta.level)
         request = envelope.idempotency
         if request is None or (meta.level >= levels.EXACT and only_reads(envelope.command)):
-            return self._execute(envelope, meta, now_ms)
-        return self._execute_once(envelope, request, meta, now_ms)
+            return self._execute(work, envelope.command)
+        return self._execute_once(work, envelope.command, request)
 
-    def _execute(self, envelope: Envelope, meta: Meta, now_ms: int) -> Outcome:
-        work = Work(self._tables, meta.term, now_ms, envelope.actor, meta.level)
-        result = _HANDLERS[type(envelope.command)](work, envelope.command)
+    def _execute(self, work: Work, command: Command) -> Outcome:
+        result = _HANDLERS[type(command)](work, command)
         if isinstance(result, Failure):
             return Outcome(result)
         self._tables = work.tables
-        self._tables.time_ms = now_ms
+        self._tables.time_ms = work.time_ms
         staging.drop_old(self._tables)
         return Outcome(result, work.finish(), tuple(work.effects))
 
-    def _execute_once(self, envelope: Envelope, request: Idempotency, meta: Meta, now_ms: int) -> Outcome:
+    def _execute_once(self, work: Work, command: Command, request: Idempotency) -> Outcome:
         dedup = self._tables.dedup
-        self._tables.time_ms = now_ms
-        known = dedup.find(request, envelope.command, now_ms, meta.level)
+        self._tables.time_ms = work.time_ms
+        known = dedup.find(request, work.time_ms, work.level)
         if known is not None:
             return Outcome(known)
-        outcome = self._execute(envelope, meta, now_ms)
+        if refusal := dedup.refusal(command, work.owner, work.level):
+            if work.level < levels.QUOTAS or not is_essential(command, self._tables.catalog):
+                return Outcome(refusal)
+            if not dedup.has_reserve(work.owner):
+                return self._execute(work, command)
+        outcome = self._execute(work, command)
         if not (isinstance(outcome.result, Failure) and outcome.result.code == "overloaded"):
-            self._tables.dedup.keep(request, now_ms, outcome.result)
+            self._tables.dedup.keep(request, work.time_ms, outcome.result, work.owner)
         return outcome
 
     def refusal(self, batch: commands.Batch, actor: str, level: int) -> Failure | None:
@@ -348,6 +364,10 @@ class Store:
         return self._tables.keys.prefix_index(prefix, self.floor)
 
     # The whole
+
+    def usage(self, now_ms: int, level: int) -> list[quotas.Usage]:
+        """Return the usage of every quota at Unix time ``now_ms``, under the feature level in force."""
+        return quotas.usage(self._tables, max(now_ms, self.time_ms), level)
 
     def totals(self) -> Totals:
         """How much there is of everything, in O(1)."""

@@ -11,6 +11,7 @@ from discovery.store.dedup import Dedup
 from discovery.store.history import ChangeLog, EventLog
 from discovery.store.keyspace import Keyspace
 from discovery.store.leases import Leases
+from discovery.store.ledger import Ledger
 from discovery.store.shared import Shared
 
 if TYPE_CHECKING:
@@ -60,6 +61,7 @@ class Tables:
         "history",
         "keys",
         "leases",
+        "ledger",
         "log",
         "revision",
         "serial",
@@ -81,7 +83,8 @@ class Tables:
         self.brakes = Brakes()
         self.log = ChangeLog()
         self.events = EventLog()
-        self.dedup = Dedup()
+        self.ledger = Ledger()
+        self.dedup = Dedup(self.ledger)
         self.shared = Shared()
         self.staged: Staged | None = None
         self.tokens: dict[str, Token] = {}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, islice
 from operator import eq, gt, lt, ne
 from typing import Any, Final
@@ -11,6 +11,7 @@ from discovery import levels, limits, validate
 from discovery.command import Compare, Delete, Failure, Get, OpResult, Put, Result, Txn, TxnDone, TxnOp
 from discovery.errors import FieldError
 from discovery.model import KeyRecord
+from discovery.store.quotas import Growth
 from discovery.store.registrations import crowded
 from discovery.store.work import Work, full, invalid, moved, unknown_lease
 
@@ -90,8 +91,24 @@ def _put_errors(op: Put) -> list[FieldError]:
     return errors + validate.lease_id(op.lease) if op.lease else errors
 
 
-def _no_room(work: Work, puts: list[Put]) -> Failure | None:
+def _no_room(work: Work, ops: Sequence[TxnOp]) -> Failure | None:
     """The refusal when leases are unknown or crowded, or the keys would pass a limit of the state."""
+    puts = [op for op in ops if isinstance(op, Put)]
+    if not puts:
+        return None
+    if work.level < levels.QUOTAS:
+        return over_former_limits(work, puts) or _unusable_lease(work, puts)
+    growth = Growth(work)
+    deleted = chain.from_iterable(_matching(work, op) for op in ops if isinstance(op, Delete))
+    for key in dict.fromkeys(islice(deleted, limits.DELETIONS_PER_COMMAND_MAX)):
+        growth.delete_key(key)
+    for op in puts:
+        growth.put_key(op.key, op.value)
+    return growth.refusal() or _unusable_lease(work, puts)
+
+
+def over_former_limits(work: Work, puts: Sequence[Put]) -> Failure | None:
+    """Apply the limits of levels 1 to 6, which all keys share."""
     keys = work.tables.keys
     new = [op for op in puts if op.key not in keys.records]
     if new and len(keys.records) + len(new) > limits.KEYS_MAX:
@@ -101,6 +118,10 @@ def _no_room(work: Work, puts: list[Put]) -> Failure | None:
         growth -= sum(len(op.key) + len(keys.records[op.key].value) for op in puts if op.key in keys.records)
     if growth > 0 and keys.bytes + growth > limits.KEYS_BYTES_MAX:
         return full("bytes of keys and values", limits.KEYS_BYTES_MAX)
+    return None
+
+
+def _unusable_lease(work: Work, puts: list[Put]) -> Failure | None:
     by_lease: dict[int, list[str]] = {}
     for op in puts:
         if op.lease:
@@ -119,8 +140,7 @@ def txn(work: Work, command: Txn) -> Result:
         return invalid(errors)
     succeeded = all(_holds(work, compare) for compare in command.compare)
     ops = command.then if succeeded else command.orelse
-    puts = [op for op in ops if isinstance(op, Put)]
-    refusal = _no_room(work, puts) or _too_many(work, ops) or _answer_too_large(work, ops)
+    refusal = _no_room(work, ops) or _too_many(work, ops) or _answer_too_large(work, ops)
     if refusal is not None:
         return refusal
     results = tuple(_do(work, op) for op in ops)

@@ -14,6 +14,7 @@ from discovery import levels, limits
 from discovery.command import Failure, LeaseEffect, Written
 from discovery.errors import FieldError
 from discovery.model import (
+    OWN_SERVICE,
     Change,
     Event,
     EventKind,
@@ -26,7 +27,10 @@ from discovery.model import (
     lease_text,
 )
 from discovery.store.brakes import dependent_instances
+from discovery.store.catalog import settings_size
+from discovery.store.keyspace import key_scope
 from discovery.store.leases import sorted_things
+from discovery.store.ledger import LEASES, owner_of
 from discovery.store.tables import Tables
 from discovery.validate import summary
 
@@ -39,6 +43,7 @@ class Work:
         time_ms: the log time of the command, Unix ms.
 
     ``revision`` is the one that the changes get, ``effects`` what happened to leases, for the leader's clocks.
+    ``owner`` is the token that new records are charged to, or empty.
     """
 
     __slots__ = (
@@ -47,11 +52,13 @@ class Work:
         "_changes",
         "_events",
         "_leases",
+        "_ledger",
         "_loose",
         "_shown",
         "_touches_dns",
         "effects",
         "level",
+        "owner",
         "revision",
         "tables",
         "term",
@@ -66,6 +73,8 @@ class Work:
         self.time_ms: Final = time_ms
         self.effects: list[LeaseEffect] = []
         self._actor = actor[: limits.ACTOR_CHARS_MAX]
+        self.owner: Final = owner_of(self._actor, tables.tokens) if level >= levels.QUOTAS else ""
+        self._ledger = tables.ledger
         self._catalog = tables.catalog
         self._leases = tables.leases
         self._changes: list[Change] = []
@@ -76,6 +85,10 @@ class Work:
 
     # Instances and services
 
+    def is_own_registration(self, spec: Instance) -> bool:
+        """Return whether a node is registering itself, which no quota may prevent."""
+        return self._actor == spec.id and (spec.namespace, spec.service) == OWN_SERVICE
+
     def put_instance(self, record: InstanceRecord, kind: EventKind, detail: str = "") -> None:
         """Add or replace an instance, with the event that says so."""
         spec = record.spec
@@ -83,7 +96,10 @@ class Work:
             old = self._catalog.instance(spec.namespace, spec.service, spec.id)
             if old is None or old.spec.status == "not_ready":  # who was drained was no loss
                 self.tables.brakes.returned((spec.namespace, spec.service))
-        self._catalog.put_instance(record)
+        if self.owner and self._catalog.find(spec.namespace, spec.service) is None:
+            self._ledger.add(("services", spec.namespace, ""), spec.service, self.owner)
+        before, after = self._catalog.put_instance(record)
+        self._ledger.put(("instances", spec.namespace, spec.service), spec.id, self.owner, before, after)
         self._changes.append(Change("put", "instance", spec.namespace, spec.service, spec.id, record))
         self._tell(kind, spec, None, detail)
         self._touches_dns = True
@@ -93,7 +109,11 @@ class Work:
     ) -> None:
         """Remove an instance; its lease, if any, must be detached or dropped by the caller."""
         spec = record.spec
-        self._catalog.remove_instance(record, self.revision)
+        size = self._catalog.remove_instance(record, self.revision)
+        if self._ledger.owners:
+            self._ledger.remove(("instances", spec.namespace, spec.service), spec.id, size)
+            if self._catalog.find(spec.namespace, spec.service) is None:
+                self._ledger.remove(("services", spec.namespace, ""), spec.service)
         if self.tables.brakes.services:
             self._prune_brake((spec.namespace, spec.service))
         self._changes.append(Change("delete", "instance", spec.namespace, spec.service, spec.id, None, kind))
@@ -118,12 +138,15 @@ class Work:
     def put_service(self, record: ServiceRecord) -> None:
         """Add or replace the settings of a service."""
         spec = record.spec
+        before = self._catalog.service_size(spec.namespace, spec.name)
+        self._ledger.put(("services", spec.namespace, ""), spec.name, self.owner, before, settings_size(spec))
         self._catalog.put_service(record)
         self._changes.append(Change("put", "service", spec.namespace, spec.name, "", record))
         self._touches_dns = True
 
     def remove_service(self, namespace: str, service: str) -> None:
         """Remove the settings of a service."""
+        self._ledger.remove(("services", namespace, ""), service, self._catalog.service_size(namespace, service) or 0)
         self._catalog.remove_service(namespace, service, self.revision)
         self.tables.brakes.forget((namespace, service))
         self._changes.append(Change("delete", "service", namespace, service, "", None, "deleted"))
@@ -138,6 +161,7 @@ class Work:
             self.detach(old.lease, key)
         created, version = (self.revision, 1) if old is None else (old.create_revision, old.version + 1)
         record = KeyRecord(value, lease, created, self.revision, version)
+        self._ledger.put(key_scope(key), key, self.owner, self.tables.keys.size(key), len(key) + len(value))
         self.tables.keys.put(key, record)
         if lease:
             self._leases.attach(lease, key)
@@ -151,6 +175,7 @@ class Work:
         self._drop_key(key, reason)
 
     def _drop_key(self, key: str, reason: str) -> None:
+        self._ledger.remove(key_scope(key), key, self.tables.keys.size(key) or 0)
         self.tables.keys.remove(key, self.revision)
         self._changes.append(Change("delete", "key", "", "", key, None, reason))
 
@@ -159,6 +184,8 @@ class Work:
     def start_lease(self, lease_id: int, ttl_ms: int, *, own: bool) -> None:
         """Grant a lease, or begin its TTL anew under a new version."""
         ttl_ms = self.tables.shared.ttls.admit(ttl_ms, [])
+        if self.owner and lease_id not in self._leases.held:
+            self._ledger.add(LEASES, lease_id, self.owner)
         held = self._leases.replace(lease_id, ttl_ms, own=own)
         self.unbrake(lease_id)
         self.effects.append(LeaseEffect("started", lease_id, held.version, ttl_ms))
@@ -175,6 +202,7 @@ class Work:
     def drop_lease(self, lease_id: int, kind: EventKind, heard_ms: int | None = None, detail: str = "") -> None:
         """Remove a lease and all that hangs on it."""
         held = self._leases.held.pop(lease_id)
+        self._ledger.remove(LEASES, lease_id)
         self._release(lease_id)
         self.effects.append(LeaseEffect("gone", lease_id))
         if isinstance(held.attached, Instance):
@@ -237,6 +265,7 @@ class Work:
             held = self._leases.held.get(lease_id)
             if held is not None and held.own and held.attached is None:
                 del self._leases.held[lease_id]
+                self._ledger.remove(LEASES, lease_id)
                 self._release(lease_id)
                 self.effects.append(LeaseEffect("gone", lease_id))
             elif held is not None and held.attached is None and self.level >= levels.RETENTION:

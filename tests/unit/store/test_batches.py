@@ -78,7 +78,7 @@ def test_taken_lease_id_refuses_the_batch(log, refused):
 
 
 @pytest.mark.parametrize(
-    ("limit", "value"), [("LEASES_MAX", 3), ("INSTANCES_MAX", 3), ("SERVICES_MAX", 2), ("KEYS_MAX", 3)]
+    ("limit", "value"), [("LEASES_MAX", 3), ("INSTANCES_MAX", 2), ("SERVICES_MAX", 2), ("KEYS_MAX", 2)]
 )
 def test_limits_apply_to_the_sum_of_all_changes(refused, monkeypatch, limit, value):
     monkeypatch.setattr(limits, limit, value)

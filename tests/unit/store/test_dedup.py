@@ -98,7 +98,7 @@ def test_who_reads_much_leaves_room_for_those_who_write(log, monkeypatch):
     swap = Txn((Compare("lock", "version", "==", 7),), (Put("lock", b""),), (Get("big"),))
     told = [log(swap, f"swap-{number}") for number in range(30)]
     assert not told[0].succeeded
-    assert {log(one, "late").code for one in (swap, SetStatus("default", "web", "web-0", "draining"))} == {"overloaded"}
+    assert {log(one, "late").code for one in (swap, SetStatus("default", "web", "web-0", "ready"))} == {"overloaded"}
     assert log(swap, "swap-0") == told[0]
     assert log(Put("a", b""), "mine").changed
     assert log(Txn((), (Put("a", b""),), ()), "mine, too").changed
