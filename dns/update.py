@@ -268,11 +268,12 @@ def _check_form(change: Record) -> None:
         raise Refused(codes.FORMERR)
 
 
-def _key(changes: Iterable[Record], origin: Origin) -> _Key:
+def _key(changes: tuple[Record, ...], origin: Origin) -> _Key:
     """The one instance that the changes are about. Raises :class:`Refused`."""
     names = {_instance_of(change, origin) for change in changes}
     names = {one for one in names if one is not None} or names
-    if len(names) != 1 or None in names:
+    places = (name.parse(change.labels[: -origin.count]) for change in changes)
+    if len(names) != 1 or None in names or len({(place.namespace, place.service) for place in places}) != 1:
         raise Refused(codes.REFUSED)
     return cast("set[_Key]", names).pop()
 

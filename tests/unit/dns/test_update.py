@@ -258,6 +258,13 @@ def test_a_port_needs_an_address_beside_it_or_before_it() -> None:
     assert isinstance(planned(asked, there), Deregister), "what the message itself takes back is not lost"
 
 
+def test_deleting_srv_records_of_another_service_is_refused() -> None:
+    asked = message()
+    asked.add(HOST, 5, "A", "10.0.0.8")
+    asked.delete("_http._tcp.db.default.svc", "SRV")
+    assert refused(asked, instance("web", "web-0", "10.0.0.7", ports={"http": 80})) == codes.REFUSED
+
+
 def test_two_instances_are_two_messages() -> None:
     asked = message()
     asked.add(HOST, 5, "A", "10.0.0.7")
