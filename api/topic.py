@@ -90,4 +90,7 @@ def events(call: Call) -> Topic:
     if namespace is None:
         return topics.CATALOG
     named = spec.label("namespace", namespace)
-    return topics.namespace(named) if service is None else topics.service(named, spec.label("service", service))
+    if service is None:
+        return topics.namespace(named) if call.access.within("read", named) else topics.NOTHING
+    label = spec.label("service", service)
+    return topics.service(named, label) if call.sees(named, label) else topics.NOTHING

@@ -18,6 +18,8 @@ Topic = tuple[str, ...]
 
 ANYTHING: Final[Topic] = ("anything",)
 CATALOG: Final[Topic] = ("catalog",)
+NOTHING: Final[Topic] = ("namespace", "")
+"""A topic that never changes. It replaces one that the client may not read, whose index would reveal that it exists."""
 
 _Member = TypeVar("_Member")
 
