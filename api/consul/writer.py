@@ -81,9 +81,8 @@ class Writer:
 
         This is safe on stale state, because a check that was removed, moved or failed never uses that lease again.
         """
-        book = Book(self._registry.store, self._access)
-        with contextlib.suppress(ClientError, Refusal):  # decided again after the barrier
-            operation(book)
+        with contextlib.suppress(ClientError, Refusal, Overloaded):  # decided again after the barrier
+            _, book, _ = self._plan(operation)
             await self._renew(book)
         await self.request(operation)
 
@@ -108,10 +107,7 @@ class Writer:
         clock = asyncio.get_running_loop().time
         deadline, backoff_s = clock() + limits.WRITE_TIMEOUT_S, BACKOFF_S_MIN
         while True:
-            try:
-                result, book, batch = self._plan(operation, outputs=True)
-            except Overloaded:
-                result, book, batch = self._plan(operation, outputs=False)
+            result, book, batch = self._plan(operation)
             with contextlib.suppress(PreconditionFailed, NotFound):  # a guard failed, or a lease has just expired
                 await self._send(book, batch)
                 await self._renew(book)
@@ -122,14 +118,20 @@ class Writer:
             backoff_s = min(2 * backoff_s, BACKOFF_S_MAX)
             await self._registry.barrier()
 
-    def _plan(self, operation: Callable[[Book], T], *, outputs: bool) -> tuple[T, Book, Batch]:
+    def _plan(self, operation: Callable[[Book], T], *, outputs: bool = True) -> tuple[T, Book, Batch]:
+        """Plan and validate an operation. If the store is full, try again without check outputs."""
         book = Book(self._registry.store, self._access, outputs=outputs)
         book.affected |= self._recheck
         result = operation(book)
         book.finish()
         batch = book.plan.batch()
-        if not book.plan.empty:
-            self._validate(batch)
+        try:
+            if not book.plan.empty:
+                self._validate(batch)
+        except Overloaded:
+            if not outputs:
+                raise
+            return self._plan(operation, outputs=False)
         return result, book, batch
 
     def _validate(self, batch: Batch) -> None:

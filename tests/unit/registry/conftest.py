@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery import feed
+from discovery import feed, levels
 from discovery.command import Register
 from discovery.hub import Hub
 from discovery.model import Instance, Port
@@ -154,14 +154,14 @@ def followers_of(nodes: list[Node]) -> list[Node]:
 
 
 @asynccontextmanager
-async def _node(name: str, sock: socket.socket, peers: dict[str, str], path: Path) -> AsyncIterator[Node]:
+async def _node(name: str, sock: socket.socket, peers: dict[str, str], path: Path, level: int) -> AsyncIterator[Node]:
     died: list[str] = []
     clock, killed = Skewed(), []
     hub = Hub(killed.append, clock, lambda sock: 0)
     registry = Registry(
         name, hub, history=lambda: f"h-{name}", clock=clock, fatal=lambda what, error: died.append(f"{what}: {error!r}")
     )
-    config = RaftConfig(name, "cluster.local", path / name, peers, peers[name], settings=SETTINGS)
+    config = RaftConfig(name, "cluster.local", path / name, peers, peers[name], settings=SETTINGS, level=level)
     raft = Raft(config, registry, fatal=lambda what, error: died.append(f"{what}: {error!r}"))
     registry.attach(raft)
     node = Node(name, raft, registry, hub, clock, died)
@@ -184,11 +184,13 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Callable[[int], Awaitable[lis
     """Starts N nodes and waits until one leads and all know the history."""
     async with AsyncExitStack() as stack:
 
-        async def start(count: int) -> list[Node]:
+        async def start(count: int, level: int = levels.LEVEL) -> list[Node]:
             names = [f"n{number}" for number in range(1, count + 1)]
             sockets = {name: _listener() for name in names}
             peers = {name: f"127.0.0.1:{sockets[name].getsockname()[1]}" for name in names}
-            nodes = [await stack.enter_async_context(_node(name, sockets[name], peers, tmp_path)) for name in names]
+            nodes = [
+                await stack.enter_async_context(_node(name, sockets[name], peers, tmp_path, level)) for name in names
+            ]
             await until(lambda: any(node.registry.lead.ready for node in nodes))
             await until(lambda: all(node.registry.store.history and node.registry.lead.leader for node in nodes))
             return nodes
