@@ -85,7 +85,7 @@ def load(files: Files, node: str) -> Credentials:
     if node not in names:
         found = ", ".join(sorted(names)) or "no DNS name at all"
         raise Unfit("cert", f"{files.cert} is not for node {node}, whose id must be a DNS name in it (it has {found})")
-    begins, expires = _validity(certificate, client)
+    begins, expires = _validity(certificate, _intermediates(files), client.get_ca_certs())
     return Credentials(server, client, begins, expires)
 
 
@@ -115,7 +115,9 @@ def load_served(files: Files, host: str) -> Credentials:
     if files.ca:
         _load_authorities(server, files)
         server.verify_mode = ssl.CERT_REQUIRED
-    begins, expires = (ssl.cert_time_to_seconds(str(certificate[one])) for one in ("notBefore", "notAfter"))
+    client_authorities = server.get_ca_certs()
+    begins, expires = _validity(certificate, client.get_ca_certs(), client_authorities)
+    expires = min(expires, max(map(_not_after, client_authorities), default=expires))
     return Credentials(server, client, begins, expires, "clients")
 
 
@@ -214,9 +216,34 @@ def _shake(server: ssl.SSLContext, client: ssl.SSLContext, host: str = "") -> li
     return ends
 
 
-def _validity(certificate: dict[str, Any], context: ssl.SSLContext) -> tuple[float, float]:
-    """Of the certificate; it ends with its authority, when that is one of the trusted ones."""
-    signers = [one for one in context.get_ca_certs() if one["subject"] == certificate["issuer"]]
-    ends = [ssl.cert_time_to_seconds(str(one["notAfter"])) for one in signers]
-    own = ssl.cert_time_to_seconds(certificate["notAfter"])
-    return ssl.cert_time_to_seconds(certificate["notBefore"]), min(own, max(ends, default=own))
+def _intermediates(files: Files) -> list[dict[str, Any]]:
+    """Return the CA certificates in the certificate file."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    try:
+        context.load_verify_locations(cafile=files.cert)
+    except OSError as error:
+        _refuse_pair(files, error)
+    return context.get_ca_certs()
+
+
+def _validity(
+    certificate: dict[str, Any], intermediates: list[dict[str, Any]], trusted: list[dict[str, Any]]
+) -> tuple[float, float]:
+    """Return when a certificate becomes valid, and when the first certificate of its chain expires.
+
+    The chain ends at the first trusted CA. Of several CAs with the same name, the one that expires last counts.
+    """
+    chain = [certificate]
+    while chain[-1] not in trusted:
+        name = chain[-1]["issuer"]
+        issuers = [one for one in trusted if one["subject"] == name]
+        issuers = issuers or [one for one in intermediates if one["subject"] == name]
+        issuer = max(issuers, key=_not_after, default=None)
+        if issuer is None or issuer in chain:
+            break
+        chain.append(issuer)
+    return ssl.cert_time_to_seconds(certificate["notBefore"]), min(map(_not_after, chain))
+
+
+def _not_after(certificate: dict[str, Any]) -> float:
+    return ssl.cert_time_to_seconds(certificate["notAfter"])

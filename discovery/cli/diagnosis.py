@@ -19,6 +19,13 @@ STARTS_MAX: Final = 3  # an upgrade makes two
 SYNC_S_MAX: Final = 0.1
 SYNCS_MIN: Final = 50  # one slow sync among the first few says nothing of a disk
 CERTIFICATE_S_SOON: Final = 30 * 24 * 3600.0
+CERTIFICATE_S_URGENT: Final = 7 * 24 * 3600.0
+CERTIFICATE_EXPIRED: Final = "certificate has expired"  # OpenSSL's message
+CERTIFICATE_USES: Final = {"peers": "Raft", "clients": "HTTPS"}
+RENEW: Final = (
+    "run `discovery certs renew` and replace the files; no restart is needed. "
+    "If it is the CA that expires: docs/recovery.md, Certificates have expired"
+)
 VOTERS_USEFUL: Final = 5
 BROKEN: Final = "BROKEN: no writes and no expiry; DNS answers what it knew last"
 CUT_OFF: Final = "BROKEN as seen from here, where most nodes do not answer"
@@ -145,7 +152,9 @@ def _away(view: View) -> Iterator[Finding]:
     for node in view.nodes:
         if not node.error:
             continue
-        if alive.get(node.id):
+        if CERTIFICATE_EXPIRED in node.error:
+            yield Finding("problem", node.id, "has a certificate that has expired (HTTPS)", RENEW)
+        elif alive.get(node.id):
             what = f"is in touch with the others, but not with us: {node.error}"
             way = "ask on its own host too, or let its API be reached (--http, --http-advertise)"
             if "address mismatch" in node.error.lower():
@@ -214,17 +223,31 @@ def _stale(view: View) -> Iterator[Finding]:
 
 
 def _certificates(view: View) -> Iterator[Finding]:
-    renew = "discovery certs renew, and put the files in the place of the old ones; no restart is needed"
     for node in view.answering:
         if any(node.values("tls_certificate_unfit")):
             way = "its log says what is wrong with the files; the old ones are in use until they end"
             yield Finding("problem", node.id, "has new certificate files that do not fit", way)
-        for ends in node.values("tls_certificate_expiry_timestamp_seconds"):
-            left = ends - node.now
-            if ends > 0 and left <= 0:
-                yield Finding("problem", node.id, "has a certificate that has expired: peers refuse it", renew)
-            elif ends > 0 and left < CERTIFICATE_S_SOON:
-                yield Finding("advice", node.id, f"has a certificate that ends in {int(left / 86_400)} days", renew)
+        for expires, uses in _expiries(node):
+            left_s = expires - node.now
+            if left_s < CERTIFICATE_S_SOON:
+                what = f"has a certificate that {_expiry_text(left_s)} ({' and '.join(sorted(uses))})"
+                yield Finding("problem" if left_s <= CERTIFICATE_S_URGENT else "advice", node.id, what, RENEW)
+
+
+def _expiries(node: Seen) -> list[tuple[float, list[str]]]:
+    """Group a node's certificates by expiry time, because Raft and HTTPS often use the same one."""
+    uses: dict[float, list[str]] = {}
+    for labels, expires in node.metrics.get("discovery_tls_certificate_expiry_timestamp_seconds", ()):
+        if expires > 0:
+            uses.setdefault(expires, []).append(CERTIFICATE_USES.get(labels.get("shown_to", ""), "TLS"))
+    return sorted(uses.items())
+
+
+def _expiry_text(left_s: float) -> str:
+    if left_s <= 0:
+        return "has expired"
+    days = int(left_s / 86_400)
+    return f"expires in {_count(days, 'day') if days else 'less than a day'}"
 
 
 def _refused(view: View) -> Iterator[Finding]:

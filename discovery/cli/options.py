@@ -13,6 +13,7 @@ import click
 from discovery import trust
 from discovery.cli import output
 from discovery.cli.client import API, DEFAULT_SERVER, TIMEOUT_S, Answer, BadServer, Client, Unreachable
+from discovery.cli.diagnosis import CERTIFICATE_EXPIRED, RENEW
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -205,5 +206,7 @@ def ask_cluster(*, servers: list[str], token: str, timeout_s: float) -> Answer:
         if found is None or (answer.ok and not found.ok):
             found = answer
     if found is None:
+        if any(CERTIFICATE_EXPIRED in reason for reason in reasons):
+            reasons.append(f"a server's HTTPS certificate has expired: {RENEW}")
         output.fail("\n".join(["no server answered", *reasons]))
     return output.checked(found)

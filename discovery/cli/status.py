@@ -24,6 +24,7 @@ EPILOG: Final = """\b
 What it looks at: who is away or not ready and why, the leader, disks, certificates,
 versions, clocks, DNS workers, services whose brake holds, and whether the cluster would
 outlive the next loss. A problem needs a hand now, advice can wait.
+A certificate is advice from 30 days before it expires, and a problem from 7 days.
 
 \b
 Exit codes: 0 healthy, also with advice; 1 a problem, or no server answers.

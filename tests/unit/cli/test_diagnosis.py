@@ -64,7 +64,11 @@ CASES: list[tuple[View, dict[str, str], dict[str, str]]] = [
     (seen(n2=node("n2", **metric("dns_stale", 1, worker="0"))), {"n2": "stale"}, {}),
     (seen(n2=node("n2", **metric("tls_certificate_unfit", 1))), {"n2": "do not fit"}, {}),
     (seen(n2=node("n2", **metric(EXPIRY, NOW - 1))), {"n2": "has expired"}, {}),
-    (seen(n2=node("n2", **metric(EXPIRY, NOW + 9.5 * DAY_S))), {}, {"n2": "ends in 9 days"}),
+    (seen(n2=node("n2", **metric(EXPIRY, NOW + 9.5 * DAY_S))), {}, {"n2": "expires in 9 days"}),
+    (seen(n2=node("n2", **metric(EXPIRY, NOW + 7 * DAY_S + 1))), {}, {"n2": "expires in 7 days"}),
+    (seen(n2=node("n2", **metric(EXPIRY, NOW + 7 * DAY_S))), {"n2": "expires in 7 days"}, {}),
+    (seen(n2=node("n2", **metric(EXPIRY, NOW + 20))), {"n2": "expires in less than a day"}, {}),
+    (seen(n2=node("n2", error="certificate verify failed: certificate has expired")), {"n2": "has expired"}, {}),
     (seen(n2=node("n2", **metric(EXPIRY, NOW + 90 * DAY_S))), {}, {}),
     (seen(n2=node("n2", refused=403)), {}, {"n2": "refuses to tell all (403)"}),
     (seen(n2=node("n2", ENDS_AGAIN)), {"n2": "dns-0 that ends again and again: next start in 1.6 s"}, {}),
@@ -109,6 +113,15 @@ def test_without_a_leader_that_is_said_once_and_first() -> None:
     found = findings(view)
     assert (found[0].what, found[0].remedy.partition(";")[0]) == ("has no leader", "start n3")
     assert verdict(view, found).startswith("BROKEN: no writes and no expiry; DNS answers what it knew last")
+
+
+@pytest.mark.parametrize(
+    ("https_days", "expected"), [(3, ["3 days (HTTPS and Raft)"]), (1, ["1 day (HTTPS)", "3 days (Raft)"])]
+)
+def test_each_certificate_is_reported_once(https_days: int, expected: list[str]) -> None:
+    samples = [({"shown_to": "peers"}, NOW + 3 * DAY_S), ({"shown_to": "clients"}, NOW + https_days * DAY_S)]
+    found = findings(seen(n2=node("n2", metrics={f"discovery_{EXPIRY}": samples})))
+    assert [one.what for one in found] == [f"has a certificate that expires in {text}" for text in expected]
 
 
 def test_who_moved_and_shows_its_old_certificate_needs_the_next_one() -> None:
