@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import ipaddress
 import re
 from collections.abc import Sequence
@@ -11,7 +10,7 @@ from typing import Final
 from aiohttp import web
 
 from discovery import limits
-from discovery.api import blocking, codec, spec, topic, view
+from discovery.api import blocking, budget, codec, spec, topic, view
 from discovery.api.answers import Cluster, Health, Member, Role
 from discovery.api.call import JSON, Call
 from discovery.api.paging import SLICE
@@ -56,7 +55,7 @@ async def _last(call: Call, found: Sequence[Event], limit: int) -> list[view.Eve
             if len(shown) == limit:
                 break
         if number % SLICE == 0:
-            await asyncio.sleep(0)
+            await budget.checkpoint()
     return shown[::-1]
 
 
