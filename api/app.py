@@ -353,7 +353,7 @@ def make_app(
     It is aiohttp's low-level server, not an ``Application``: see :mod:`discovery.api.server`.
     """
     app = App(registry, resolver, settings, now)
-    server = Server(app.handle, app, now)
+    server = Server(app.handle, app)
     app.attach(server, streams)
     return server
 

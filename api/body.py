@@ -109,21 +109,18 @@ async def _stream(bodies: Bodies, request: web.BaseRequest, most: int) -> bytes:
     """The body of a slow or large request, against a deadline; all such bodies together have one budget."""
     connection = request.protocol
     assert isinstance(connection, Connection)
-    connection.server.receiving[connection] = None
-    try:
-        with arriving("a body"):
-            await ask_for_body(request)
-            return await _in_time(bodies, connection.peer, request.content, most)
-    finally:
-        connection.server.receiving.pop(connection, None)
+    with arriving("a body"):
+        await ask_for_body(request)
+        return await _in_time(bodies, connection, request.content, most)
 
 
-async def _in_time(bodies: Bodies, client: str, content: StreamReader, most: int) -> bytes:
+async def _in_time(bodies: Bodies, connection: Connection, content: StreamReader, most: int) -> bytes:
     chunks: list[bytes] = []
-    deadline = asyncio.timeout(limits.HTTP_BODY_S_MAX)
-    body = bodies.begin(client, deadline)
+    deadline = asyncio.timeout(None)
+    body = bodies.begin(connection.peer, deadline)
     try:
         async with deadline:
+            connection.server.expect_body(connection, deadline)
             while chunk := await content.readany():
                 bodies.grow(body, len(chunk))
                 if body.size > most:
@@ -134,6 +131,7 @@ async def _in_time(bodies: Bodies, client: str, content: StreamReader, most: int
             raise Overloaded(_CROWDED) from None
         raise
     finally:
+        connection.server.receiving.pop(connection, None)
         bodies.end(body)
     return b"".join(chunks)
 

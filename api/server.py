@@ -7,6 +7,9 @@ connection was made), a body by ``HTTP_BODY_S_MAX``. When a client is at its con
 one it has left waiting longest makes room, so that a flood of slow requests does not lock out the good ones behind the
 same address. Who does not take an answer gets no further one and is cut off after ``HTTP_SEND_S_MAX``; all such answers
 together are bounded.
+
+Deadlines run on ``Server.clock``, which stops while the process is paused: a request that waits unread in the socket
+is not late.
 """
 
 from __future__ import annotations
@@ -15,13 +18,13 @@ import asyncio
 import ipaddress
 import itertools
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Protocol
 
-from aiohttp import web
+from aiohttp import StreamReader, web
 from aiohttp.http import RawRequestMessage
 from aiohttp.http_exceptions import LineTooLong
-from aiohttp.web_protocol import RequestHandler
+from aiohttp.web_protocol import RequestHandler, RequestPayloadError
 
 from discovery import limits
 from discovery.api.kept import Handler, Kept
@@ -35,10 +38,7 @@ SWEEP_S: Final = 0.5
 
 
 class Pages(Protocol):
-    """How the application shows an error: as a response, or as the raw bytes of one (then the connection ends)."""
-
-    def problem(self, error: RegistryError) -> web.Response:
-        """The error as a response."""
+    """How the application shows an error: as the raw bytes of a response, after which the connection ends."""
 
     def raw_problem(self, error: RegistryError) -> bytes:
         """The error as the bytes of a whole answer with ``Connection: close``."""
@@ -72,7 +72,7 @@ def client_of(address: str) -> str:
 class Connection(Kept):
     """One client connection."""
 
-    __slots__ = ("follower", "head_bytes", "in_transfer", "peer", "queued", "server", "stream")
+    __slots__ = ("_last_body", "follower", "head_bytes", "in_transfer", "peer", "queued", "server", "stream")
 
     def __init__(self, server: Server, **settings: Any) -> None:
         super().__init__(server, **settings)
@@ -81,6 +81,7 @@ class Connection(Kept):
         self.head_bytes = 0
         self.queued = False  # its request is a read that waits for the budget
         self.in_transfer = False  # its response is counted by discovery.api.transfers
+        self._last_body: StreamReader | None = None
         self.follower: Follower | None = None
         self.stream: Stream | None = None
 
@@ -93,7 +94,11 @@ class Connection(Kept):
 
     def data_received(self, data: bytes) -> None:
         """Feed the parser, and watch how long and how large a head grows."""
+        if self.transport is None:
+            return  # lingering
         super().data_received(data)
+        if self._messages:
+            self._track_body()
         waiter = self._waiter
         if self._messages or (waiter is not None and waiter.done()):
             if self.head_bytes or self in self.server.opening:
@@ -101,13 +106,33 @@ class Connection(Kept):
                 self.server.opening.pop(self, None)
         elif waiter is not None:
             self.head_bytes += len(data)
-            self.server.opening.setdefault(self, self.server.now())
+            self.server.opening.setdefault(self, self.server.clock)
             if self.head_bytes > limits.HTTP_HEADER_BYTES_MAX:
                 self.refuse(HeadersTooLarge(f"a request head must be at most {limits.HTTP_HEADER_BYTES_MAX} bytes"))
+
+    def _track_body(self) -> None:
+        """Pass a parse error to the body that it interrupts. aiohttp would leave the handler waiting for more."""
+        message, body = self._messages[-1]
+        if isinstance(message, RawRequestMessage):
+            self._last_body = body
+        elif self._last_body is not None and not self._last_body.is_eof():
+            self._last_body.set_exception(RequestPayloadError("invalid chunked encoding"))
+
+    async def _handle_request(
+        self, request: web.BaseRequest, start_time: float | None, request_handler: Handler
+    ) -> tuple[web.StreamResponse, bool]:
+        response, gone = await super()._handle_request(request, start_time, request_handler)
+        if self._last_body is request.content:
+            self._last_body = None
+        if isinstance(request.content.exception(), RequestPayloadError):
+            self._close_gracefully()
+        return response, gone
 
     def pause_writing(self) -> None:
         """The client does not take his answer as fast as it was made."""
         super().pause_writing()
+        if self.transport is None:
+            return  # closing
         self.server.holding(self)
         if self.stream is not None:
             self.stream.filled()
@@ -135,7 +160,7 @@ class Connection(Kept):
     def is_stalled(self) -> bool:
         """Return whether the client has stopped reading its response."""
         waiting = self.server.sending.get(self)
-        return waiting is not None and self.server.now() - waiting[0] > limits.READ_STALL_S_MAX
+        return waiting is not None and self.server.clock - waiting[0] > limits.READ_STALL_S_MAX
 
     def end_soon(self) -> None:
         """The answer to the next request is the last one."""
@@ -145,7 +170,23 @@ class Connection(Kept):
         """Say why, and close."""
         if self.transport is not None:
             self.transport.write(self.server.pages.raw_problem(error))
+        self._close_gracefully()
+
+    def _close_gracefully(self) -> None:
+        """Stop sending, and discard input until the client closes (RFC 9112 section 9.6).
+
+        Closing a socket with unread input resets the connection, and the client may lose the response.
+        """
+        transport, self.transport = self.transport, None
         self.drop()
+        if transport is None or transport.is_closing():
+            return
+        if transport.can_write_eof():
+            transport.resume_reading()
+            transport.write_eof()
+        else:
+            transport.close()  # TLS waits for the client's close_notify
+        self.server.linger(self, transport)
 
     def drop(self) -> None:
         """Close, and be forgotten at once (the loop reports a lost connection only later)."""
@@ -164,9 +205,8 @@ class Connection(Kept):
         """Show errors of aiohttp itself as problem+json; the connection closes, as what follows cannot be trusted."""
         if request.writer.output_size > 0:
             raise ConnectionError("an answer was begun already, it can only be cut off")
-        response = self.server.pages.problem(_error_of(status, exc, message))
-        response.force_close()
-        return response
+        self.refuse(_error_of(status, exc, message))
+        raise ConnectionError("the connection was closed after an error response")
 
 
 def _error_of(status: int, exc: BaseException | None, message: str | None) -> RegistryError:
@@ -187,10 +227,12 @@ class Server(web.Server):
     Args:
         handler: answers one request.
         pages: shows errors.
-        now: monotonic seconds.
+
+    Attributes:
+        clock: seconds, advanced by each sweep.
     """
 
-    def __init__(self, handler: Handler, pages: Pages, now: Callable[[], float]) -> None:
+    def __init__(self, handler: Handler, pages: Pages) -> None:
         super().__init__(
             handler,
             access_log=None,
@@ -200,9 +242,10 @@ class Server(web.Server):
             auto_decompress=False,  # Content-Encoding is refused, so never decompressed
         )
         self.pages: Final = pages
-        self.now: Final = now
+        self.clock = 0.0
         self.opening: Final[dict[Connection, float]] = {}  # connections without a whole head, oldest first
-        self.receiving: Final[dict[Connection, None]] = {}  # connections whose body is under way, oldest first
+        self.receiving: Final[dict[Connection, tuple[float, asyncio.Timeout]]] = {}  # bodies under way, oldest first
+        self.lingering: Final[dict[Connection, tuple[float, asyncio.Transport]]] = {}  # rejected, oldest first
         self.sending: Final[dict[Connection, tuple[float, int]]] = {}  # since when, bytes that wait; oldest first
         self.sending_bytes = 0
         self.peers: Final[dict[str, dict[Connection, None]]] = {}
@@ -224,18 +267,40 @@ class Server(web.Server):
             return
         self.connection_count += 1
         self.peers.setdefault(connection.peer, {})[connection] = None
-        self.opening[connection] = self.now()
+        self.opening[connection] = self.clock
         self._watch()
 
     def _watch(self) -> None:
         if self._sweeper is None:
             self._sweeper = self._loop.call_later(SWEEP_S, self._sweep)
 
+    def expect_body(self, connection: Connection, deadline: asyncio.Timeout) -> None:
+        """Expire ``deadline`` if the connection is still in ``receiving`` after ``HTTP_BODY_S_MAX``."""
+        self.receiving[connection] = (self.clock, deadline)
+        self._watch()
+
+    def linger(self, connection: Connection, transport: asyncio.Transport) -> None:
+        """Abort the transport of a rejected connection unless its client closes it soon."""
+        self.lingering[connection] = (self.clock, transport)
+        if len(self.lingering) > limits.HTTP_LINGERING_MAX:
+            self._stop_lingering(next(iter(self.lingering)))
+        self._watch()
+
+    def _stop_lingering(self, connection: Connection) -> None:
+        _, transport = self.lingering.pop(connection)
+        transport.abort()
+
+    async def shutdown(self, timeout: float | None = None) -> None:  # noqa: ASYNC109 -- aiohttp's signature
+        """Close all connections, including the lingering ones."""
+        await super().shutdown(timeout)
+        for connection in list(self.lingering):
+            self._stop_lingering(connection)
+
     def holding(self, connection: Connection) -> None:
         """An answer waits for its client; when all that wait are too much, those that wait longest are cut off."""
         assert connection.transport is not None
         size = 0 if connection.in_transfer else connection.transport.get_write_buffer_size()
-        self.sending[connection] = (self.now(), size)
+        self.sending[connection] = (self.clock, size)
         self.sending_bytes += size
         while self.sending_bytes > limits.HTTP_SENDING_BYTES_MAX:
             self.refused += 1
@@ -297,6 +362,7 @@ class Server(web.Server):
         super().connection_lost(handler, exc)
         assert isinstance(handler, Connection)
         self.forget(handler)
+        self.lingering.pop(handler, None)
         if handler.follower is not None:
             handler.follower.end()
 
@@ -314,19 +380,29 @@ class Server(web.Server):
             del self.peers[connection.peer]
 
     def _sweep(self) -> None:
-        """End the connections whose head, or whose taking of an answer, is overdue; runs while there are such."""
+        """Advance the clock and enforce the deadlines. Runs as long as any connection has one."""
         self._sweeper = None
-        now = self.now()
+        now = self.clock
+        self.clock += SWEEP_S
         late = RequestTimeout(f"a request head must arrive within {limits.HTTP_HEADER_S_MAX:.0f} s")
         for connection in _before(self.opening.items(), now - limits.HTTP_HEADER_S_MAX):
             self.refused += 1
             connection.refuse(late)
-        waiting = ((connection, since) for connection, (since, _) in self.sending.items())
-        for connection in _before(waiting, now - limits.HTTP_SEND_S_MAX):
+        for connection in _before(_starts(self.sending), now - limits.HTTP_SEND_S_MAX):
             self.refused += 1
             connection.drop()
-        if self.opening or self.sending:
+        for connection in _before(_starts(self.receiving), now - limits.HTTP_BODY_S_MAX):
+            _, deadline = self.receiving.pop(connection)
+            if not deadline.expired():
+                deadline.reschedule(self._loop.time())
+        for connection in _before(_starts(self.lingering), now - limits.HTTP_LINGER_S_MAX):
+            self._stop_lingering(connection)
+        if self.opening or self.sending or self.receiving or self.lingering:
             self._watch()
+
+
+def _starts(table: Mapping[Connection, tuple[float, object]]) -> Iterable[tuple[Connection, float]]:
+    return ((connection, since) for connection, (since, _) in table.items())
 
 
 def _before(connections: Iterable[tuple[Connection, float]], moment: float) -> list[Connection]:

@@ -124,6 +124,7 @@ HTTP_IDLE_S_MAX: Final = 300.0  # a kept connection without a request
 HTTP_SEND_S_MAX: Final = 60.0  # for a client to take an answer that does not fit the kernel's buffers
 HTTP_SENDING_BYTES_MAX: Final = 64 * 1024 * 1024  # of all answers that wait for their clients together
 HTTP_LINGER_S_MAX: Final = 5.0  # reading on after a body was refused, so that the client sees the answer
+HTTP_LINGERING_MAX: Final = 128  # rejected connections that stay open for that long
 HTTP_RESTORE_S_MAX: Final = 3600.0  # for a whole backup to arrive and be restored
 HTTP_BACKUPS_MAX: Final = 2  # backups that a node writes at once; each holds a copy of the state
 QUERY_PARAMETERS_MAX: Final = 32

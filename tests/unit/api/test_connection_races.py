@@ -1,0 +1,105 @@
+"""An error response must not depend on how a request is split into packets, or on a pause of the server."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import pytest
+
+from discovery import limits
+from discovery.api import server as server_module
+
+CHUNKED = b"PUT /api/v1/kv/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
+PUT = b"PUT /api/v1/kv/a HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: 2\r\n\r\n"
+DEADLINE_S = 0.2
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(20):
+        while not condition():
+            await asyncio.sleep(0)
+
+
+@pytest.fixture
+async def peer(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[socket.socket]:
+    """A blocking socket, which can send while the server's loop is paused."""
+    monkeypatch.setattr(server_module, "SWEEP_S", 0.02)
+    with socket.socket() as opened:
+        opened.settimeout(20)
+        yield opened
+
+
+async def connect(peer: socket.socket, client: Any, head: bytes = b"") -> None:
+    peer.connect(("127.0.0.1", client.port))
+    peer.sendall(head)
+    await until(lambda: client.server.receiving if head else client.server.opening)
+
+
+async def response(peer: socket.socket) -> bytes:
+    """Read until the server closes, and check that it did not reset the connection."""
+    data = await asyncio.to_thread(lambda: b"".join(iter(lambda: peer.recv(65_536), b"")))
+    assert peer.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == 0
+    assert data.count(b"HTTP/1.") == 1
+    return data
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "status"),
+    [(b"", CHUNKED + b"zz\r\n", b"400"), (b"", PUT + b"ab", b"200"), (PUT, b"ab", b"200")],
+    ids=["invalid chunk", "head", "body"],
+)
+async def test_server_pause_does_not_count_against_the_client(
+    client: Any, peer: socket.socket, monkeypatch: pytest.MonkeyPatch, before: bytes, after: bytes, status: bytes
+) -> None:
+    monkeypatch.setattr(limits, "HTTP_HEADER_S_MAX", DEADLINE_S)
+    monkeypatch.setattr(limits, "HTTP_BODY_S_MAX", DEADLINE_S)
+    await connect(peer, client, before)
+    loop = asyncio.get_running_loop()
+
+    def pause() -> None:
+        """Runs after the loop has polled its sockets, so that expired timers come before the next poll."""
+        loop.remove_writer(peer.fileno())
+        peer.sendall(after)
+        time.sleep(DEADLINE_S + 0.05)
+
+    loop.add_writer(peer.fileno(), pause)
+    assert (await response(peer)).split()[1] == status
+
+
+@pytest.mark.parametrize("path", [b"/api/v1/kv/a", b"/v1/kv/a"])
+@pytest.mark.parametrize("body", [b"zz\r\n", b"1\r\na\r\nzz\r\n", b"1\r\nabc\r\n"])
+async def test_invalid_chunk_in_a_later_packet_is_400(
+    client: Any, registry: Any, peer: socket.socket, caplog: Any, path: bytes, body: bytes
+) -> None:
+    await connect(peer, client, CHUNKED.replace(b"/api/v1/kv/a", path))
+    peer.sendall(body)
+    assert (await response(peer)).split()[1] == b"400"
+    assert registry.store.revision == 0
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(("head", "status"), [(CHUNKED + b"zz\r\n", b"400"), (b"GET /", b"431")], ids=["400", "431"])
+async def test_client_that_is_still_sending_receives_the_error(
+    client: Any, peer: socket.socket, head: bytes, status: bytes
+) -> None:
+    await connect(peer, client)
+    peer.sendall(head + b"x" * 20_000)
+    await until(lambda: not client.server.connection_count)
+    await asyncio.to_thread(peer.sendall, b"x" * 8_000_000)
+    assert (await response(peer)).split()[1] == status
+
+
+@pytest.mark.parametrize("limit", ["HTTP_LINGER_S_MAX", "HTTP_LINGERING_MAX"])
+async def test_rejected_connection_does_not_stay_open(
+    client: Any, peer: socket.socket, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    monkeypatch.setattr(limits, "HTTP_LINGER_S_MAX", 600.0)
+    monkeypatch.setattr(limits, limit, 0)
+    await connect(peer, client)
+    peer.sendall(b"GET\r\n\r\n")
+    await until(lambda: not client.server.connections)
+    assert not client.server.lingering
