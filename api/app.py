@@ -39,6 +39,7 @@ from discovery.api.route import Endpoint, Route, Router
 from discovery.api.routes import ROUTES
 from discovery.api.server import Connection, Server
 from discovery.api.sharing import Sharing
+from discovery.api.startup import require_state
 from discovery.api.transfers import Transfers, is_large
 from discovery.api.watching import Watching
 from discovery.api.whole import Heads, is_plain
@@ -93,6 +94,7 @@ class App:
         self.registry: Final = registry
         self.resolver: Final = resolver
         self.zone: Final = settings.zone
+        self._is_member: Final = settings.elsewhere is None
         self.allowed: Final = settings.allowed
         self.bodies: Final = Bodies()
         self.backups = 0
@@ -183,6 +185,8 @@ class App:
         endpoint = route.methods.get("GET" if method == "HEAD" else method)
         if endpoint is None or (endpoint.kind == "follow" and method == "HEAD"):
             return self._other_method(request, route)
+        if not self.registry.store.history and self._is_member:
+            await require_state(self.registry, route, endpoint)
         call = Call(self, request, parameters, query)
         if query and endpoint.kind != "plain":
             call.query = parse_query(query, endpoint.query | _KIND_QUERY[endpoint.kind], {})

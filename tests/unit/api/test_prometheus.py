@@ -66,7 +66,7 @@ async def test_targets_are_chosen(client: Any, query: str, ports: list[str]) -> 
 async def test_a_node_that_knows_nothing_yet_answers_503(client: Any, registry: Any) -> None:
     registry.store = Store()
     answer = await client.ask("GET", PATH)
-    assert (answer.status, "keep the targets" in answer.json["detail"]) == (503, True)
+    assert (answer.status, "not received its state" in answer.json["detail"]) == (503, True)
 
 
 @pytest.mark.parametrize("query", ["service=No_Label", "status=fine", "since=1", "namespace="])

@@ -1,0 +1,30 @@
+"""Refuse requests until the node has the cluster's state.
+
+An empty state would tell clients that their services, keys and tokens do not exist.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from discovery.api.call import Registry
+from discovery.api.route import Endpoint, Route
+from discovery.errors import NotApplied
+
+WAIT_S: Final = 1.0  # a new cluster gets its state just after the election
+POLL_S: Final = 0.05
+STATELESS_ROUTES: Final = frozenset(
+    {"metrics", "cluster", "members", "member", "leader", "consul_status_leader", "consul_status_peers"}
+)
+
+
+async def require_state(registry: Registry, route: Route, endpoint: Endpoint) -> None:
+    """Wait briefly for the state if the endpoint needs it. Raises NotApplied if there is still none."""
+    if endpoint.right == "open" or route.name in STATELESS_ROUTES:
+        return
+    for _ in range(round(WAIT_S / POLL_S)):
+        await asyncio.sleep(POLL_S)
+        if registry.store.history:
+            return
+    raise NotApplied("the cluster is not founded yet, or this node has not received its state: retry, or see /readyz")
