@@ -1,0 +1,150 @@
+"""Record the frozen logs of a feature level: ``python tests/data/levels/record.py LEVEL``."""
+
+import random
+import sys
+from pathlib import Path
+from unittest.mock import patch
+
+from discovery import command as c
+from discovery import limits
+from discovery.model import STATUSES, Check, Checks, Instance, Port, Service, Token, Verdict
+from discovery.store import Store
+from discovery.testing import level_log
+
+STEPS = 1_200
+SMALL_LIMITS = {
+    "CHANGE_LOG_CHANGES_MAX": 64,
+    "DELETIONS_PER_COMMAND_MAX": 3,
+    "EVENTS_MAX": 32,
+    "IDEMPOTENCY_BYTES_MAX": 1_500,
+    "IDEMPOTENCY_KEYS_MAX": 16,
+    "INSTANCES_MAX": 10,
+    "KEYS_BYTES_MAX": 600,
+    "KEYS_MAX": 10,
+    "LEASES_MAX": 10,
+    "LEASE_ATTACHMENTS_MAX": 3,
+    "SERVICES_MAX": 3,
+    "TXN_RESULT_BYTES_MAX": 400,
+}
+SERVICES = [("default", "web")] * 4 + [("default", "db"), ("shop", "pay"), ("system", "defaults")]
+
+
+class Recorder:
+    """Applies random commands that refer to the current state, and records their outcomes."""
+
+    def __init__(self, level, seed):
+        self.level, self.random = level, random.Random(seed)
+        self.store, self.entries, self.time_ms = Store(), [], 1_700_000_000_000
+
+    def pick(self, *values):
+        return self.random.choice(values)
+
+    def apply(self, data):
+        self.time_ms += self.pick(0, 10, 1_000, 15_000)
+        meta = c.Meta(len(self.entries) + 1, 1, self.time_ms, self.level)
+        self.entries.append(level_log.Entry(data, meta, level_log.fingerprint(self.store.apply(data, meta))))
+
+    def name(self):
+        return (*self.pick(*SERVICES), f"i{self.random.randrange(6)}")
+
+    def key(self):
+        return self.pick("a/{}", "a/{}", "b/{}", "consul/alive/default/{}", "consul/alive/web/i{}/ttl").format(
+            self.random.randrange(6)
+        )
+
+    def lease(self):
+        return self.pick(999_999, *sorted(self.store.lease_terms()))
+
+    def leases(self, last_field):
+        terms = sorted(self.store.lease_terms().items())
+        return tuple((id, held.version + self.pick(0, 0, 0, 1), last_field) for id, held in terms if self.pick(0, 1))
+
+    def register(self):
+        name = self.name()
+        spec = Instance(
+            *name,
+            (self.pick("10.0.0.1", "10.0.0.1", "10.0.0.1", "fd00::1", "invalid"),),
+            (Port("http", 80),),
+            meta=self.pick((), (), (("note", "x" * 300),)),
+            status=self.pick(*["ready"] * 8, *STATUSES),
+            networks=self.pick(*[()] * 7, ("blue",)),
+            checks=self.pick(*[None] * 4, Checks("n1", (Check("tcp", 80),))),
+        )
+        old = self.store.instance(*name)
+        join = self.pick(0, 0, 0, 0, self.lease())
+        ttl_ms = None if join else self.pick(None, 3_000, 3_000, 120_000)
+        holder = self.pick(0, old.lease if old else 0)
+        status_given, ttl_given = self.pick(True, False), self.pick(True, True, False)
+        return c.Register(spec, status_given, ttl_ms, ttl_given, join, holder, len(self.entries) + 1)
+
+    def put(self):
+        return c.Put(self.key(), b"v" * self.pick(0, 20, 150), self.pick(0, self.lease()))
+
+    def verdict(self):
+        name = self.name()
+        revision = self.store.index_of_instance(*name)
+        return Verdict(*name, revision, self.pick("ready", "not_ready", "gone"), "probe", self.pick(False, False, True))
+
+    def command(self):
+        pick, term = self.pick, self.pick(1, 1, 1, 1, 2)
+        settings = Service(
+            *pick(*SERVICES),
+            default_ttl_ms=pick(None, 5_000),
+            min_healthy_ppm=pick(None, 0, 500_000, 900_000),
+            brake_timeout_ms=pick(None, 60_000),
+        )
+        compare = c.Compare(self.key(), pick("version", "revision", "lease"), pick("==", "!=", "<", ">"), pick(0, 1))
+        return pick(
+            *[self.register()] * 8,
+            *[self.put()] * 4,
+            *[c.Evict(term, self.leases(self.time_ms), pick((), (self.lease(),)))] * 2,
+            c.Deregister(*self.name(), pick(0, 0, self.lease())),
+            c.Guarded(self.register(), self.store.revision - pick(0, 5), ((*pick(*SERVICES), ""),)),
+            c.SetStatus(*self.name(), pick(*STATUSES)),
+            c.Judge((self.verdict(), self.verdict())),
+            c.SetService(settings),
+            c.DeleteService(*pick(*SERVICES)),
+            c.Grant(len(self.entries) + 1, pick(3_000, 120_000)),
+            c.Revoke(self.lease()),
+            c.Unbrake(term, tuple(sorted(self.store.braked_leases()))[:2]),
+            c.Checkpoint(term, self.leases(2_000)),
+            pick(c.Delete(self.key()), c.Delete(pick("a/", "consul/"), True, None, pick(0, 2))),
+            c.Txn((compare,), pick((self.put(), c.Delete(self.key())), ()), (c.Get("a/", True),)),
+            pick(c.PutToken(Token(pick("a", "b"), bytes(32), ("read",))), c.DropToken(pick("a", "b"))),
+        )
+
+    def run(self, steps):
+        keyed = []
+        for step in range(steps):
+            request = self.pick(None, None, None, c.Idempotency(f"key-{step}", b"body"))
+            data = c.encode(self.command(), request, self.pick("", "a", "b"))
+            self.apply(data)
+            if request is not None:
+                keyed.append(data)
+                self.apply(self.pick(*keyed[-30:]))
+
+    def restore(self, source, history, *options):
+        self.apply(c.encode(c.Stage(7, 0, b"".join(source.snapshot().content()), 0, *options)))
+        self.apply(c.encode(c.Switch(7, 1, history, source.revision, source.serial, *options)))
+
+
+def record(level, overrides):
+    with patch.dict(vars(limits), overrides):
+        source = Recorder(level, seed=0)
+        source.run(100)
+        log = Recorder(level, seed=level)
+        token = Token("a", bytes(32), ("operate",))
+        for command in (c.Found("first"), c.PutToken(token), c.Stage(6, 0, b""), c.Unstage(6)):
+            log.apply(c.encode(command))
+        log.restore(source.store, "restored")
+        log.run(STEPS)
+        log.restore(source.store, "refused")
+        # Expire the idempotency table, so that the digest does not depend on the wording of stored errors.
+        log.time_ms += limits.IDEMPOTENCY_AGE_MS
+        log.apply(c.encode(c.Revoke(999_999), c.Idempotency("last", b"body")))
+        return level_log.LevelLog(overrides, log.entries, log.store.digest())
+
+
+if __name__ == "__main__":
+    level = int(sys.argv[1])
+    level_log.write(Path(__file__).with_name(f"{level}.msgpack.xz"), [record(level, {}), record(level, SMALL_LIMITS)])

@@ -1,0 +1,43 @@
+"""Each feature level replays its stored logs to the stored results. See ``tests/data/levels/README.md``."""
+
+from pathlib import Path
+from typing import get_args
+
+import pytest
+
+from discovery import command, levels, limits
+from discovery.store import Store
+from discovery.testing import level_log
+
+pytestmark = pytest.mark.parametrize("level", range(levels.BASE, levels.LEVEL + 1))
+
+
+def logs_of(level):
+    return level_log.read(Path(__file__).parents[2] / f"data/levels/{level}.msgpack.xz")
+
+
+@pytest.mark.parametrize("restarts", [False, True], ids=["continuous", "restarts"])
+@pytest.mark.parametrize("number", [0, 1], ids=["default-limits", "small-limits"])
+def test_frozen_log_replays_to_the_stored_digest(level, number, restarts, monkeypatch):
+    log = logs_of(level)[number]
+    for name, value in log.limits.items():
+        monkeypatch.setattr(limits, name, value)
+    store = Store()
+    for entry in log.entries:
+        outcome = store.apply(entry.command, entry.meta)
+        assert level_log.fingerprint(outcome) == entry.outcome, (
+            f"apply changed at {entry.meta}; gate the change on a new level: {command.decode(entry.command)}"
+        )
+        if restarts and entry.meta.index % 50 == 0:
+            store = Store.load(store.snapshot().chunks())
+    assert store.digest() == log.digest
+
+
+def test_frozen_log_applies_every_command_of_its_level(level):
+    store = Store()
+    applied = {
+        type(command.decode(entry.command).command)
+        for entry in logs_of(level)[0].entries
+        if not isinstance(store.apply(entry.command, entry.meta).result, command.Failure)
+    }
+    assert applied == {kind for kind in get_args(command.Command) if command.SINCE.get(kind, levels.BASE) <= level}
