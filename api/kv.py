@@ -10,7 +10,7 @@ from discovery import limits, validate
 from discovery.api import codec, view
 from discovery.api.answers import Deleted, Transacted
 from discovery.api.call import BYTES, Call
-from discovery.api.paging import cut, page_of
+from discovery.api.paging import cut, in_slices, page_of
 from discovery.api.schema import ANYTHING, BASE64, FLAG, LEASE_ID, TEXT, Body, Field, Kind, choice, list_of, nullable
 from discovery.command import Compare, Delete, Get, Put, Txn, TxnOp
 from discovery.errors import NotFound, TooLarge
@@ -91,11 +91,11 @@ async def _list(call: Call) -> web.StreamResponse:
     prefix = key_of(call, prefix=True)
     store = call.store
     page = page_of(call)
+    index, revision = store.index_of_prefix(prefix), store.revision
     found = store.keys(prefix, page.after, page.limit + 1)
     items, following = await cut(found, page.limit, lambda item: item[0], lambda item: len(item[1].value))
-    shown = [view.key(name, record) for name, record in items]
-    index = store.index_of_prefix(prefix)
-    return call.read(view.page("items", shown, following, store.revision), index, store.revision)
+    shown = [view.key(name, record) async for name, record in in_slices(items)]
+    return call.read(view.page("items", shown, following, revision), index, revision)
 
 
 # Transactions

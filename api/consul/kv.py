@@ -49,9 +49,7 @@ def check_value(value: bytes) -> bytes:
 
 async def fresh(ask: Ask, *about: Topic) -> None:
     """As Consul's default: of now, unless ``?stale``; a question that waits is answered by what woke it."""
-    await ask.wait(*about)
-    if not (ask.flag("stale") or ask.flag("consistent") or ask.number("index")):
-        await ask.call.registry.barrier()
+    await ask.wait(*about, consistent=not (ask.flag("stale") or ask.number("index")))
 
 
 # Reading

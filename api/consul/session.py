@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -197,19 +197,19 @@ async def info(ask: Ask) -> web.Response:
     return ask.read([] if session is None else [_shown(session)], about)
 
 
-def _all(store: Store) -> list[SessionRecord]:
+def _all(store: Store) -> Iterator[SessionRecord]:
     found = (session_at(key, record) for key, record in store.keys(names.SESSIONS))
-    return [session for session in found if session is not None]
+    return (session for session in found if session is not None)
 
 
 async def list_all(ask: Ask) -> web.Response:
     """``GET /v1/session/list``."""
     await fresh(ask, _ABOUT)
-    return ask.read([_shown(session) for session in _all(ask.call.store)], _ABOUT)
+    return await ask.read_list(map(_shown, _all(ask.call.store)), _ABOUT)
 
 
 async def list_node(ask: Ask) -> web.Response:
     """``GET /v1/session/node/{node}``."""
     await fresh(ask, _ABOUT)
     node = ask.call.parameters["node"]
-    return ask.read([_shown(one) for one in _all(ask.call.store) if one.node == node], _ABOUT)
+    return await ask.read_list((_shown(one) if one.node == node else None for one in _all(ask.call.store)), _ABOUT)

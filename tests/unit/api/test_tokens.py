@@ -95,13 +95,13 @@ async def test_who_sees_little_of_much_lets_others_have_their_turn(
     reader = bearer(await made(closed, "reader", "read:a/s50", "read:b"))
     monkeypatch.setattr(paging, "LOOKED_AT", 10)
     monkeypatch.setattr(instance, "LOOKED_AT", 10)
-    turns, sleep = [], asyncio.sleep
+    turns = []
 
-    async def turn(delay: float) -> None:
-        turns.append(delay)
-        await sleep(delay)
+    async def turn() -> None:
+        turns.append(1)
+        await asyncio.sleep(0)
 
-    monkeypatch.setattr(paging.asyncio, "sleep", turn)
+    monkeypatch.setattr(paging.budget, "checkpoint", turn)
     for path in ("sd/prometheus", "namespaces/a/services", "instances"):
         turns.clear()
         answer = await closed.ask("GET", f"/api/v1/{path}", headers=reader)
