@@ -25,6 +25,7 @@ from discovery.api.consul.filter import parse
 from discovery.api.consul.frame import DATACENTER, Ask, fields_of, refuse, text_of
 from discovery.api.consul.records import MAINTENANCE, CheckRecord, Status, encode, worst
 from discovery.api.consul.writer import Writer
+from discovery.api.paging import in_slices
 
 OUTPUT_CHARS_MAX: Final = 4096  # Consul's own for the output of a check
 
@@ -248,15 +249,14 @@ def _health(ask: Ask, directory: Directory, entry: Entry, status: Status) -> web
 
 async def health_by_name(ask: Ask) -> web.Response:
     """``GET /v1/agent/health/service/name/{name}``: the worst of all."""
+    await ask.admit()
     directory = Directory.of(ask)
     name = ask.call.parameters["name"]
-    found = [entry for entry in directory.entries(name) if entry.node.name == names.NODE]
-    if not found:
-        return ask.read([], *about_service(name), status=404)
-    statuses = [directory.status_of(entry) for entry in found]
-    shown = [
-        {"AggregatedStatus": status, "Service": shown_service(entry),
+    index = ask.index(*about_service(name))
+    shown: list[dict[str, Any]] = [
+        {"AggregatedStatus": directory.status_of(entry), "Service": shown_service(entry),
          "Checks": [shown_check(one, entry.tags) for one in directory.checks_of(entry)]}
-        for entry, status in zip(found, statuses, strict=True)
+        async for entry in in_slices(directory.entries(name)) if entry.node.name == names.NODE
     ]  # fmt: skip
-    return ask.read(shown, *about_service(name), status=_CODES[worst(statuses)])
+    status = _CODES[worst([one["AggregatedStatus"] for one in shown])] if shown else 404
+    return ask.read(shown, status=status, index=index)
