@@ -108,9 +108,15 @@ class Writer:
         deadline, backoff_s = clock() + limits.WRITE_TIMEOUT_S, BACKOFF_S_MIN
         while True:
             result, book, batch = self._plan(operation)
-            with contextlib.suppress(PreconditionFailed, NotFound):  # a guard failed, or a lease has just expired
+            try:
                 await self._send(book, batch)
                 await self._renew(book)
+            except (PreconditionFailed, NotFound):
+                pass  # a guard failed, or a lease has just expired
+            except Overloaded as error:
+                if not error.errors:  # only a quota names a field; the next plan takes it into account
+                    raise
+            else:
                 return result, book
             if clock() > deadline:
                 raise OutcomeUnknown("timed out waiting for concurrent writes to the same service: try again")

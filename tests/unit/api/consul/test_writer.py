@@ -237,3 +237,45 @@ async def test_work_larger_than_a_command_is_completed(registry, put, monkeypatc
     await put("agent/service/deregister/p1")
     assert [(one.spec.service, one.spec.status) for one in registry.store.all_instances()] == [("neighbor", "ready")]
     assert [key for key, _ in registry.store.keys("") if "host.a" not in key] == []
+
+
+@pytest.mark.parametrize("fills_during_request", [False, True])
+@pytest.mark.parametrize(
+    ("path", "body", "service"),
+    [
+        ("agent/check/update/c", {"Status": "critical", "Output": "x" * 999}, "payments"),
+        (
+            "catalog/register",
+            {**EXTERNAL, "Check": {**EXTERNAL["Check"], "Status": "critical", "Output": "x" * 999}},
+            "ledger",
+        ),
+        ("agent/service/deregister/p1", None, "payments"),
+        ("catalog/deregister", {"Node": "host"}, "ledger"),
+    ],
+)
+async def test_full_store_accepts_failures_and_deregistrations(
+    registry, put, monkeypatch, path, body, service, fills_during_request
+):
+    write = registry.write
+
+    def fill():
+        for limit in ("KEYS_BYTES_MAX", "CONSUL_RECORDS_BYTES_MAX", "CATALOG_BYTES_MAX"):
+            monkeypatch.setattr(limits, limit, 1)
+
+    async def fill_and_write(command, **options):
+        fill()
+        return await write(command, **options)
+
+    registry.write = fill_and_write
+    if not fills_during_request:
+        fill()
+    await put(path, body)
+    assert registry.store.counts("default", service)[1] == 0
+
+
+@pytest.mark.parametrize("limit", ["INSTANCES_MAX", "SERVICES_MAX", "LEASES_MAX"])
+async def test_registration_over_a_limit_has_no_effect(registry, put, monkeypatch, limit):
+    monkeypatch.setattr(limits, limit, 2)
+    before = state(registry)
+    await put(REGISTER, {"Name": "new", "Check": PASSING}, 500)
+    assert state(registry) == before

@@ -1,0 +1,51 @@
+"""Consul writes on real nodes that lag behind: none is acknowledged, or called unknown, from stale state."""
+
+from __future__ import annotations
+
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from discovery.testing.cluster import Node, eventually, running_cluster
+
+EXTERNAL = {"Node": "host", "Address": "10.0.0.9", "Service": {"Service": "ext", "ID": "e1"}}
+REMOVALS = {
+    "ext": ("catalog/deregister", {"Node": "host", "ServiceID": "e1"}),
+    "api": ("agent/check/fail/service:api", None),
+    "late": ("agent/service/deregister/late", None),
+}
+
+
+def put(node: Node, path: str, body: object = None) -> int:
+    return node.request("PUT", f"/v1/{path}", body).status
+
+
+def put_until_accepted(node: Node, path: str, body: object = None) -> None:
+    eventually(lambda: put(node, path, body) == 200, what=path)
+
+
+def test_stale_node_fails_writes_until_it_has_a_quorum(tmp_path: Path) -> None:
+    with running_cluster(tmp_path) as cluster:
+        leader, (follower, stale) = cluster.leader(), cluster.followers()
+        api = {"Name": "api", "Address": "10.0.0.7", "Check": {"TTL": "1h"}}
+        put_until_accepted(stale, "agent/service/register", api)
+        stale.terminate()
+        put_until_accepted(leader, "agent/check/pass/service:api")
+        put_until_accepted(leader, "agent/service/register", {"Name": "late", "Address": "10.0.0.8"})
+        put_until_accepted(leader, "catalog/register", EXTERNAL)
+
+        for node in (leader, follower):
+            node.stop_processes(signal.SIGSTOP)
+        stale.start()
+        eventually(lambda: "api" in stale.request("GET", "/v1/agent/services").json(), 60)
+        with ThreadPoolExecutor() as pool:
+            statuses = list(pool.map(lambda request: put(stale, *request), REMOVALS.values()))
+        for node in (leader, follower):
+            node.stop_processes(signal.SIGCONT)
+        assert statuses == [500, 500, 500]
+
+        for service, request in REMOVALS.items():
+            name = f"{service}.default"
+            eventually(lambda name=name: stale.ask(name).addresses)
+            put_until_accepted(stale, *request)
+            eventually(lambda name=name: not stale.ask(name).addresses)
