@@ -127,7 +127,7 @@ class Evictions:
         for task in list(self._running):
             task.cancel()
         self._running.clear()
-        for outcome in set(self._outcomes.values()):
+        for outcome in dict.fromkeys(self._outcomes.values()):  # a set would make simulations unrepeatable
             if not outcome.done():
                 outcome.set_result(False)
         self._outcomes.clear()

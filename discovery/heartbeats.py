@@ -198,7 +198,7 @@ class HeartbeatService:
 
     async def _evicted_or_not(self, noted: _Noted) -> None:
         """Wait for what is decided about the held ones. Those whose lease is gone then are judged anew."""
-        for outcome in {self._evictions.outcome(lease) for _, lease, _ in noted.held}:
+        for outcome in dict.fromkeys(self._evictions.outcome(lease) for _, lease, _ in noted.held):
             if outcome is not None and not await asyncio.shield(outcome):
                 raise NotApplied("the leadership ended while the lease's eviction was open")
         if not self._lead.ready:

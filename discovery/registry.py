@@ -124,7 +124,7 @@ class Registry:
     def apply(self, command: bytes, meta: Meta) -> object:
         """Apply a committed command; feed and clocks hear of it at once."""
         history = self.store.history
-        outcome: Outcome = self.store.apply(command, meta)
+        outcome = self._apply_to_store(command, meta)
         if self.lead.ready and outcome.leases:
             self._lease_effects(outcome.leases)
         if history != self.store.history:
@@ -136,6 +136,10 @@ class Registry:
         if outcome.group is not None:
             self.waiting.applied(outcome.group)
         return outcome.result
+
+    def _apply_to_store(self, command: bytes, meta: Meta) -> Outcome:
+        """Run the state machine. The simulator extends this to check every outcome."""
+        return self.store.apply(command, meta)
 
     def _history_began(self) -> None:
         """The cluster was founded, or a backup restored: everything is read anew, every lease has its full TTL."""

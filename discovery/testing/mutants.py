@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
-from contextlib import ExitStack, suppress
+import asyncio
+from collections.abc import Awaitable, Hashable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from typing import Any
 from unittest.mock import patch
 
 import msgspec
 
 from discovery import command as commands
+from discovery.checkpoints import Checkpoints
 from discovery.command import Evict, Meta
+from discovery.evictions import Evictions
+from discovery.heartbeats import HeartbeatService
 from discovery.leases import Due, LeaseClock
 from discovery.model import Group
 from discovery.raft import member
@@ -21,9 +25,10 @@ from discovery.raft.core import LEADER, Core
 from discovery.raft.packing import LogClock
 from discovery.raft.prevote import PreVoting
 from discovery.raft.types import Output
+from discovery.registry import Registry
 from discovery.store import Outcome
 from discovery.testing.simnode import SimNode
-from discovery.testing.simregistry import SimRegistry
+from discovery.testing.simprobes import ProbedRegistry
 from discovery.testing.simulation import Plan, Simulation
 
 
@@ -162,87 +167,91 @@ class LeapsWithEachEntry(LogClock):
         return self._log_ns // 10**6
 
 
-class EvictsUnconditionally(SimRegistry):
+class EvictsUnconditionally(Registry):
     """Applies an eviction whatever happened to the lease since it was decided."""
 
-    def _apply(self, command: bytes, meta: Meta) -> Outcome:
-        return self.store.apply(_rewritten(self, command, meta), meta)
+    def _apply_to_store(self, command: bytes, meta: Meta) -> Outcome:
+        envelope = commands.decode(command)
+        if isinstance(envelope, commands.Envelope) and isinstance(envelope.command, Evict):
+            held = {lease.id: lease.version for lease in self.store.leases()}
+            pairs = tuple((lease, held.get(lease, version), heard) for lease, version, heard in envelope.command.leases)
+            command = commands.encode(Evict(meta.term, pairs))
+        return self.store.apply(command, meta)
 
 
-class ForwardsEvictions(EvictsUnconditionally):
+class ForwardsEvictions(Evictions):
     """Proposes an eviction like any other command: a later leader may append it (hazard 17)."""
 
-    def _evict(self, due: list[Due], term: int) -> None:
-        if due:
-            pairs = tuple((item.id, item.version, None) for item in due)
-            self.propose(commands.encode(Evict(term, pairs)), lambda result: None)
-
-    def _confirmed(self, due: list[Due], result: Any) -> None:
-        self._evict(due, self.term)
+    async def _decide(self, term: int, candidates: Sequence[Due]) -> None:
+        pairs = tuple((due.id, due.version, None) for due in candidates)
+        await self._raft.propose(commands.encode(Evict(term, pairs)), 3.0)
 
 
-def _rewritten(registry: SimRegistry, command: bytes, meta: Meta) -> bytes:
-    envelope = commands.decode(command)
-    if isinstance(envelope, commands.Failure) or not isinstance(envelope.command, Evict):
-        return command
-    held = {lease.id: lease.version for lease in registry.store.leases()}
-    pairs = tuple((lease, held.get(lease, version), heard) for lease, version, heard in envelope.command.leases)
-    return commands.encode(Evict(meta.term, pairs))
-
-
-class AcknowledgesUnconfirmed(SimRegistry):
+class AcknowledgesUnconfirmed(HeartbeatService):
     """Acknowledges a heartbeat once it is noted, without asking whether it still leads."""
 
-    def confirm(self, answer: Callable[[Any], None]) -> None:
-        """Sure."""
-        answer(self.term)
+    def _confirmed(self, count: int) -> Awaitable[int]:
+        return asyncio.sleep(0, self._lead.term)
 
 
-class CountsStalls(SimRegistry):
+class AcknowledgesDuringEviction(HeartbeatService):
+    """Acknowledges a heartbeat although an eviction of its lease has been proposed."""
+
+    async def _evicted_or_not(self, noted: object) -> None:
+        pass
+
+
+class KeepsCheckpoints(Checkpoints):
+    """Leaves the checkpoint of a renewed lease in the log."""
+
+    async def clear(self, ids: Iterable[int]) -> None:
+        """Do nothing."""
+
+
+class CountsStalls(LeaseClock):
     """Lets TTLs run while the process stands still."""
 
-    def __init__(self, node: SimNode) -> None:
-        super().__init__(node)
-        self.clock = LeaseClock(node.world.now, stall_s=float("inf"))
+    def now(self, monotonic: float) -> float:
+        """Count every second."""
+        return monotonic
 
 
-class NeverLooks(SimRegistry):
+class NeverLooks(Evictions):
     """Looks for what is due far too seldom."""
 
-    def _tick(self) -> None:
-        self.node.timer(3.0, super()._tick)
+    async def _room(self) -> None:
+        await asyncio.sleep(3.0)
 
 
-class ForgetsKeys(SimRegistry):
+class ForgetsKeys(Registry):
     """Keeps no results of requests with an Idempotency-Key."""
 
-    def _apply(self, command: bytes, meta: Meta) -> Outcome:
+    def _apply_to_store(self, command: bytes, meta: Meta) -> Outcome:
         envelope = commands.decode(command)
         assert isinstance(envelope, commands.Envelope)
         return self.store.apply(commands.encode(envelope.command), meta)
 
 
-class ReadsLocally(SimRegistry):
+class ReadsLocally(Registry):
     """Serves strong reads from what it has."""
 
-    def read(self, answer: Callable[[Any], None], within: float = 3.0) -> None:
-        """At once."""
-        answer(None)
+    async def barrier(self) -> None:
+        """Return at once."""
 
 
-class UsesItsOwnClock(SimRegistry):
+class UsesItsOwnClock(Registry):
     """Lets the wall clock into the state."""
 
-    def _apply(self, command: bytes, meta: Meta) -> Outcome:
-        return self.store.apply(command, msgspec.structs.replace(meta, time_ms=meta.time_ms + self.node.skew_ms))
+    def _apply_to_store(self, command: bytes, meta: Meta) -> Outcome:
+        return self.store.apply(command, msgspec.structs.replace(meta, time_ms=self._wall_ms()))
 
 
-class SkipsGroups(SimRegistry):
+class SkipsGroups(ProbedRegistry):
     """Does not publish every revision."""
 
-    def _publish(self, group: Group | None) -> None:
-        if group is None or group.revision % 50:
-            super()._publish(group)
+    def _report_group(self, group: Group) -> None:
+        if group.revision % 50:
+            self.node.follower.published(group, self.node.watch.groups)
 
 
 class TrustsThePageCache(SimNode):
@@ -297,9 +306,24 @@ class WipedVoter(Simulation):
             node.incarnation += "'"
 
 
+@contextmanager
+def mutated(*mutants: type) -> Iterator[None]:
+    """Replace methods of each mutant's base class with the mutant's own, which therefore cannot use ``super()``.
+
+    Raises:
+        AttributeError: the base class no longer has a method that a mutant overrides.
+    """
+    with ExitStack() as stack:
+        for mutant in mutants:
+            for name, method in vars(mutant).items():
+                if callable(method):
+                    stack.enter_context(patch.object(mutant.__base__, name, method))
+        yield
+
+
 def breed(
     core: type[Core] = Core,
-    registry: type[SimRegistry] = SimRegistry,
+    registry: type | None = None,
     node: type[SimNode] = SimNode,
     parts: dict[str, Any] | None = None,
     kind: type[Simulation] = Simulation,
@@ -307,14 +331,14 @@ def breed(
     """A simulation whose nodes are mutants.
 
     Args:
-        core, registry, node: subclasses to use.
+        core, node: subclasses to use.
+        registry: a mutant of the registry or one of its parts; see :func:`mutated`.
         parts: what to put in place of names in :mod:`discovery.raft.member`.
         kind: the simulation.
     """
 
     class MutantNode(node):  # type: ignore[valid-type, misc]
         core_class = core
-        registry_class = registry
 
         def start(self) -> None:
             """With the parts of a mutant."""
@@ -325,6 +349,11 @@ def breed(
 
     class MutantSimulation(kind):  # type: ignore[valid-type, misc]
         node_class = MutantNode
+
+        def run(self) -> Any:
+            """Run with the mutant's methods in place."""
+            with mutated(registry) if registry else nullcontext():
+                return super().run()
 
     return MutantSimulation
 

@@ -19,11 +19,10 @@ if TYPE_CHECKING:
     from discovery.testing.simwatch import Watch
 
 _HOLDERS = 6
-_FAILURES_MAX = 4
 
 
 class Holder:
-    """One instance's process: registers, beats every quarter of its TTL, dies at some time."""
+    """One instance's process: registers, beats every quarter of its TTL with some lapses, dies at some time."""
 
     def __init__(self, number: int, clients: Clients) -> None:
         self._clients = clients
@@ -31,7 +30,6 @@ class Holder:
         self.name = f"i{number}"
         self._ttl_s = self._world.random.choice((1.0, 1.5, 2.5))
         self._lease: int | None = None
-        self._failures = 0
         self.dead = False
 
     def die(self) -> None:
@@ -45,7 +43,10 @@ class Holder:
     def _turn(self) -> None:
         if self.dead:
             return
-        self._world.after(self._ttl_s / 4, self._turn)
+        # After a lapse the heartbeat finds its lease checkpointed, or races with the eviction.
+        lapse = self._world.now < self._clients.until and self._world.chance(0.1)
+        lapse_s = self._ttl_s + self._world.between(*self._world.random.choice(((-0.5, 0.0), (0.02, 0.06))))
+        self._world.after(lapse_s if lapse else self._ttl_s / 4, self._turn)
         node = self._clients.pick()
         if node is None:
             return
@@ -70,22 +71,20 @@ class Holder:
             elif not isinstance(result, Exception):
                 self._lease = None
 
-        node.request(lambda: node.registry.propose(encode(command), answered))
+        node.propose(encode(command), answered)
 
     def _beat(self, node: SimNode, lease: int) -> None:
         sent = self._world.now
 
-        def answered(renewed: bool) -> None:
-            if renewed:
-                self._failures = 0
-                self._watch.heartbeat_acknowledged(lease, sent)
+        def answered(result: Any) -> None:
+            if isinstance(result, Exception):
                 return
-            # A real one can tell apart 404 from 503; here it registers anew after some failures.
-            self._failures += 1
-            if self._failures > _FAILURES_MAX and self._lease == lease:
-                self._lease, self._failures = None, 0
+            if result.renewed:
+                self._watch.heartbeat_acknowledged(lease, sent)
+            elif self._lease == lease:
+                self._lease = None
 
-        node.request(lambda: node.registry.heartbeat(lease, answered))
+        node.call(lambda: node.registry.heartbeat([("default", "web", self.name, lease)]), answered)
 
 
 class Persistent:
@@ -106,7 +105,7 @@ class Persistent:
             self._watch.once.repeats += 1
         try_number = self._tries
         if node is not None:
-            node.request(lambda: node.registry.propose(self._command, self._answered, within=1.0))
+            node.propose(self._command, self._answered, within=1.0)
         self._world.after(1.5, lambda: self.send() if self._tries == try_number and not self._known else None)
 
     @property
@@ -134,13 +133,13 @@ class Clients:
         self.holders = [Holder(number, self) for number in range(_HOLDERS)]
         self._writes = 0
         self._leases = 0
-        self._until = 0.0
+        self.until = 0.0
         self.quiet = False
         """Nobody writes any more who has what he wants."""
 
     def begin(self, until: float) -> None:
         """Go on until then; half of the holders die on the way."""
-        self._until = until
+        self.until = until
         self.world.after(0.1, self._write)
         self.world.after(0.15, self._write_once)
         self.world.after(0.2, self._read)
@@ -161,7 +160,7 @@ class Clients:
         return self._leases
 
     def _write(self) -> None:
-        if self.world.now > self._until:
+        if self.world.now > self.until:
             return
         self.world.after(self.world.between(0.002, 0.06), self._write)
         node = self.pick()
@@ -172,17 +171,17 @@ class Clients:
             name = f"w{self._writes}"
             size = self.world.random.choice((10, 10, 10, 600))
             command = encode(Put(name, bytes(size)))
-            node.request(partial(node.registry.propose, command, partial(self.watch.answered, name)))
+            node.propose(command, partial(self.watch.answered, name))
 
     def _write_once(self) -> None:
-        if self.world.now > self._until:
+        if self.world.now > self.until:
             return
         self.world.after(self.world.between(0.05, 0.3), self._write_once)
         self._writes += 1
         Persistent(f"k{self._writes}", self).send()
 
     def _read(self) -> None:
-        if self.world.now > self._until:
+        if self.world.now > self.until:
             return
         self.world.after(self.world.between(0.05, 0.3), self._read)
         node = self.pick()
@@ -193,7 +192,7 @@ class Clients:
                 if not isinstance(result, Exception):
                     self.watch.read(node, begun)
 
-            node.request(lambda: node.registry.read(answered))
+            node.call(node.registry.barrier, answered)
 
     def check_end(self, store: Store) -> None:
         """Dead means gone, living means there (after a quiet time); who repeats until he knows knows."""

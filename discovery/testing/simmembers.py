@@ -22,7 +22,7 @@ from discovery.testing.simmemberwatch import MemberWatch
 from discovery.testing.simnet import Host
 from discovery.testing.simnode import SimNode
 from discovery.testing.simpromises import Follower
-from discovery.testing.simulation import Plan, Report, Simulation, small_limits
+from discovery.testing.simulation import Plan, Report, Simulation
 from discovery.testing.simwatch import Violation
 
 GROWTH: Final = (("add", "n4"), ("add", "n5"), ("replace", ""), ("remove", ""), ("remove", ""))
@@ -230,10 +230,9 @@ class MemberSimulation(Simulation):
 
     def run(self) -> Report:
         """As :meth:`Simulation.run`, until the operator has what he wants."""
-        with small_limits():
-            self.world.after(1.5, self.operator.turn)
-            self.world.after(0.5, self._gossip)
-            return self._run()
+        self.world.after(1.5, self.operator.turn)
+        self.world.after(0.5, self._gossip)
+        return super().run()
 
     def _gossip(self) -> None:
         """What members applied becomes known to whom they are connected with, and to empty nodes."""

@@ -121,16 +121,17 @@ class Network:
 
     # -- hosts ----------------------------------------------------------------------------------------------------
 
-    def send(self, source: str, target: str, *messages: codec.Message) -> None:
-        """Send on the stream as one piece, or lose it when there is no stream."""
+    def send(self, source: str, target: str, *messages: codec.Message) -> bool:
+        """Send on the stream as one piece, or return False when there is no stream."""
         stream = self._streams.get(frozenset((source, target)))
         if stream is None:
-            return
+            return False
         piece = [codec.encode(message) for message in messages]
         if (source, target) in self._blocked:
             stream.held.setdefault(source, []).append(piece)
         else:
             self._deliver_later(stream, source, target, piece)
+        return True
 
     def send_all(self, source: str, messages: Iterable[tuple[str, codec.Message]]) -> None:
         """Send what a pass has for its peers: one piece a peer, in order."""

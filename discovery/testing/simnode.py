@@ -1,12 +1,13 @@
-"""A node in virtual time: the real engine, log, snapshots and registry rules on a simulated disk and network."""
+"""A node in virtual time: the real engine, log, snapshots and registry on a simulated disk and network."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable
+from functools import partial
 from typing import Any, Final
 
-from discovery.errors import DiskFull
+from discovery.errors import DiskFull, RegistryError
 from discovery.leases import STALL_S
 from discovery.raft.codec import AppRequest, AppResponse, Message
 from discovery.raft.configuration import Configuration
@@ -16,9 +17,11 @@ from discovery.raft.snapshots import SnapshotStore
 from discovery.raft.types import Job, Output, Settings, run_job
 from discovery.raft.wal import Wal
 from discovery.testing.simdisk import SimDisk
+from discovery.testing.simloop import SimLoop
 from discovery.testing.simnet import Host, Network, World
+from discovery.testing.simprobes import ProbedRegistry
 from discovery.testing.simpromises import Follower
-from discovery.testing.simregistry import SimRegistry
+from discovery.testing.simraft import SimRaft
 from discovery.testing.simwatch import Watch
 
 SETTINGS = Settings(snapshot_bytes=24 * 1024, window_bytes=16 * 1024, batch_bytes=4 * 1024, chunk_bytes=2 * 1024)
@@ -33,7 +36,6 @@ class SimNode:
 
     core_class: type[Core] = Core
     engine_class: type[Engine] = Engine
-    registry_class: type[SimRegistry] = SimRegistry
 
     def __init__(
         self, name: str, peers: list[str], world: World, network: Network, watch: Watch, *, lying_disk: bool = False
@@ -77,8 +79,9 @@ class SimNode:
         self.alive, self.paused, self._syncing, self._parcel = True, False, False, []
         self._wake_at = float("inf")
         self.note_health()
+        self.loop = SimLoop(self.world, partial(self._dispatch, self._process))
         try:
-            self._build()
+            self.loop.run(self._build)
         except (OSError, DiskFull):
             self.fail()
             return
@@ -89,7 +92,7 @@ class SimNode:
         """The process on what the disk holds."""
         self.wal = Wal.open(self.disk, self.incarnation.encode(), segment_bytes=8 * 1024, retained_bytes=8 * 1024)
         self.snapshots = SnapshotStore(self.disk)
-        self.registry = self.registry_class(self)
+        self.registry = ProbedRegistry(self)
         self.follower.restarted(self.registry.store.revision)
         self.engine = self.engine_class(
             node_id=self.name,
@@ -105,7 +108,9 @@ class SimNode:
             incarnation=self.incarnation if self.seed is not None else "",
             members=self.seed,
         )
-        self.engine.before_round = self.registry.flush_heartbeats
+        self.raft = SimRaft(self)
+        self.registry.attach(self.raft)
+        self.loop.create_task(self.registry.start())
 
     def fail(self) -> None:
         """The disk failed: the process ends at once, and its supervisor starts another."""
@@ -188,35 +193,59 @@ class SimNode:
 
     def _lost(self, peer: str, hint: bool) -> None:
         self._epochs[peer] = self._epochs.get(peer, 0) + 1
-        self.registry.lost(peer)
+        self.raft.rpc.disconnected(peer)
         self.engine.disconnected(peer, hint)
 
     def on_message(self, peer: str, message: Message) -> None:
         """A message arrived."""
-        if isinstance(message, AppRequest):
-            self._event(lambda: self.registry.on_request(peer, message))
-        elif isinstance(message, AppResponse):
-            self._event(lambda: self.registry.on_response(peer, message))
+        if isinstance(message, AppRequest | AppResponse):
+            self._dispatch(self._process, lambda: self.raft.rpc.message(peer, message))
         else:
             self._event(lambda: self.engine.receive(peer, message))
 
     def _event(self, event: Callable[[], None]) -> None:
-        if not self.alive:
-            return
-        if self.paused:
-            self._parcel.append(event)
-        else:
-            event()
+        """Run an event that needs a pass of the engine afterwards."""
+        self._dispatch(self._process, event)
+        if self.running:
             self.wake()
 
-    def request(self, request: Callable[[], None]) -> None:
-        """A client's request arrives; a paused process finds it when it goes on."""
-        self._event(request)
+    def _dispatch(self, process: int, action: Callable[[], object]) -> None:
+        """Run ``action`` in the loop of that process: now, when it resumes, or never if it has ended."""
+        if not self.alive or process != self._process:
+            return
+        if self.paused:
+            self._parcel.append(lambda: self._dispatch(process, action))
+        else:
+            self.loop.run(action)
 
     def timer(self, delay: float, action: Callable[[], None]) -> None:
         """Do ``action`` in this process, if it lives then."""
         process = self._process
         self.world.after(delay, lambda: self._event(action) if self._process == process else None)
+
+    # -- clients --------------------------------------------------------------------------------------------------
+
+    def call(self, handler: Callable[[], Awaitable[Any]], answer: Callable[[Any], None]) -> None:
+        """Run a request handler in this process. ``answer`` gets its result or its ``RegistryError``."""
+
+        async def serve() -> None:
+            try:
+                result = await handler()
+            except RegistryError as error:
+                result = error
+            answer(result)
+
+        self._dispatch(self._process, lambda: self.loop.create_task(serve()))
+
+    def propose(
+        self, command: bytes, answer: Callable[[Any], None], term: int | None = None, within: float = 3.0
+    ) -> None:
+        """Replicate a command. ``answer`` gets its result or an exception."""
+        self._event(lambda: self.engine.propose(answer, command, self.world.now + within, term))
+
+    def has(self, key: str) -> bool:
+        """Return whether the key is in this node's state."""
+        return self.registry.store.key(key) is not None
 
     # -- the driver -----------------------------------------------------------------------------------------------
 
@@ -244,7 +273,7 @@ class SimNode:
 
     def _pass(self) -> None:
         epochs = dict(self._epochs)
-        output = self.engine.step()
+        output = self.loop.run(self.engine.step)
         self.watch.stepped(self)
         self.network.send_all(self.name, output.early)
         for job in output.jobs:
@@ -290,7 +319,7 @@ class SimNode:
 
     def _answer(self, token: Hashable, result: Any) -> None:
         assert callable(token)
-        token(result)
+        self.loop.run(token, result)
 
     def _begin(self, job: Job) -> None:
         """A thread's work: it ends some time later, or the process dies before."""

@@ -25,7 +25,7 @@ DIGEST_EVERY: Final = 64
 """A digest costs much more than a command: the states are compared before each so-manieth entry."""
 
 LATE_S: Final = 0.7
-"""Beyond the TTL, in the leader's time: two slots, a tick of 50 ms, a round and a commit with the slowest pieces on
+"""Beyond the TTL, in the leader's time: two slots, a round and a commit with the slowest pieces on
 their way, and the 0.3 s that a leader waits for a successor who fell silent in the middle of the hand-over."""
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -228,9 +228,10 @@ class Lateness:
         self._heard[key], self._awake[key] = leader.world.now, leader.awake_s()
 
     def promoted(self, leader: SimNode, store: Store) -> None:
-        """A new leader begins to count."""
+        """A new leader begins to count, from the checkpoint of a lease if it has one."""
         for lease in store.leases():
-            self._awake[leader.name, lease.id] = leader.awake_s()
+            used_s = 0.0 if lease.remaining_ms is None else (lease.ttl_ms - lease.remaining_ms) / 1000
+            self._awake[leader.name, lease.id] = leader.awake_s() - used_s
 
     def evicting(self, lease: int, leader: SimNode) -> None:
         """A leader decides that a lease is over."""

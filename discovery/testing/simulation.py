@@ -9,6 +9,7 @@ that replays it.
 from __future__ import annotations
 
 import argparse
+import logging
 import sys
 from collections.abc import Container, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -16,7 +17,7 @@ from unittest.mock import patch
 
 import msgspec
 
-from discovery import limits
+from discovery import checkpoints, leases, limits
 from discovery.testing.simclients import Clients
 from discovery.testing.simfaults import USUAL, Chaos, Weights, draw
 from discovery.testing.simnet import FINE, Network, World
@@ -28,8 +29,13 @@ _LOOK_S = 0.1
 _ROOM_S = 20.0
 """A snapshot that found no room, here or on its way to here, is tried again after up to 16 s only."""
 
-_LIMITS = {"CHANGE_LOG_CHANGES_MAX": 200}
-"""Smaller here, so that followers meet a change log that does not reach back far enough."""
+_LIMITS = (
+    (limits, "CHANGE_LOG_CHANGES_MAX", 200),
+    (limits, "LEASE_CHECKPOINT_TTL_MS_MIN", 2_500),
+    (leases, "CHECKPOINT_STEP_S", 0.5),
+    (checkpoints, "PERIOD_S", 0.2),
+)
+"""Smaller here, so that followers meet a change log that is too short, and the longest leases are checkpointed."""
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -64,6 +70,7 @@ class Report(msgspec.Struct, frozen=True):
     confirmations: int
     leaders: int
     evictions: int
+    checkpoints: int
     judged: int
     fulls: int
     failures: int
@@ -110,7 +117,7 @@ class Simulation:
         Raises:
             Violation: a guarantee was broken.
         """
-        with small_limits():
+        with small_limits(), no_warnings():
             return self._run()
 
     def _run(self) -> Report:
@@ -168,7 +175,7 @@ class Simulation:
             raise Violation("equal indices, different states")
         if {node.follower.revision for node in self.nodes} != {stores[0].revision}:
             raise Violation(f"followers stand at {[node.follower.revision for node in self.nodes]}")
-        missing = [name for name in watch.acknowledged if not self.nodes[0].registry.has(name)]
+        missing = [name for name in watch.acknowledged if not self.nodes[0].has(name)]
         if missing:
             raise Violation(f"{len(missing)} acknowledged writes are lost: {sorted(missing)[:5]}")
         self.clients.check_end(stores[0])
@@ -183,6 +190,7 @@ class Simulation:
             confirmations=watch.confirmations,
             leaders=len(watch.leaders),
             evictions=len(watch.evicted),
+            checkpoints=watch.checkpoints,
             judged=watch.lateness.judged,
             fulls=sum(node.fulls for node in self.nodes),
             failures=sum(node.failures for node in self.nodes),
@@ -197,9 +205,19 @@ class Simulation:
 def small_limits() -> Iterator[None]:
     """Limits that a run of seconds can reach."""
     with ExitStack() as stack:
-        for name, value in _LIMITS.items():
-            stack.enter_context(patch.object(limits, name, value))
+        for module, name, value in _LIMITS:
+            stack.enter_context(patch.object(module, name, value))
         yield
+
+
+@contextmanager
+def no_warnings() -> Iterator[None]:
+    """Silence the warnings that the daemon logs about injected faults."""
+    logging.disable(logging.WARNING)
+    try:
+        yield
+    finally:
+        logging.disable(logging.NOTSET)
 
 
 def simulate(seed: int, plan: Plan | None = None, only: Container[int] | None = None) -> Report:

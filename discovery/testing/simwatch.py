@@ -13,7 +13,7 @@ from __future__ import annotations
 from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final
 
-from discovery.command import Evict, Meta, Written
+from discovery.command import Checkpoint, Evict, Meta, Written
 from discovery.errors import NotApplied
 from discovery.testing.simpromises import Follower, Groups, Lateness, LogTime, Once, Sameness, Strong, Violation
 
@@ -44,7 +44,7 @@ class Watch:
         self.heard: dict[int, float] = {}
         self.evicted: dict[int, float] = {}
         self.ttl_s: dict[int, float] = {}
-        self.reads = self.confirmations = self.installs = 0
+        self.reads = self.confirmations = self.installs = self.checkpoints = 0
         self.broken: Exception | None = None
         """What was raised where the engine may not stop for it."""
         self._led_at = world.now
@@ -68,6 +68,7 @@ class Watch:
             self.once.effect(name, meta.index, position)
             if name in self.refused:
                 raise Violation(f"{name} was refused as surely not applied, but stands at {meta.index}")
+        self.checkpoints += isinstance(envelope.command, Checkpoint)
         if isinstance(envelope.command, Evict):
             named = {lease for lease, _, _ in envelope.command.leases}
             self.evictions([effect.id for effect in outcome.leases if effect.kind == "gone" and effect.id in named])
@@ -104,7 +105,7 @@ class Watch:
         self.reads += 1
         self.strong.read(node.name, begun, self.world.now, node.registry.store.revision)
         for name, at in self.acknowledged.items():
-            if at < begun and not node.registry.has(name):
+            if at < begun and not node.has(name):
                 raise Violation(f"a read begun at {begun} on {node.name} misses {name}, acknowledged at {at}")
 
     # -- the feed -------------------------------------------------------------------------------------------------

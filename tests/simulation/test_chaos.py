@@ -50,6 +50,7 @@ def test_runs_exercise_what_they_are_there_for():
         "confirmations": 200,
         "leaders": 16,
         "evictions": 8,
+        "checkpoints": 8,
         "judged": 1000,
         "fulls": 5,
         "failures": 1,

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from discovery.command import Register, Written, encode
+from discovery.command import Put, Register, Written, encode
 from discovery.leases import Due
 from discovery.model import Instance
 from discovery.raft import codec, install, member, packing
@@ -16,6 +16,7 @@ from discovery.raft.configuration import Add
 from discovery.raft.core import Core
 from discovery.testing.mutants import (
     AcknowledgesBeforeQuorum,
+    AcknowledgesDuringEviction,
     AcknowledgesUnconfirmed,
     AnswersBeforeCommitted,
     BeginsBeforeCommitted,
@@ -30,6 +31,7 @@ from discovery.testing.mutants import (
     ForwardsEvictions,
     GrantsAfterWinning,
     IgnoresFailedSyncs,
+    KeepsCheckpoints,
     LeapsWithEachEntry,
     NeverAdopts,
     NeverLooks,
@@ -42,17 +44,16 @@ from discovery.testing.mutants import (
     WipedVoter,
     breed,
     first_caught,
+    mutated,
 )
 from discovery.testing.rig import Rig
 from discovery.testing.simmembers import MemberNode, MemberSimulation
 from discovery.testing.simnode import SimNode
-from discovery.testing.simregistry import SimRegistry
-from discovery.testing.simulation import Plan, Simulation
+from discovery.testing.simulation import Plan, Simulation, small_limits
 from discovery.testing.simwatch import Violation
 
 CAUGHT_BY_CHAOS = {
     "acknowledges before a quorum has it": (breed(AcknowledgesBeforeQuorum), 5, "", {}),
-    "adopts no higher term": (breed(NeverAdopts), 60, "", {}),
     "never elects": (breed(CountsNoVotes), 1, "nobody leads", {}),
     "grants a pre-vote after winning one": (
         breed(parts={"PreVoting": GrantsAfterWinning}),
@@ -62,16 +63,16 @@ CAUGHT_BY_CHAOS = {
     ),
     "evicts for a time in which it stood still": (breed(registry=CountsStalls), 40, "listened in vain", {}),
     "looks for dead leases too seldom": (breed(registry=NeverLooks), 5, "is alive", {}),
+    "acknowledges a heartbeat during the eviction": (
+        breed(registry=AcknowledgesDuringEviction),
+        30,
+        "after an acknowledged heartbeat",
+        {},
+    ),
     "forgets Idempotency-Keys": (breed(registry=ForgetsKeys), 10, "repeated with its key", {}),
     "reads what it has and calls it strong": (breed(registry=ReadsLocally), 10, "read begun", {}),
     "lets its own clock into the state": (breed(registry=UsesItsOwnClock), 3, "", {}),
     "leaves a revision out of the feed": (breed(registry=SkipsGroups), 3, "published revision", {}),
-    "takes the page cache for durable": (
-        breed(node=TrustsThePageCache),
-        40,
-        "",
-        {"weights": (("kill", 6), ("power_all", 4), ("slow_disk", 4)), "fault_every_s": (0.05, 0.4)},
-    ),
     "goes on after a sync that failed": (
         breed(node=IgnoresFailedSyncs),
         40,
@@ -84,7 +85,7 @@ CAUGHT_BY_CHAOS = {
         "",
         {"weights": (("full_disk", 3), ("power_all", 1), ("kill", 1)), "fault_every_s": (0.05, 0.8)},
     ),
-    "lets anybody vote under a known name": (WipedVoter, 40, "", {}),
+    "lets anybody vote under a known name": (WipedVoter, 40, "", {"weights": (("kill", 1), ("power_all", 2))}),
     "answers for a change of members before it is committed": (
         breed(node=MemberNode, kind=MemberSimulation, parts={"Changes": AnswersBeforeCommitted}),
         10,
@@ -146,17 +147,18 @@ def test_acknowledgements_without_a_term_are_caught():
 
 
 class Story:
-    """Three nodes, a leader, an instance with a TTL of a second."""
+    """Three nodes, a leader, an instance with a lease."""
 
-    def __init__(self, registry: type[SimRegistry] = SimRegistry) -> None:
-        self.simulation = breed(registry=registry)(1, Plan())
+    def __init__(self, ttl_ms: int = 1000, kind: type[Simulation] = Simulation, seed: int = 1) -> None:
+        self.simulation = kind(seed, Plan())
         self.world, self.nodes = self.simulation.world, self.simulation.nodes
         for node in self.nodes:
             node.start()
         self.run(1.0)
+        self.run_until_led_by(self.nodes)
         self.leader = self.leading()
-        self.lease = 77
-        self.simulation.watch.ttl_s[self.lease] = 1.0
+        self.lease, self.ttl_ms = 77, ttl_ms
+        self.simulation.watch.ttl_s[self.lease] = ttl_ms / 1000
         self.put(self.leader)
         self.run(0.1)
 
@@ -178,40 +180,94 @@ class Story:
             self.simulation.watch.heartbeat_acknowledged(self.lease, sent)
 
         spec = Instance("default", "web", "i1", ("10.0.0.1",))
-        node.registry.propose(encode(Register(spec, False, 1000, True, 0, 0, self.lease)), answered)
+        node.propose(encode(Register(spec, False, self.ttl_ms, True, 0, 0, self.lease)), answered)
 
     def beat(self, node: SimNode) -> None:
         sent, watch = self.world.now, self.simulation.watch
 
-        def answered(renewed: bool) -> None:
-            if renewed:
+        def answered(result: Any) -> None:
+            if not isinstance(result, Exception):
                 watch.heartbeat_acknowledged(self.lease, sent)
 
-        node.request(lambda: node.registry.heartbeat(self.lease, answered))
+        node.call(lambda: node.registry.renew_lease(self.lease), answered)
 
 
-def registers_again_while_its_eviction_is_decided(registry: type[SimRegistry]) -> None:
-    story = Story(registry)
-    lessor = story.leader.registry.lessor
+def loses_a_write_found_in_the_page_cache(node: type[SimNode], seed: int) -> bool:
+    """A follower is killed before its sync, restarts, acknowledges the entry, and then loses power."""
+    story = Story(ttl_ms=30_000, kind=breed(node=node), seed=seed)
+    follower, absent = (node for node in story.nodes if node is not story.leader)
+    story.run(2.0)
+    absent.kill(power=False)
+    answers: list[Any] = []
+    last_index = follower.engine.status().last_index
+    story.leader.propose(encode(Put("key", b"x" * 4000)), answers.append)
+    while follower.engine.status().last_index == last_index:
+        story.run(0.00005)
+    follower.kill(power=False)
+    follower.start()
+    while not answers:
+        story.run(0.0001)
+    assert isinstance(answers[0], Written)
+    story.leader.kill(power=False)
+    follower.kill(power=True)
+    follower.start()
+    absent.start()
+    story.run_until_led_by([follower, absent])
+    return not story.leading().has("key")
+
+
+def test_a_node_that_takes_the_page_cache_for_durable_is_caught():
+    assert not any(loses_a_write_found_in_the_page_cache(SimNode, seed) for seed in range(20))
+    assert any(loses_a_write_found_in_the_page_cache(TrustsThePageCache, seed) for seed in range(20))
+
+
+def rejoins_after_a_failed_campaign(core: type[Core]) -> bool:
+    """A follower's vote requests are lost, so it comes back with a higher term than the leader's."""
+    story = Story(kind=breed(core))
+    candidate = next(node for node in story.nodes if node is not story.leader)
+    network, term = story.simulation.network, story.leader.engine.status().term
+    for peer in candidate.peers:
+        network.block(candidate.name, peer)
+    while candidate.engine.status().term == term:
+        candidate.on_message(story.leader.name, codec.Campaign(term))
+        story.run(0.05)
+    for peer in candidate.peers:
+        network.cut(candidate.name, peer)
+    network.heal()
+    story.run(3.0)
+    story.leader.propose(encode(Put("key", b"")), lambda result: None)
+    story.run(3.0)
+    return candidate.has("key")
+
+
+def test_a_node_that_adopts_no_higher_term_is_caught():
+    assert rejoins_after_a_failed_campaign(Core)
+    assert not rejoins_after_a_failed_campaign(NeverAdopts)
+
+
+def registers_again_while_its_eviction_is_decided() -> None:
+    story = Story()
+    lessor = story.leader.registry.lead.lessor
     due = Due(story.lease, lessor.version(story.lease), None)
     spec = Instance("default", "web", "i1", ("10.0.0.1",))
     sent = story.world.now
-    story.leader.registry.propose(
+    story.leader.propose(
         encode(Register(spec, False, 1000, True, 0, story.lease, 78)),
         lambda result: story.simulation.watch.heartbeat_acknowledged(result.lease.id, sent),
     )
-    story.leader.registry._evict([due], story.leader.engine.status().term)
+    registry = story.leader.registry
+    story.leader.call(lambda: registry.evictions._propose(registry.lead.term, [due], 0.0), lambda result: None)
     story.run(0.2)
 
 
 def test_an_eviction_without_conditions_is_caught():
-    registers_again_while_its_eviction_is_decided(SimRegistry)
-    with pytest.raises(Violation, match="after an acknowledged heartbeat"):
-        registers_again_while_its_eviction_is_decided(EvictsUnconditionally)
+    registers_again_while_its_eviction_is_decided()
+    with pytest.raises(Violation, match="after an acknowledged heartbeat"), mutated(EvictsUnconditionally):
+        registers_again_while_its_eviction_is_decided()
 
 
-def leader_is_cut_off_while_the_living_beat_elsewhere(registry: type[SimRegistry]) -> None:
-    story = Story(registry)
+def leader_is_cut_off_while_the_living_beat_elsewhere() -> None:
+    story = Story()
     others = [node for node in story.nodes if node is not story.leader]
     for other in others:
         story.simulation.network.block(story.leader.name, other.name)
@@ -226,9 +282,12 @@ def leader_is_cut_off_while_the_living_beat_elsewhere(registry: type[SimRegistry
 
 
 def test_an_eviction_forwarded_by_a_deposed_leader_is_caught():
-    leader_is_cut_off_while_the_living_beat_elsewhere(SimRegistry)
-    with pytest.raises(Violation, match="after an acknowledged heartbeat"):
-        leader_is_cut_off_while_the_living_beat_elsewhere(ForwardsEvictions)
+    leader_is_cut_off_while_the_living_beat_elsewhere()
+    with (
+        pytest.raises(Violation, match="after an acknowledged heartbeat"),
+        mutated(ForwardsEvictions, EvictsUnconditionally),
+    ):
+        leader_is_cut_off_while_the_living_beat_elsewhere()
 
 
 def applies_twice_after_an_old_snapshot() -> bool:
@@ -255,23 +314,39 @@ def test_a_snapshot_that_travels_back_is_caught(monkeypatch):
     assert applies_twice_after_an_old_snapshot()
 
 
-def leader_is_stopped_and_goes_on(registry: type[SimRegistry]) -> None:
+def leader_is_stopped_and_goes_on() -> None:
     """While it stands still another is elected; then it finds a heartbeat in its queue before it hears of that."""
-    story = Story(registry)
+    story = Story()
     others = [node for node in story.nodes if node is not story.leader]
     story.leader.pause()
     story.run_until_led_by(others)
     story.run(0.7)
     story.beat(story.leader)
-    story.leader.request(story.leader.registry.flush_heartbeats)
     story.leader.resume()
     story.run(1.0)
 
 
 def test_a_heartbeat_acknowledged_without_confirmation_is_caught():
-    leader_is_stopped_and_goes_on(SimRegistry)
-    with pytest.raises(Violation, match="after an acknowledged heartbeat"):
-        leader_is_stopped_and_goes_on(AcknowledgesUnconfirmed)
+    leader_is_stopped_and_goes_on()
+    with pytest.raises(Violation, match="after an acknowledged heartbeat"), mutated(AcknowledgesUnconfirmed):
+        leader_is_stopped_and_goes_on()
+
+
+@small_limits()
+def leader_dies_after_renewing_a_checkpointed_lease() -> None:
+    story = Story(ttl_ms=6000)
+    story.run(5.0)
+    assert story.leader.registry.store.lease(story.lease).remaining_ms < 3000
+    story.beat(story.leader)
+    story.run(0.2)
+    story.leader.kill(power=False)
+    story.run(8.0)
+
+
+def test_a_checkpoint_that_is_not_cleared_is_caught():
+    leader_dies_after_renewing_a_checkpointed_lease()
+    with pytest.raises(Violation, match="after an acknowledged heartbeat"), mutated(KeepsCheckpoints):
+        leader_dies_after_renewing_a_checkpointed_lease()
 
 
 def test_log_time_that_follows_the_wall_clock_is_caught(monkeypatch):

@@ -189,7 +189,7 @@ def acknowledged_on_a_node_that_is_wiped(simulation: Simulation) -> bool:
     other, third = (node for node in (n1, n2, n3) if node is not leader)
     third.kill(power=False)
     answers: list[object] = []
-    leader.registry.propose(encode(Put("kept", b"")), answers.append)
+    leader.propose(encode(Put("kept", b"")), answers.append)
     world.run_until(world.now + 1)
     assert len(answers) == 1
     leader.kill(power=False)
@@ -202,7 +202,7 @@ def acknowledged_on_a_node_that_is_wiped(simulation: Simulation) -> bool:
     erased = third.engine.status().ready or other.engine.status().ready
     leader.start()
     world.run_until(world.now + 5)
-    return not erased and leader.registry.has("kept")
+    return not erased and leader.has("kept")
 
 
 def test_hazard_20_a_wiped_node_does_not_vote_with_a_forgotten_past():
