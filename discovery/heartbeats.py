@@ -153,7 +153,8 @@ class HeartbeatService:
             if record is not None:
                 lease = record.lease
                 if holder and holder != lease:
-                    answers.append(CONFLICT)
+                    # A restore may bring back the caller's predecessor. MISSING makes the caller register again.
+                    answers.append(MISSING if self._store().is_restored_lease(lease) else CONFLICT)
                     continue
                 if not lease:
                     answers.append(PERMANENT)
