@@ -30,6 +30,7 @@ class Announced(msgspec.Struct, frozen=True, array_like=True):
         learners: ids of the members without a vote.
         level: the highest feature level that it knows; versions before levels do not say it.
         in_force: the one that its cluster has, as it has applied.
+        supersedes: ids of the clusters that its cluster replaced through ``discovery recover``.
     """
 
     node: str
@@ -45,7 +46,10 @@ class Announced(msgspec.Struct, frozen=True, array_like=True):
     learners: tuple[str, ...] = ()
     level: int = levels.BASE
     in_force: int = levels.BASE
+    supersedes: tuple[str, ...] = ()
 
+
+REJOIN: Final = "Stop it, move its data directory aside, start it again and add it with `discovery members add`"
 
 MEMBERS_BYTES_MAX: Final = 2048
 """Of the members in an announcement, which must fit into a handshake with everything else."""
@@ -101,7 +105,14 @@ def adopt(identity: Identity, peer: Announced) -> Identity | None:
     own, its = members.get(identity.node), members.get(peer.node)
     if own is None or own.incarnation != identity.incarnation or its is None or its.incarnation != peer.incarnation:
         return None
-    return msgspec.structs.replace(_with(identity, peer.cluster, members), index=peer.at, level=peer.in_force)
+    return msgspec.structs.replace(
+        _with(identity, peer.cluster, members), index=peer.at, level=peer.in_force, supersedes=peer.supersedes
+    )
+
+
+def is_foreign(identity: Identity, peer: Announced) -> bool:
+    """Return whether this node and the peer belong to different clusters."""
+    return identity.founded and peer.cluster not in ("", identity.cluster)
 
 
 def judge(identity: Identity, peer: Announced) -> tuple[Verdict, str]:
@@ -110,7 +121,11 @@ def judge(identity: Identity, peer: Announced) -> tuple[Verdict, str]:
         return "stranger", f"{peer.node} serves zone {peer.zone}, this node {identity.zone}"
     if not identity.founded:
         return _judge_while_empty(identity, peer)
-    if peer.cluster and peer.cluster != identity.cluster:
+    if identity.fenced_by:
+        return "stranger", f"{peer.node} is ignored because this node is fenced off"
+    if peer.cluster in identity.supersedes:
+        return "stranger", f"{peer.node} at {peer.raft} is fenced off: its data predates the recovery. {REJOIN}"
+    if is_foreign(identity, peer):
         return "stranger", f"{peer.node} belongs to cluster {peer.cluster}, this node to {identity.cluster}"
     if peer.level < identity.level:
         return "stranger", (

@@ -17,14 +17,15 @@ import msgspec
 
 from discovery import levels
 from discovery.errors import ConfigError, CorruptData
-from discovery.raft.configuration import Former, Member
+from discovery.raft.configuration import Configuration, Former, Member
 from discovery.raft.disk import RealDisk
 
 __all__ = ["DataDirectory", "Former", "Identity", "InUse", "Member"]
 
-FORMAT: Final = 2
+FORMAT: Final = 3
+_FORMAT_BEFORE_RECOVERY: Final = 2
 _FORMAT_BEFORE_LEVELS: Final = 1  # which versions without levels can read, as long as they may
-_FILE: Final = "identity.json"
+IDENTITY_FILE: Final = "identity.json"
 _LOCK: Final = "lock"
 _OTHERS: Final = ("raft",)
 _WAY_OUT: Final = (
@@ -45,6 +46,9 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         index: of the log entry that says so, 0 for the founding.
         told: index of the entry by which, as others told, this node is no member any more; 0: never.
         level: the feature level in force, as this node applied it last.
+        supersedes: ids of the clusters that this one replaced through ``discovery recover``.
+        fenced_by: the node that reported that this node's cluster was replaced; empty if it was not.
+        recovering: the path of the copy, while ``discovery recover`` rewrites the directory.
     """
 
     format: int
@@ -57,11 +61,21 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     index: int = 0
     told: int = 0
     level: int = levels.BASE
+    supersedes: tuple[str, ...] = ()
+    fenced_by: str = ""
+    recovering: str = ""
 
     @property
     def founded(self) -> bool:
         """Whether the directory belongs to a cluster."""
         return bool(self.cluster)
+
+    def configuration(self) -> Configuration:
+        """Return the configuration that applies until the log or a snapshot holds one.
+
+        It has the base level: entries before the one that raised the level were applied that way on every node.
+        """
+        return Configuration(dict(sorted(self.members.items())), self.former, self.index)
 
 
 class DataDirectory:
@@ -95,18 +109,22 @@ class DataDirectory:
             ConfigError: the directory is another node's or zone's, or of a later format.
             CorruptData: the file is damaged, or missing where a log exists.
         """
-        return _read(self.path, node, zone) if _FILE in self._disk.list() else self._begin(node, zone)
+        return _read(self.path, node, zone) if IDENTITY_FILE in self._disk.list() else self._begin(node, zone)
+
+    def stored_identity(self) -> Identity:
+        """Read the identity without checking it against a node's options. Raises ConfigError or CorruptData."""
+        return _decoded(self.path)
 
     def store(self, identity: Identity) -> None:
         """Replace the identity, durably and in one step (blocking)."""
-        temporary = f"{_FILE}.new"
+        temporary = f"{IDENTITY_FILE}.new"
         content = msgspec.to_builtins(identity)  # without what nothing changed yet; earlier versions read it so
         content = {**content, "cluster": identity.cluster, "members": content.get("members", {})}
-        content["format"] = FORMAT if identity.level > levels.BASE else _FORMAT_BEFORE_LEVELS
+        content["format"] = _oldest_format(identity)
         self._disk.create(temporary)
         self._disk.append(temporary, msgspec.json.format(msgspec.json.encode(content), indent=2) + b"\n")
         self._disk.sync(temporary)
-        self._disk.rename(temporary, _FILE)
+        self._disk.rename(temporary, IDENTITY_FILE)
         self._disk.sync_dir()
 
     def close(self) -> None:
@@ -117,7 +135,9 @@ class DataDirectory:
     def _begin(self, node: str, zone: str) -> Identity:
         used = [name for name in _OTHERS if (self.path / name).is_dir() and any((self.path / name).iterdir())]
         if used:
-            raise CorruptData(f"{self.path / _FILE}: missing, though {self.path / used[0]} is not empty. {_WAY_OUT}")
+            raise CorruptData(
+                f"{self.path / IDENTITY_FILE}: missing, though {self.path / used[0]} is not empty. {_WAY_OUT}"
+            )
         identity = Identity(FORMAT, node, zone, os.urandom(16).hex())
         self.store(identity)
         return identity
@@ -133,7 +153,7 @@ def examine(path: Path, node: str, zone: str, known: int) -> None:
         ConfigError: as :meth:`DataDirectory.identity`, or it is at a higher level.
         CorruptData: the file is damaged.
     """
-    if (path / _FILE).exists():
+    if (path / IDENTITY_FILE).exists():
         check_level(path, _read(path, node, zone), known)
 
 
@@ -142,9 +162,18 @@ def check_level(path: Path, identity: Identity, known: int) -> None:
     levels.check(identity.level, known, f"data_dir {path}: it is that of a cluster")
 
 
+def _oldest_format(identity: Identity) -> int:
+    """Return the oldest format that can hold the identity, so that a downgrade stays possible where it is safe."""
+    if identity.supersedes or identity.fenced_by or identity.recovering:
+        return FORMAT
+    return _FORMAT_BEFORE_RECOVERY if identity.level > levels.BASE else _FORMAT_BEFORE_LEVELS
+
+
 def _read(path: Path, node: str, zone: str) -> Identity:
     """What :meth:`DataDirectory.identity` says of a directory that has one."""
     identity = _decoded(path)
+    if identity.recovering:
+        raise ConfigError(f"data_dir {path}: a recovery was interrupted; run `discovery recover` again to finish it")
     for option, given, found in (("--id", node, identity.node), ("--zone", zone, identity.zone)):
         if given != found:
             raise ConfigError(
@@ -156,7 +185,7 @@ def _read(path: Path, node: str, zone: str) -> Identity:
 
 def _decoded(path: Path) -> Identity:
     try:
-        content = msgspec.json.decode((path / _FILE).read_bytes())
+        content = msgspec.json.decode((path / IDENTITY_FILE).read_bytes())
         found = content.get("format") if isinstance(content, dict) else None
         if isinstance(found, int) and found > FORMAT:
             raise ConfigError(
@@ -165,7 +194,7 @@ def _decoded(path: Path) -> Identity:
             )
         return msgspec.structs.replace(msgspec.convert(content, Identity), format=FORMAT)
     except msgspec.MsgspecError as error:
-        raise CorruptData(f"{path / _FILE}: damaged at offset 0: {error}. {_WAY_OUT}") from error
+        raise CorruptData(f"{path / IDENTITY_FILE}: damaged at offset 0: {error}. {_WAY_OUT}") from error
 
 
 def _locked(path: Path) -> int:

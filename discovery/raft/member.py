@@ -6,8 +6,7 @@ import random as random_module
 from collections.abc import Callable, Hashable
 from typing import Any, Final
 
-from discovery.command import Meta
-from discovery.errors import DiskFull, InvalidInput
+from discovery.errors import DiskFull
 from discovery.raft import codec, packing, rounds
 from discovery.raft.changes import Changes, Handover
 from discovery.raft.configuration import Configuration, Electorate
@@ -148,31 +147,14 @@ class Member:
         core, count = self._core, 0
         while core.applied < core.commit and count < _APPLY_MAX:
             index = core.applied + 1
-            command, _, term = core.wal[index - core.first_index]
+            entry = core.wal[index - core.first_index]
+            term, level = entry[2], core.electorate.at(index).level
             if term > self._applied_term:
                 self._applied_term = term
                 self._proposals.term_applied(term)
-            count += self._apply(command, index, term)
+            count += 1 + packing.apply_entry(entry, level, self._machine.apply, self._proposals.applied)
             core.applied = index
         self._again = self._again or core.applied < core.commit
-
-    def _apply(self, command: bytes, index: int, term: int) -> int:
-        """Apply one entry. Whatever it holds, the next one must be reached (hazard 13)."""
-        try:
-            time_ms, items = packing.unpack(command)
-        except InvalidInput:
-            return 1
-        meta = Meta(index, term, time_ms, self._core.electorate.at(index).level)
-        apply, applied = self._machine.apply, self._proposals.applied
-        for wire, data in items:
-            try:
-                result: object = apply(data, meta)
-            except MemoryError:
-                raise
-            except Exception as error:  # the same on every node, as the machine is deterministic
-                result = error
-            applied(wire, result)
-        return len(items) + 1
 
     # -- messages -------------------------------------------------------------------------------------------------
 
@@ -219,7 +201,10 @@ class Member:
         self._contact = {peer: at for peer, at in self._contact.items() if peer in core.nodes or peer in core.links}
 
     def _on_told(self, index: int) -> None:
-        self._core.told = max(self._core.told, index)
+        core = self._core
+        core.told = max(core.told, index)
+        if core.state == LEADER and core.standing == "removed":  # a sole voter would never lose its quorum
+            core.step_down()
 
     def _on_met(self, peer: str, incarnation: str) -> None:
         self._changes.met[peer] = incarnation

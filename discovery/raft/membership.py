@@ -13,13 +13,14 @@ import msgspec
 
 from discovery import levels
 from discovery.errors import ConfigError
-from discovery.raft.configuration import Configuration, founding
-from discovery.raft.founding import Announced, adopt, found, judge
+from discovery.raft.configuration import Configuration
+from discovery.raft.founding import REJOIN, Announced, adopt, found, is_foreign, judge
 from discovery.raft.hello import Refused, decode_announced, encode_announced
 from discovery.raft.identity import DataDirectory, Identity, Member, check_level
 
 _log: Final = logging.getLogger(__name__)
-REMOVED: Final = (
+_FOREVER: Final = 2**63 - 1  # a log index that no configuration reaches
+_REMOVED: Final = (
     "was removed from the cluster: it neither votes nor takes writes, and its DNS answers grow old. Stop it. To use "
     "the machine again, empty its data directory, start it, and add it (discovery members add)"
 )
@@ -59,7 +60,7 @@ class Membership:
         self._places: dict[str, str] = {}
         self.known: dict[str, tuple[int, str]] = {}
         """Feature level and version that peers announced last, connected now or not."""
-        self.active = self.seed()
+        self.active = self.identity.configuration()
         self._later: tuple[tuple[str, str, str], ...] = ()
         self._later_at = 0
         self.replaced = False
@@ -70,17 +71,6 @@ class Membership:
         """Own id."""
         return self.identity.node
 
-    def seed(self) -> Configuration:
-        """The members by the identity: what holds until log or snapshot say something else.
-
-        Its level is where every cluster begins: what raised it stands in log or snapshot, and what lies before that
-        was applied without it everywhere else.
-        """
-        identity = self.identity
-        return msgspec.structs.replace(
-            founding(identity.members, levels.BASE), former=identity.former, index=identity.index
-        )
-
     def follow(self, active: Configuration, applied: Configuration) -> bool:
         """Snapshot and log say this of the members; whether the identity, to be stored, is another one now.
 
@@ -89,7 +79,7 @@ class Membership:
         members by which he was added hold until he is past them.
         """
         before, identity = self.active, self.identity
-        self.active = active = active if active.index >= identity.index else self.seed()
+        self.active = active = active if active.index >= identity.index else self.identity.configuration()
         if active.index >= self._later_at:
             self._later = ()
             self._see(active.members.get(self.node))
@@ -112,6 +102,16 @@ class Membership:
             return True
         return identity.founded and self.active.standing(self.node, identity.incarnation) == "removed"
 
+    @property
+    def removal(self) -> str:
+        """The reason why a removed node takes no part, and the remedy; completes "this node ..."."""
+        if not self.identity.fenced_by:
+            return _REMOVED
+        return (
+            f"is fenced off: `discovery recover` replaced its cluster with that of {self.identity.fenced_by}. "
+            f"It does not vote or accept writes, and its DNS answers are out of date. {REJOIN}"
+        )
+
     def _see(self, own: Member | None) -> None:
         if own is not None:
             self.replaced = own.incarnation not in ("", self.identity.incarnation)
@@ -119,7 +119,7 @@ class Membership:
     def _say_standing(self) -> None:
         standing = self.active.standing(self.node, self.identity.incarnation)
         if self.removed:
-            _log.warning("this node %s", REMOVED)
+            _log.warning("this node %s", self.removal)
         elif standing == "learner":
             _log.info("this node is a learner: it becomes a voter once it has caught up")
         elif standing == "voter":
@@ -144,6 +144,7 @@ class Membership:
             learners,
             self.level,
             identity.level,
+            identity.supersedes,
         )
 
     def check_size(self) -> None:
@@ -197,7 +198,12 @@ class Membership:
         )
 
     def outside(self) -> frozenset[str]:
-        """Peers that are dialed though they are no members: removed ones, to tell them so, and merely configured."""
+        """Peers that are dialed though they are no members: removed ones, to tell them so, and merely configured.
+
+        These are dialed rarely. A survivor that is still alone dials the old members often, to fence them off promptly.
+        """
+        if self.identity.supersedes and len(self.active.members) == 1:
+            return frozenset()
         known = {peer for peer, _, _ in self._later}.union(self.identity.members, self.active.members)
         return frozenset(self.addresses()) - known
 
@@ -210,7 +216,7 @@ class Membership:
         return tuple(
             peer
             for peer, said in self.announced.items()
-            if said.at < active.index
+            if (said.at < active.index or is_foreign(self.identity, said))
             and (member := active.members.get(peer)) is not None
             and said.incarnation != member.incarnation
             and said.raft != member.raft
@@ -243,9 +249,10 @@ class Membership:
         if announced.node == peer:
             self._turned_away = ""
             self.announced[peer] = announced
-            self.known[peer] = announced.level, announced.version
-            if announced.http:
-                self._places[peer] = announced.http
+            if not is_foreign(self.identity, announced):
+                self.known[peer] = announced.level, announced.version
+                if announced.http:
+                    self._places[peer] = announced.http
             self._learn(announced)
 
     def turned_away(self, announced: Announced) -> None:
@@ -261,7 +268,11 @@ class Membership:
         removed takes nobody's. Whoever has applied a later configuration is let in: it is this node that is behind.
         """
         identity, connected = self.identity, self.announced.get(newcomer.node)
-        if connected is None or connected.incarnation == newcomer.incarnation:
+        if connected is None:
+            return ""
+        if is_foreign(identity, newcomer) and not is_foreign(identity, connected):
+            return f"is a second node with the id {newcomer.node}: {judge(identity, newcomer)[1]}"
+        if connected.incarnation == newcomer.incarnation:
             return ""
         if newcomer.cluster == identity.cluster and newcomer.at > identity.index:
             return ""
@@ -286,6 +297,9 @@ class Membership:
     def _learn(self, announced: Announced) -> None:
         """A node of this cluster that has applied a later configuration says whom to look for, and whether we count."""
         identity = self.identity
+        if identity.founded and identity.cluster in announced.supersedes:
+            self._fence(announced)
+            return
         known = max(self.active.index, identity.index)  # who was added and catches up goes through what is long over
         if not identity.founded or announced.cluster != identity.cluster or announced.at <= known:
             return
@@ -294,7 +308,14 @@ class Membership:
         self.replaced = bool(own - {identity.incarnation, ""})
         if identity.incarnation not in own and "" not in own and announced.at > identity.told:
             self.identity = msgspec.structs.replace(identity, told=announced.at)
-            _log.warning("this node %s (says %s)", REMOVED, announced.node)
+            _log.warning("this node %s (says %s)", self.removal, announced.node)
+
+    def _fence(self, successor: Announced) -> None:
+        """Leave the superseded cluster permanently, and stop dialing once the new one has a member with this id."""
+        self.replaced = any(node == self.node and incarnation for node, incarnation, _ in successor.members)
+        if not self.identity.fenced_by:
+            self.identity = msgspec.structs.replace(self.identity, fenced_by=successor.node, told=_FOREVER)
+            self._say_standing()
 
     def forget(self, peer: str) -> None:
         """The connection ended."""
@@ -316,7 +337,7 @@ class Membership:
         first_write()
         self._directory.store(identity)
         self.identity = identity
-        self.active = self.seed()
+        self.active = self.identity.configuration()
         _log.info("member of cluster %s: %s", identity.cluster, listed(identity.members))
         return True
 

@@ -6,12 +6,14 @@ command types).
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
 
+from discovery.command import Meta
 from discovery.errors import InvalidInput
-from discovery.raft.codec import Item
+from discovery.raft.codec import Entry, Item
 
 REGULAR: Final = b"\x00"
 NO_OP: Final = b"\x01"
@@ -40,6 +42,27 @@ def unpack(command: bytes) -> tuple[int, list[Item]]:
         return time_of(command), _decoder.decode(memoryview(command)[_HEAD_BYTES:])
     except msgspec.MsgspecError as error:
         raise InvalidInput(f"a log entry holds no commands: {error}") from error
+
+
+def apply_entry(
+    entry: Entry, level: int, apply: Callable[[bytes, Meta], object], on_result: Callable[[bytes, object], None]
+) -> int:
+    """Apply an entry's commands and return their number. No content keeps the next entry from applying (hazard 13)."""
+    command, index, term = entry
+    try:
+        time_ms, items = unpack(command)
+    except InvalidInput:
+        return 0
+    meta = Meta(index, term, time_ms, level)
+    for wire, data in items:
+        try:
+            result = apply(data, meta)
+        except MemoryError:
+            raise
+        except Exception as error:  # the same on every node, as the machine is deterministic
+            result = error
+        on_result(wire, result)
+    return len(items)
 
 
 def time_of(command: bytes) -> int:

@@ -18,7 +18,7 @@ from discovery.raft.certificate import Keeper
 from discovery.raft.configuration import Configuration
 from discovery.raft.driver import Driver
 from discovery.raft.engine import Engine
-from discovery.raft.founding import Announced
+from discovery.raft.founding import Announced, is_foreign
 from discovery.raft.hello import encode_announced
 from discovery.raft.identity import DataDirectory, Identity
 from discovery.raft.membership import Membership
@@ -151,7 +151,8 @@ class Peers:
             return
         engine, driver = self.running
         for peer, announced in tuple(self._members.announced.items()):
-            engine.knows(peer, announced.level)
+            if not is_foreign(self._members.identity, announced):
+                engine.knows(peer, announced.level)
             self._drop_if_beyond(peer)
             if peer not in self.counted and self._members.counts(peer):
                 self.counted.add(peer)

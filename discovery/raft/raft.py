@@ -30,7 +30,7 @@ from discovery.raft.driver import Driver, end_process
 from discovery.raft.engine import Engine
 from discovery.raft.hello import SECRET_BYTES_MIN
 from discovery.raft.identity import DataDirectory
-from discovery.raft.membership import REMOVED, Membership, listed
+from discovery.raft.membership import Membership, listed
 from discovery.raft.peers import Peers
 from discovery.raft.rpc import Handler
 from discovery.raft.snapshots import SnapshotStore
@@ -273,7 +273,7 @@ class Raft:
     def waiting(self) -> str:
         """What this node waits for before it can take part, or an empty text."""
         if self._members.removed:
-            return f"nothing: it {REMOVED}"
+            return f"nothing: it {self._members.removal}"
         if self._engine is not None:
             return "" if self._engine.status().leader else f"a leader (connected: {listed(self._peers.counted)})"
         return self._members.waiting()
@@ -294,7 +294,7 @@ class Raft:
         self._engine = engine = Engine(
             node_id=self.node,
             incarnation=self._members.identity.incarnation,
-            members=self._members.seed(),
+            members=self._members.identity.configuration(),
             wal=self._wal,
             snapshots=self._snapshots,
             machine=self._machine,

@@ -288,7 +288,7 @@ class Transport:
             if connection is not None:
                 await asyncio.shield(connection.closed)
                 heard = connection.agreed
-            wait = _RARELY_S if connection is None else _SELDOM_S
+            wait = _SELDOM_S if connection is not None and connection.spoke else _RARELY_S  # a starting node is silent
             await asyncio.sleep(random.uniform(*wait))  # noqa: S311 - as above
 
     async def _dial(self, peer: str, place: str) -> Connection | None:

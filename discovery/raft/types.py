@@ -220,15 +220,20 @@ def run_job(job: Job, snapshots: SnapshotStore, machine: Machine) -> Any:
     """
     if isinstance(job, InstallSnapshot):
         return loaded(job.receiver.commit_sync(), machine)
+    save_snapshot(job, snapshots)
+    return None
+
+
+def save_snapshot(job: SaveSnapshot, snapshots: SnapshotStore) -> SnapshotFile:
+    """Write a snapshot durably (blocking). On DiskFull the partial file is removed."""
     writer = snapshots.writer(job.index, job.term)
     try:
         for chunk in before_state(job.members, job.produce()):
             writer.append(chunk)
-        writer.commit_sync()
+        return writer.commit_sync()
     except DiskFull:
         writer.discard()
         raise
-    return None
 
 
 class Output(msgspec.Struct, eq=False):

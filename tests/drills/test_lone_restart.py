@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
-import time
+import shutil
+import tempfile
+from pathlib import Path
 
+from discovery.raft.recovery import open_survivor
 from discovery.testing.cluster import Cluster, Node, eventually
 
 INSTANCE = "namespaces/default/services/db/instances/0?visible=cluster"
+
+
+def commit_index_is_stored(node: Node) -> bool:
+    with tempfile.TemporaryDirectory() as folder, open_survivor(shutil.copytree(node.data, Path(folder, "d"))) as copy:
+        return copy.uncommitted == 0
 
 
 def first_answer(node: Node) -> list[str]:
@@ -21,7 +29,7 @@ def test_node_restarted_alone_serves_the_last_acknowledged_write(cluster: Cluste
     eventually(lambda: len(leader.ask("_http._tcp.discovery.system", "SRV").answers) == 3, what="an idle log")
     for address in ("10.0.0.1", "10.0.0.2"):
         assert leader.request("PUT", INSTANCE, {"address": address, "ttl": None}).status in (200, 201)
-    time.sleep(3)  # the guarantee is a time, one second; the rest is for a busy host
+    eventually(lambda: all(map(commit_index_is_stored, cluster)), what="the commit index on disk")
     for node in (*cluster.followers(), leader):  # the leader last: an election would write the commit index
         node.kill()
     assert first_answer(leader) == ["10.0.0.2"]

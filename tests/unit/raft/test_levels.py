@@ -199,7 +199,7 @@ def test_versions_without_levels_announce_the_first():
 
 
 def test_the_directory_refuses_older_versions_once_the_level_has_risen_and_not_before(tmp_path):
-    for level, format in ((BASE, 1), (LEVEL, FORMAT)):
+    for level, format in ((BASE, 1), (LEVEL, 2)):
         directory = DataDirectory(tmp_path)
         directory.store(identity(level))
         assert msgspec.json.decode((tmp_path / "identity.json").read_bytes())["format"] == format
@@ -214,7 +214,7 @@ def test_the_directory_refuses_older_versions_once_the_level_has_risen_and_not_b
 def test_a_start_after_the_rise_applies_what_lies_before_it_as_all_others_did(tmp_path):
     directory = DataDirectory(tmp_path)
     configured = {"n1": "10.0.0.1:1", "n2": "10.0.0.1:2"}
-    seed = Membership(directory, identity(LEVEL), configured, http="", version="0", level=LEVEL).seed()
+    seed = Membership(directory, identity(LEVEL), configured, http="", version="0", level=LEVEL).active
     directory.close()
     electorate = Electorate(seed, LEVEL)
     electorate.follow(entry(Configuration(seed.members, level=LEVEL)), 7)

@@ -608,3 +608,11 @@ def test_a_change_travels_as_bytes():
         assert decode_change(msgspec.msgpack.encode(change)) == change
     with pytest.raises(InvalidInput):
         decode_change(b"\x00")
+
+
+def test_sole_voter_stops_leading_when_it_is_fenced_off():
+    rig = Rig(1)
+    rig.elect("a")
+    rig["a"].engine.told(2**63 - 1)
+    rig.run(3)
+    assert rig.leaders() == []

@@ -165,3 +165,26 @@ def test_what_a_peer_has_applied_later_outweighs_an_own_log_that_is_behind(n3):
     behind = Configuration(members(), index=4)
     node.follow(behind, behind)
     assert node.replaced
+
+
+def test_fencing_needs_a_cluster_that_supersedes_this_one(n3):
+    node = n3()
+    node.hear("n1", msgspec.structs.replace(says("n1", cluster="d"), supersedes=("unrelated",)))
+    assert not node.removed
+    node.hear("n1", msgspec.structs.replace(says("n1", cluster="d"), supersedes=("c", "later")))
+    assert node.removed
+    node.hear("n2", msgspec.structs.replace(says("n2", at=99), node="n2"))
+    assert node.removed
+    assert not node.counts("n2")
+
+
+def test_recovered_copy_of_a_connected_member_is_refused(n3):
+    node = n3()
+    node.hear("n1", says("n1"))
+    assert node.refuse(msgspec.structs.replace(says("n1", cluster="d"), supersedes=("c",)))
+
+
+def test_node_of_another_cluster_does_not_change_what_is_known_of_a_member(n3):
+    node = n3()
+    node.hear("n1", msgspec.structs.replace(says("old", cluster="d", at=99), http="http://old", raft="127.0.0.1:1"))
+    assert (node.http_of("n1"), node.known, node.misplaced()) == ("", {}, ("n1",))

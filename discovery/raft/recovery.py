@@ -1,0 +1,172 @@
+"""Offline recovery from a lost quorum: rewrite one member's data directory as a new cluster of one.
+
+The whole log is applied, committed or not, because the lost majority may have acknowledged any entry. The result is
+stored as a snapshot with a single voter, under a new cluster id. The identity is marked ``recovering`` while the files
+disagree with it: no node starts on such a directory, and the recovery can be repeated from any point.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import shutil
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery import levels
+from discovery.errors import ConfigError, CorruptData
+from discovery.raft import packing
+from discovery.raft.configuration import FORMER_MAX, Configuration, Electorate, Former, Member, split
+from discovery.raft.disk import RealDisk
+from discovery.raft.identity import IDENTITY_FILE, DataDirectory, check_level
+from discovery.raft.install import reconcile
+from discovery.raft.snapshots import SnapshotStore
+from discovery.raft.types import SaveSnapshot, save_snapshot
+from discovery.raft.wal import Wal
+from discovery.store.recovery import with_new_history
+from discovery.store.state import Store
+
+_SUPERSEDED_MAX: Final = 4  # cluster ids in an announcement, which must fit in a handshake
+_NO_STATE: Final = "holds no cluster state; recover another node, or restore a backup (docs/recovery.md)"
+
+
+class Survivor:
+    """A stopped member's data directory with its whole log applied in memory. Use :func:`open_survivor`.
+
+    Attributes:
+        store: the state after the last log entry.
+        configuration: the members after the last log entry.
+        uncommitted: the number of entries that this node did not know to be committed.
+    """
+
+    def __init__(self, directory: DataDirectory, disk: RealDisk) -> None:
+        self._directory, self._disk = directory, disk
+        self.identity = directory.stored_identity()
+        check_level(directory.path, self.identity, levels.supported())
+        self._wal = Wal.open(disk, self.identity.incarnation.encode())
+        if self.identity.founded and self._wal.blank:
+            raise CorruptData(f"{disk.path}: the log is missing; recover another node, or restore a backup")
+        self._snapshots = SnapshotStore(disk)
+        self.store, self.configuration = self._replay()
+        if not self.store.history:
+            raise ConfigError(f"{directory.path} {_NO_STATE}")
+        self.uncommitted = self._wal[-1][1] - self._wal.getRaftCommitIndex()
+
+    def _replay(self) -> tuple[Store, Configuration]:
+        snapshot, seed = self._snapshots.latest(), self.identity.configuration()
+        reconcile(self._wal, snapshot)
+        applied = 0 if snapshot is None else snapshot.index
+        base, chunks = (None, None) if snapshot is None else split(snapshot.chunks())
+        electorate = Electorate(seed, levels.supported())
+        electorate.rebuild(base, self._wal, applied)
+        store = Store() if chunks is None else Store.load(chunks)
+        for entry in self._wal[:]:
+            if entry[1] > applied:
+                packing.apply_entry(entry, electorate.at(entry[1]).level, store.apply, lambda wire, result: None)
+        return store, electorate.active if electorate.active.index >= seed.index else seed
+
+    @property
+    def is_voter(self) -> bool:
+        """Whether the node had a vote. A learner or a removed member may lack many writes."""
+        identity, configuration = self.identity, self.configuration
+        standing = configuration.standing(identity.node, identity.incarnation)
+        return standing == "voter" and identity.told <= configuration.index
+
+    def recover(self, copy: Path) -> None:
+        """Copy the directory to ``copy``, unless an interrupted recovery has made a copy, and then rewrite it.
+
+        Raises:
+            DiskFull, OSError: a write failed. The directory is unchanged, or marked as being recovered.
+        """
+        identity = self.identity
+        if not identity.recovering:
+            self._copy_to(copy)
+            self._directory.store(replace(identity, recovering=str(copy)))
+        configuration = self._single_voter()
+        self._write_state(configuration)
+        self._directory.store(
+            replace(
+                identity,
+                cluster=secrets.token_hex(16),
+                members=configuration.members,
+                former=configuration.former,
+                index=configuration.index,
+                level=configuration.level,
+                supersedes=(*identity.supersedes, identity.cluster)[-_SUPERSEDED_MAX:],
+                told=0,
+                fenced_by="",
+                recovering="",
+            )
+        )
+
+    def _copy_to(self, copy: Path) -> None:
+        """Make a durable copy. It gets its final name only when it is complete."""
+        parent = RealDisk(copy.parent)
+        partial = copy.with_name(f"{copy.name}.{secrets.token_hex(4)}.part")
+        try:
+            _copy_files(self._directory.path, partial)
+            _copy_files(self._disk.path, partial / self._disk.path.name)
+            parent.rename(partial.name, copy.name)
+        except BaseException:
+            shutil.rmtree(partial, ignore_errors=True)
+            raise
+        parent.sync_dir()
+
+    def _single_voter(self) -> Configuration:
+        """Return the new configuration. The other members become former ones, so they are dialed and notified."""
+        identity, old = self.identity, self.configuration
+        members = identity.members | old.members
+        known = [*old.former, *(Former(node, member.incarnation, member.raft) for node, member in members.items())]
+        address = next((one.raft for one in reversed(known) if one.incarnation == identity.incarnation), "")
+        former = dict.fromkeys(one for one in known if one.incarnation and one.node != identity.node)
+        return Configuration(
+            {identity.node: Member(address, identity.incarnation)},
+            tuple(former)[-FORMER_MAX:],
+            index=max(self._wal[-1][1], identity.index) + 1,
+            level=max(old.level, identity.level),
+        )
+
+    def _write_state(self, configuration: Configuration) -> None:
+        """Write a snapshot past the end of the log and restart the log there, so that new members get the snapshot."""
+        wal = self._wal
+        store = with_new_history(self.store, secrets.token_hex(8), time.time_ns() // 1_000_000)
+        wal.term, wal.voted_for = max(wal.term, wal[-1][2]) + 1, None
+        job = SaveSnapshot(configuration.index, wal.term, store.snapshot().chunks, configuration)
+        reconcile(wal, save_snapshot(job, self._snapshots))
+        batch = wal.take()
+        assert batch is not None
+        wal.write(batch)
+
+
+@contextlib.contextmanager
+def open_survivor(path: Path) -> Iterator[Survivor]:
+    """Lock and read an existing data directory.
+
+    Raises:
+        InUse: a node is running on it.
+        ConfigError: it holds no cluster state, belongs to another user, or was written by a later version.
+        CorruptData: a file is damaged.
+    """
+    if not (path / IDENTITY_FILE).is_file():
+        raise ConfigError(f"{path} is not the data directory of a node; check --data-dir")
+    if (owner := (path / IDENTITY_FILE).stat().st_uid) != os.geteuid():
+        raise ConfigError(
+            f"{path} belongs to user {owner}, and the node could not read files written by another user; "
+            f"run sudo -u '#{owner}' discovery recover"
+        )
+    with contextlib.closing(DataDirectory(path)) as directory, contextlib.closing(directory.raft()) as disk:
+        yield Survivor(directory, disk)
+
+
+def _copy_files(source: Path, target: Path) -> None:
+    with contextlib.closing(RealDisk(target)) as disk:
+        for name in RealDisk(source).list():
+            disk.create(name)
+            shutil.copyfile(source / name, target / name)
+            disk.sync(name)
+        disk.sync_dir()

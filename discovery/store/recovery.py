@@ -1,0 +1,29 @@
+"""The state change of ``discovery recover``: the same content under a new history."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from discovery.store import restore, staging
+from discovery.store.backup import restored_serial
+from discovery.store.history import ChangeLog, EventLog
+from discovery.store.state import Store
+
+
+def with_new_history(store: Store, history: str, now_ms: int) -> Store:
+    """Return a copy of the state that watchers, edges and secondaries treat like a restored backup.
+
+    They may have seen revisions that the survivor never received, so those numbers must not be used again. Unlike a
+    restore, this keeps the idempotency table: a retried write that survived is not applied twice.
+    """
+    tables = restore.load(store.snapshot().chunks())
+    revision = tables.revision + staging.STEP
+    tables.history, tables.revision, tables.base = history, revision, revision
+    tables.serial = restored_serial(tables.serial, now_ms) + staging.STEP
+    tables.log, tables.events, tables.staged = ChangeLog(revision), EventLog(), None
+    tables.events.floor = tables.catalog.changed = tables.keys.changed = revision
+    leases = tables.leases.held
+    for lease_id, lease in leases.items():
+        leases[lease_id] = replace(lease, remaining_ms=None)
+    staging.mark_leases(tables)
+    return Store(tables)
