@@ -199,6 +199,23 @@ class Cluster(TypedDict):
     members: list[Member]
 
 
+class Quota(TypedDict):
+    """Usage of one resource, in total and by the token that uses the most. Only operators see that token's name."""
+
+    resource: str
+    used: int
+    limit: int
+    token: str | None
+    token_used: int
+    token_limit: int
+
+
+class Quotas(TypedDict):
+    """Usage of every limited resource."""
+
+    quotas: list[Quota]
+
+
 class Restored(TypedDict):
     """What a backup became."""
 

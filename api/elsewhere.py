@@ -1,6 +1,6 @@
 """What an edge does not answer itself: it names the node that does, by 307 (RFC 9110 section 15.4.8).
 
-That is whatever takes the right to register or to operate, and what only nodes know: leases and sessions.
+That is whatever takes the right to register or to operate, and what only nodes know: leases, quotas and sessions.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from discovery.api.call import Call
 from discovery.api.route import Endpoint, Route
 from discovery.errors import Unavailable
 
-READS: Final = frozenset({"lease", "consul_session_info", "consul_session_list", "consul_session_node"})
+READS: Final = frozenset({"lease", "quotas", "consul_session_info", "consul_session_list", "consul_session_node"})
 """Routes whose reads a node answers."""
 
 Where = Callable[[], str]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
+import time
 from collections.abc import Sequence
 from typing import Final
 
@@ -11,7 +12,7 @@ from aiohttp import web
 
 from discovery import limits
 from discovery.api import blocking, budget, codec, spec, topic, view
-from discovery.api.answers import Cluster, Health, Member, Role
+from discovery.api.answers import Cluster, Health, Member, Quota, Role
 from discovery.api.call import JSON, Call
 from discovery.api.paging import SLICE
 from discovery.api.route import Endpoint, Route
@@ -95,6 +96,23 @@ def _member(member: MemberStatus) -> Member:
         "level": member.level,
         "version": member.version,
     }
+
+
+async def quotas(call: Call) -> web.Response:
+    """``GET /api/v1/quotas``: usage and limit of each resource."""
+    is_operator = call.access.may("operate")
+    rows: list[Quota] = [
+        {
+            "resource": usage.resource,
+            "used": usage.used,
+            "limit": usage.limit,
+            "token": usage.token if usage.token and is_operator else None,
+            "token_used": usage.token_used,
+            "token_limit": usage.token_limit,
+        }
+        for usage in call.store.usage(time.time_ns() // 1_000_000, call.registry.status().level)
+    ]
+    return call.app.respond(200, codec.encode({"quotas": rows}), JSON)
 
 
 async def healthz(call: Call) -> web.Response:

@@ -287,6 +287,11 @@ ROUTES: Final = (
         },
     ),
     Route(
+        "quotas",
+        "/api/v1/quotas",
+        {"GET": Endpoint(operate.quotas, "plain", answers={200: answers.Quotas}, right="read", over="each")},
+    ),
+    Route(
         "members",
         "/api/v1/cluster/members",
         {

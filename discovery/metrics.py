@@ -6,6 +6,7 @@ A label is never a name that a client can choose: routes are those of the table,
 
 from __future__ import annotations
 
+import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
@@ -273,6 +274,7 @@ class _NodeCollector(Collector):
         yield from self._state()
         yield from self._leases()
         status = self._node.status()
+        yield from self._quotas(status.level)
         yield from self._raft(status)
         yield from self._disk(status.disk)
         yield from self._certificates({"peers": status.certificate, "clients": self._connections.certificate()})
@@ -291,6 +293,18 @@ class _NodeCollector(Collector):
         yield _gauge("discovery_dns_zone_serial", "SOA serial before it is cut to 32 bits.", store.serial)
         seconds = self._node.staleness_ms() / 1000
         yield _gauge("discovery_registry_staleness_seconds", "Time since this node heard from a leader.", seconds)
+
+    def _quotas(self, level: int) -> Iterator[Metric]:
+        labels = ("resource",)
+        used = GaugeMetricFamily("discovery_quota_used", "Amount of the resource in use.", labels=labels)
+        limit = GaugeMetricFamily("discovery_quota_limit", "Limit of the resource.", labels=labels)
+        text = "Fraction of its share that the token with the highest usage has used."
+        ratio = GaugeMetricFamily("discovery_quota_token_usage_ratio", text, labels=labels)
+        for usage in self._node.store.usage(time.time_ns() // 1_000_000, level):
+            used.add_metric((usage.resource,), usage.used)
+            limit.add_metric((usage.resource,), usage.limit)
+            ratio.add_metric((usage.resource,), usage.token_used / max(1, usage.token_limit))
+        yield from (used, limit, ratio)
 
     def _leases(self) -> Iterator[Metric]:
         evicted, stalls = self._node.evictions.evicted, self._node.lead.stalls

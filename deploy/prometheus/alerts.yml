@@ -118,6 +118,26 @@ groups:
           action: Its log and `discovery certs verify` say what is wrong with them.
           page: docs/security.md#making-certificates
 
+      # Quotas
+
+      - alert: DiscoveryQuotaNearlyFull
+        expr: max by (job, resource) (discovery_quota_used / discovery_quota_limit) >= 0.8
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster uses {{ $value | humanizePercentage }} of its {{ $labels.resource }} quota"
+          action: Remove data that is no longer needed. At the limit, writes that need more capacity fail.
+          page: docs/quotas.md#monitoring
+
+      - alert: DiscoveryTokenQuotaNearlyFull
+        expr: max by (job, resource) (discovery_quota_token_usage_ratio) >= 0.8
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "A token uses {{ $value | humanizePercentage }} of its share of {{ $labels.resource }}"
+          action: Run `discovery status` as an operator to see which token. Remove its data, or give its clients separate tokens.
+          page: docs/quotas.md#monitoring
+
       # Registrations
 
       - alert: DiscoveryManyExpired

@@ -26,6 +26,8 @@ RENEW: Final = (
     "run `discovery certs renew` and replace the files; no restart is needed. "
     "If it is the CA that expires: docs/recovery.md, Certificates have expired"
 )
+QUOTA_PERCENT_ADVICE: Final = 80
+QUOTA_PERCENT_PROBLEM: Final = 95
 VOTERS_USEFUL: Final = 5
 BROKEN: Final = "BROKEN: no writes and no expiry; DNS answers what it knew last"
 CUT_OFF: Final = "BROKEN as seen from here, where most nodes do not answer"
@@ -46,6 +48,7 @@ class Seen(msgspec.Struct, frozen=True):
         refused: HTTP status with which it refused one of these; 0: it told both.
         clock_s: its clock minus ours, seconds.
         now: our clock, seconds since 1970.
+        quotas: usage of each resource (``/api/v1/quotas``).
     """
 
     id: str
@@ -57,6 +60,7 @@ class Seen(msgspec.Struct, frozen=True):
     refused: int = 0
     clock_s: float | None = None
     now: float = 0.0
+    quotas: Sequence[Mapping[str, Any]] = ()
 
     def values(self, name: str) -> list[float]:
         """Values of a metric; none when the node does not have it."""
@@ -320,6 +324,27 @@ def _size(view: View) -> Iterator[Finding]:
             yield Finding("advice", str(member["id"]), what, "it does once it runs and has caught up")
 
 
+def _quotas(view: View) -> Iterator[Finding]:
+    """Report each quota once, from the node with the newest state."""
+    nodes = [node for node in view.answering if node.quotas]
+    newest = max(nodes, key=lambda node: node.cluster.get("revision", 0), default=None)
+    for quota in newest.quotas if newest else ():
+        resource = quota["resource"]
+        action = (
+            "reduce the rate of writes" if resource.startswith("idempotency") else "remove what is no longer needed"
+        )
+        remedy = f"{action}; writes that exceed the quota fail (docs/quotas.md)"
+        used, limit = quota["used"], quota["limit"]
+        if (percent := 100 * used // limit) >= QUOTA_PERCENT_ADVICE:
+            what = f"uses {percent}% of its {resource} quota ({used:,} of {limit:,})"
+            yield Finding("problem" if percent >= QUOTA_PERCENT_PROBLEM else "advice", "", what, remedy)
+        used, limit = quota["token_used"], quota["token_limit"]
+        if 100 * used >= QUOTA_PERCENT_ADVICE * max(1, limit):
+            token = quota["token"] or "name shown to operators"
+            what = f"has a token ({token}) that uses {used:,} of its share of {limit:,} {resource}"
+            yield Finding("advice", "", what, remedy)
+
+
 def _services(view: View) -> Iterator[Finding]:
     if braked := view.cluster.get("braked"):
         what = f"holds back {_count(braked, 'expired lease')}, by the brake of their services"
@@ -336,5 +361,5 @@ def _forwarding(view: View) -> Iterator[Finding]:
 
 RULES: Final[tuple[Callable[[View], Iterator[Finding]], ...]] = (
     _leader, _away, _strangers, _not_ready, _disks, _stale, _refused, _certificates, _processes, _size,
-    _behind, _clocks, _services, _forwarding, _versions,
+    _behind, _clocks, _quotas, _services, _forwarding, _versions,
 )  # fmt: skip

@@ -21,7 +21,7 @@ from discovery.cli.diagnosis import Finding, Samples, Seen, View, findings, verd
 PATH: Final = f"{API}cluster"
 NODE_S_MAX: Final = 3.0  # for each question to a node; one that hangs must not hold up the rest
 EPILOG: Final = """\b
-What it looks at: who is away or not ready and why, the leader, disks, certificates,
+What it looks at: who is away or not ready and why, the leader, disks, certificates, quotas,
 versions, clocks, DNS workers, services whose brake holds, and whether the cluster would
 outlive the next loss. A problem needs a hand now, advice can wait.
 A certificate is advice from 30 days before it expires, and a problem from 7 days.
@@ -80,6 +80,7 @@ def _ask(id: str, url: str, token: str, timeout_s: float) -> Seen:
             now = time.time()
             answer, metrics = node.get(PATH), node.get("/metrics")
             cluster = answer.json() if answer.ok else {}
+            quotas = _quotas(node) if b"discovery_quota_limit" in metrics.body else ()  # 0.1.0 has none
     except (Unreachable, ValueError) as problem:  # or what answers is no node
         return Seen(id, url, str(problem).rpartition("\n")[2].strip())
     if cluster.get("node", id) != id and "//127." in url:
@@ -92,7 +93,16 @@ def _ask(id: str, url: str, token: str, timeout_s: float) -> Seen:
         refused=next((one.status for one in (answer, metrics) if not one.ok), 0),
         clock_s=_clock_s(ready, now),
         now=now,
+        quotas=quotas,
     )  # fmt: skip
+
+
+def _quotas(node: Client) -> Sequence[Mapping[str, Any]]:
+    try:
+        answer = node.get(f"{API}quotas")
+    except Unreachable:  # an edge redirects to a node, which may be down
+        return ()
+    return answer.json()["quotas"] if answer.ok else ()
 
 
 def _missing(ready: Answer) -> tuple[tuple[str, str], ...]:

@@ -20,6 +20,8 @@ BUILD: Final = 'discovery_build_info{version="1.0"}'
 EXPIRY: Final = 'discovery_tls_certificate_expiry_timestamp_seconds{shown_to="peers"}'
 SERVFAIL: Final = 'discovery_dns_responses_total{rcode="SERVFAIL",worker="0"}'
 UPSTREAM: Final = 'discovery_dns_upstream_up{upstream="10.0.0.53:53",worker="0"}'
+QUOTA_USED: Final = 'discovery_quota_used{resource="keys"}'
+SHARE_USED: Final = 'discovery_quota_token_usage_ratio{resource="keys"}'
 STARTED: Final = "process_start_time_seconds"
 FAILED: Final = 'discovery_http_requests_total{route="instance",method="PUT",status="503"}'
 
@@ -40,6 +42,9 @@ HEALTHY: Final = {
     EXPIRY: f"{90 * DAY_S}x30",
     'discovery_tls_certificate_unfit{shown_to="clients"}': "0x30",
     "discovery_registry_instances": "100x30",
+    QUOTA_USED: "79x30",
+    'discovery_quota_limit{resource="keys"}': "100x30",
+    SHARE_USED: "0.79x30",
     "discovery_lease_evictions_total": "0+1x30",
     "discovery_lease_braked": "0x30",
     'discovery_dns_responses_total{rcode="NOERROR",worker="0"}': "0+6000x30",
@@ -82,6 +87,8 @@ CASES: Final[dict[str, tuple[dict[str, Mapping[str, str]], set[str]]]] = {
         {"n1": {'discovery_tls_certificate_unfit{shown_to="clients"}': "1x30"}},
         {"CertificateUnfit"},
     ),
+    "quota": (on(NODES, {QUOTA_USED: "80x30"}), {"QuotaNearlyFull"}),
+    "token quota": (on(NODES, {SHARE_USED: "0.8x30"}), {"TokenQuotaNearlyFull"}),
     "many expired": ({"n1": {"discovery_lease_evictions_total": "0+10x30"}}, {"ManyExpired"}),
     "held back": (on(NODES, {"discovery_lease_braked": "7x30"}), {"HeldBack"}),
     "servfail": ({"n1": {SERVFAIL: "0+600x30"}}, {"DnsFails"}),

@@ -45,6 +45,11 @@ def synced(times: int, seconds: float) -> Seen:
     return node("n2", metrics=told)
 
 
+def with_quota(used: int, token_used: int = 0) -> View:
+    quota = {"resource": "keys", "used": used, "limit": 100, "token": "a", "token_used": token_used, "token_limit": 50}
+    return seen(n1=node("n1", quotas=[quota]), n2=node("n2", quotas=[quota]))
+
+
 GONE = node("n3", error="Connection refused")
 ONE = {"members": [member("n1")]}
 EXPIRY = "tls_certificate_expiry_timestamp_seconds"
@@ -78,6 +83,10 @@ CASES: list[tuple[View, dict[str, str], dict[str, str]]] = [
     (seen(n2=synced(3, 0.9)), {}, {}),
     (seen(n2=synced(30, 9.0)), {}, {"n2": "needs 0.30 s for a write"}),
     (seen(member("n2", applied=200)), {}, {"n2": "4,800 entries behind"}),
+    (with_quota(79, 39), {}, {}),
+    (with_quota(80), {}, {"": "uses 80% of its keys quota"}),
+    (with_quota(95), {"": "uses 95% of its keys quota"}, {}),
+    (with_quota(40, 40), {}, {"": "token (a) that uses 40 of its share of 50 keys"}),
     (seen(cluster={"braked": 3}), {}, {"": "holds back 3 expired leases"}),
     (seen(n2=node("n2", **metric("dns_upstream_up", 0, upstream="10.0.0.53:53"))), {}, {"n2": "from 10.0.0.53:53"}),
     (seen(member("n2", version="2")), {}, {"": "n1 1, n2 2, n3 1"}),
