@@ -313,6 +313,11 @@ def ttl(ttl_ms: int, field: str = "ttl") -> list[FieldError]:
     return [_error(field, TTL_RULE, ttl_ms / 1000)]
 
 
+def stored_ttl(ttl_ms: int) -> list[FieldError]:
+    """Check a TTL like :func:`ttl`, but allow the longer lease of a Consul session (``levels.ATOMIC`` and later)."""
+    return [] if limits.LEASE_TTL_MS_MAX < ttl_ms <= limits.SESSION_LEASE_MS_MAX else ttl(ttl_ms)
+
+
 def brake_timeout(timeout_ms: int) -> list[FieldError]:
     """Rule of how long a brake holds, milliseconds."""
     if limits.BRAKE_TIMEOUT_MS_MIN <= timeout_ms <= limits.BRAKE_TIMEOUT_MS_MAX:

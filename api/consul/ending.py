@@ -1,22 +1,23 @@
-"""The end of a session: it dies in one step, then what it held is let go, key by key.
+"""End sessions and release their locks.
 
-Between the two its locks are nobody's: they name a session that is not there, so that nobody can take them, and nobody
-is shown to hold them. Each key is let go together with its lock-delay, and only if it still is as it was seen.
+A session that expires, or holds too much for one command, ends first and its locks are released afterwards. In between,
+they show no holder and cannot be acquired. Each key is released together with the start of its lock delay.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+import contextlib
+from collections.abc import Callable
 from typing import Final
 
-from discovery import limits, validate
-from discovery.api.call import new_lease_id
-from discovery.api.consul import entry, names
+from discovery import levels, limits, validate
+from discovery.api.consul import entry, lock_delay, names
+from discovery.api.consul.key_commit import Write, commit_keys
+from discovery.api.consul.plan import Plan
 from discovery.api.consul.records import LockRecord, decode
-from discovery.command import Command, Compare, Delete, Grant, Put, Revoke, Txn, TxnDone, TxnOp, Written
-from discovery.errors import NotFound
-from discovery.model import KeyRecord
+from discovery.command import Delete, Revoke
+from discovery.errors import ClientError, Overloaded, PreconditionFailed, TooLarge
 from discovery.store import Store
 
 AT_ONCE: Final = 32
@@ -29,75 +30,83 @@ class Ending:
     Args:
         store: the state as it is now.
         write: applies a command and returns once this node has.
+        level: the feature level in force.
     """
 
-    def __init__(self, store: Callable[[], Store], write: Callable[[Command], Awaitable[Written | TxnDone]]) -> None:
+    def __init__(self, store: Callable[[], Store], write: Write, level: Callable[[], int]) -> None:
         self._store = store
         self._write = write
+        self._level = level
+
+    async def destroy(self, session: str) -> None:
+        """End a session and release its locks, in one command if possible. The local state must be current."""
+        if self._level() >= levels.ATOMIC and (plan := _destruction(self._store(), session)) is not None:
+            with contextlib.suppress(PreconditionFailed, TooLarge, Overloaded):
+                await self._write(plan.batch())
+                return
+        await self.end(session)
+        with contextlib.suppress(ClientError, Overloaded):  # the session has ended; the leader releases the rest
+            for _ in range(limits.LEASE_ATTACHMENTS_MAX):
+                if await self.let_go(session):
+                    return
 
     async def end(self, session: str) -> None:
-        """Let a session die; one that is not there is dead."""
+        """End a session, if it exists, without releasing its locks."""
         key = names.key(names.SESSIONS, session)
-        found = self._store().key(key)
-        if found is None:
-            return
-        if found.lease:
-            try:
-                await self._write(Revoke(found.lease))
-            except NotFound:
-                return
-        else:
-            await self._write(Txn((Compare(key, "revision", ">", 0),), (Delete(key),), ()))
+        while (record := self._store().key(key)) is not None:  # a renewal may move it to another lease
+            await self._write(Revoke(record.lease) if record.lease else Delete(key))
 
     async def let_go(self, session: str) -> bool:
         """Let go of some of what a dead session held; whether that was all."""
         marks = self._store().keys(names.locks(session), None, AT_ONCE)
-        done = await asyncio.gather(*(self._let_go(mark, found) for mark, found in marks))
+        done = await asyncio.gather(*(self._let_go(session, mark) for mark, _ in marks))
         return all(done) and len(marks) < AT_ONCE
 
-    async def _let_go(self, mark: str, found: KeyRecord) -> bool:
+    async def _let_go(self, session: str, mark: str) -> bool:
         """One key; False: it moved meanwhile."""
-        lock = decode(found.value, LockRecord)
-        compares, ops = [_as_seen(mark, found)], [*_gone(mark)]
-        if lock is not None and _plausible(mark, lock):
-            record = self._store().key(lock.key)
-            compares.append(_as_seen(lock.key, record))
-            compares.append(_as_seen(names.key(names.SESSIONS, lock.session), None))
-            ops += await self._freed(lock, record)
-        result = await self._write(Txn(tuple(compares), tuple(ops), ()))
-        assert isinstance(result, TxnDone)
-        return result.succeeded
+        plan = Plan(self._store())
+        if plan.key(names.key(names.SESSIONS, session)) is not None:
+            return False
+        _release(plan, mark)
+        return await commit_keys(plan, self._write, self._level())
 
-    async def _freed(self, lock: LockRecord, record: KeyRecord | None) -> Sequence[TxnOp]:
-        """What becomes of the key, if the session still held it."""
-        held = None if record is None else entry.read(record)
-        if held is None or held.session != lock.session:
-            return ()
-        delay = await self._delay(lock)
-        if lock.behavior == "delete":
-            return (Delete(lock.key), *delay)
-        freed = entry.unlocked(held, lock.session, held.value, held.flags)
-        assert freed is not None
-        return (Put(lock.key, freed.encoded()), *delay)
 
-    async def _delay(self, lock: LockRecord) -> Sequence[TxnOp]:
-        """The lock-delay: a key that lives as long as it."""
-        if not lock.delay_ms:
-            return ()
-        lease = new_lease_id()
-        await self._write(Grant(lease, max(limits.LEASE_TTL_MS_MIN, lock.delay_ms)))
-        return (Put(names.delay(lock.key), b"", lease),)
+def _destruction(store: Store, session: str) -> Plan | None:
+    """Plan the end of a session with all its locks; return ``None`` if it is gone or needs several commands."""
+    plan, key = Plan(store), names.key(names.SESSIONS, session)
+    record = plan.key(key)
+    if record is None or (record.lease and not store.lease_terms()[record.lease].own):
+        return None  # a separately granted lease would outlive the key and still accept renewals
+    if len(store.keys(names.locks(session), None, limits.TXN_OPS_MAX + 1)) > limits.TXN_OPS_MAX:
+        return None
+    plan.delete(key)
+    for mark, _ in plan.keys(names.locks(session)):
+        if plan.full:
+            return None
+        _release(plan, mark)
+    return plan
+
+
+def _release(plan: Plan, mark: str) -> None:
+    """Remove a lock mark, and release or delete its key if the session still holds it."""
+    record = plan.key(mark)
+    plan.delete(mark)
+    lock = None if record is None else decode(record.value, LockRecord)
+    if lock is None or not _plausible(mark, lock) or (stored := plan.key(lock.key)) is None:
+        return
+    held = entry.read(stored)
+    released = entry.unlocked(held, lock.session, held.value, held.flags)
+    if released is None:
+        return
+    if lock.behavior == "delete":
+        plan.delete(lock.key)
+    else:
+        plan.put(lock.key, released.encoded())
+    if lock.delay_ms:
+        lock_delay.start(plan, lock.key, lock.delay_ms)
 
 
 def _plausible(mark: str, lock: LockRecord) -> bool:
     """Whether this is what a lock leaves: the keys are public."""
     ours = lock.key.startswith(names.KV) and not validate.key(lock.key)
     return ours and mark == names.lock(lock.session, lock.key)
-
-
-def _as_seen(key: str, record: KeyRecord | None) -> Compare:
-    return Compare(key, "revision", "==", 0 if record is None else record.mod_revision)
-
-
-def _gone(key: str) -> Sequence[TxnOp]:
-    return (Delete(key),)

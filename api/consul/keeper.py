@@ -15,6 +15,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from discovery import limits
+from discovery.api.consul import lock_delay
 from discovery.api.consul.frame import Ask, refuse
 from discovery.api.consul.script import Fault, Op, Run, Seen, Shown
 from discovery.command import Command, TxnDone, Written
@@ -39,6 +40,7 @@ class Keeper:
         store: the state as it is now.
         write: applies a command and returns once this node has.
         barrier: returns once this node has applied all that was acknowledged before.
+        remaining: asks the leader how much is left of leases.
     """
 
     def __init__(
@@ -46,10 +48,12 @@ class Keeper:
         store: Callable[[], Store],
         write: Callable[[Command], Awaitable[Written | TxnDone]],
         barrier: Callable[[], Awaitable[None]],
+        remaining: lock_delay.Remaining,
     ) -> None:
         self._store = store
         self._write = write
         self._barrier = barrier
+        self._remaining = remaining
 
     async def do(self, ops: Sequence[Op]) -> Done:
         """All of it, or nothing.
@@ -59,26 +63,30 @@ class Keeper:
             RegistryError: it was not done, or nobody knows.
         """
         fresh = False
+        elapsed: set[int] = set()
         for _ in range(REPEATS_MAX):
-            run = Run(ops, self._store())
+            run = Run(ops, self._store(), elapsed)
             change = None if run.faults else run.transaction()
             if change is not None:
                 result = await self._write(change)
                 assert isinstance(result, TxnDone)
                 if result.succeeded:
-                    return _done(ops, run, result)
+                    return _done(ops, run, result, elapsed)
             elif fresh:
+                if leases := await lock_delay.elapsed(run.delays, self._remaining):
+                    elapsed |= leases
+                    continue
                 return Done(tuple(run.shown), tuple(run.faults))
             await self._barrier()
             fresh = True
         refuse("The keys change all the time; try again", 500)
 
 
-def _done(ops: Sequence[Op], run: Run, result: TxnDone) -> Done:
+def _done(ops: Sequence[Op], run: Run, result: TxnDone, elapsed: set[int]) -> Done:
     """What it answers, with the revision it got; a tree that was read may have grown since it was tried."""
     if run.trees:
         found = {prefix: one.items for prefix, one in zip(run.trees, result.results, strict=False)}
-        run = Run(ops, Seen(run.seen, found))
+        run = Run(ops, Seen(run.seen, found), elapsed)
     return Done(tuple(_dated(one, result.revision) for one in run.shown))
 
 
@@ -97,7 +105,7 @@ def keeper(ask: Ask) -> Keeper:
     async def write(command: Command) -> Any:
         return await registry.write(command, actor=ask.call.actor)
 
-    return Keeper(lambda: ask.call.store, write, registry.barrier)
+    return Keeper(lambda: ask.call.store, write, registry.barrier, registry.remaining)
 
 
 async def carry_out(ask: Ask, ops: Sequence[Op]) -> Done:

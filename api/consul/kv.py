@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -15,7 +16,7 @@ from discovery.api.consul.entry import Entry
 from discovery.api.consul.frame import TEXT, Ask, refuse
 from discovery.api.consul.keeper import carry_out
 from discovery.api.consul.script import Op, Verb
-from discovery.command import Delete, Txn
+from discovery.command import Command, Delete, Txn
 from discovery.errors import TooLarge
 from discovery.model import KeyRecord
 from discovery.rights import What
@@ -187,27 +188,32 @@ async def delete(ask: Ask) -> web.Response:
 
 
 async def _delete_tree(ask: Ask, prefix: str) -> web.Response:
-    """Removed at once; more than one command may remove in steps."""
-    for place in names.kv_prefixes(prefix):
+    """Delete a tree in one command, or in steps if it exceeds the limits of one."""
+    places = names.kv_prefixes(prefix)
+    deletes: list[Delete] = []
+    for place in places:
         if validate.key(place, prefix=True):
-            await _delete_listed(ask, place)
-            continue
-        try:
-            await ask.call.registry.write(Delete(place, prefix=True), actor=ask.call.actor)
-        except TooLarge:
-            await _delete_in_steps(ask, place)
+            await ask.call.registry.barrier()
+            deletes += _listed_deletes(ask, place)
+        else:
+            deletes.append(Delete(place, prefix=True))
+    if len(deletes) <= limits.TXN_OPS_MAX:
+        with contextlib.suppress(TooLarge):
+            await ask.call.registry.write(Txn((), tuple(deletes), ()), actor=ask.call.actor)
+            return ask.told(True)
+    for place in places:
+        await _delete_in_steps(ask, place)
     return ask.told(True)
 
 
 async def _delete_in_steps(ask: Ask, place: str) -> None:
-    step = Delete(place, prefix=True, limit=limits.DELETIONS_PER_COMMAND_MAX)
-    while ask.call.store.keys(place, None, 1):
+    step: Command = Delete(place, prefix=True, limit=limits.DELETIONS_PER_COMMAND_MAX)
+    while deletes := _listed_deletes(ask, place):
+        if validate.key(place, prefix=True):
+            step = Txn((), deletes, ())
         await ask.call.registry.write(step, actor=ask.call.actor)
 
 
-async def _delete_listed(ask: Ask, place: str) -> None:
-    """What begins with a text that no key of the registry's may be: its last segment is dots."""
-    await ask.call.registry.barrier()
-    while found := ask.call.store.keys(place, None, limits.TXN_OPS_MAX):
-        deletes = Txn((), tuple(Delete(key) for key, _ in found), ())
-        await ask.call.registry.write(deletes, actor=ask.call.actor)
+def _listed_deletes(ask: Ask, place: str) -> tuple[Delete, ...]:
+    """Name the first keys of a tree one by one: the store rejects a prefix whose last segment is dots."""
+    return tuple(Delete(key) for key, _ in ask.call.store.keys(place, None, limits.TXN_OPS_MAX))

@@ -6,7 +6,7 @@ registry does all of it if they still are as they were, or nothing. Each operati
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Final, Literal, Protocol, get_args
 
 import msgspec
@@ -82,14 +82,20 @@ class Seen:
 class Run:
     """One attempt.
 
+    Args:
+        elapsed: leases of lock delays that are over although their keys still exist.
+
     Attributes:
         faults: why it is not to be done; empty when it is.
         shown: what it answers.
         seen: the registry's keys that it looked at.
         trees: prefixes that it read.
+        delays: the lock delays that caused faults.
     """
 
-    def __init__(self, ops: Sequence[Op], view: View) -> None:
+    def __init__(self, ops: Sequence[Op], view: View, elapsed: Set[int] = frozenset()) -> None:
+        self._elapsed = elapsed
+        self.delays: list[KeyRecord] = []
         self._view = view
         self.seen: dict[str, KeyRecord | None] = {}
         self.trees: dict[str, None] = {}
@@ -172,7 +178,9 @@ class Run:
         new = entry.locked(old, op.session, op.value, op.flags)
         if new is None:
             return _fault(f'failed to lock key "{op.key}", lock is already held')
-        if (old is None or not old.session) and self._record(names.delay(stored)) is not None:
+        delay = self._record(names.delay(stored)) if old is None or not old.session else None
+        if delay is not None and delay.lease not in self._elapsed:
+            self.delays.append(delay)
             return _fault(f'failed to lock key "{op.key}", lock is under its lock-delay')
         self._marks[names.lock(op.session, stored)] = LockRecord(
             stored, op.session, session.behavior, session.lock_delay_ms
@@ -243,8 +251,9 @@ class Run:
         found = self._get(op.key)
         if found is None:
             return _fault(f'key "{op.key}" doesn\'t exist')
-        if found.session != op.session:
-            now = f'current session "{found.session}" != "{op.session}"'
+        holder = found.session if self._session(found.session) is not None else ""
+        if holder != op.session:
+            now = f'current session "{holder}" != "{op.session}"'
             return _fault(f'failed session check for key "{op.key}", {now}')
         self.shown.append(Shown(op.key, found, valued=False))
         return None

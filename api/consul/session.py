@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -15,16 +16,21 @@ from discovery.api.consul import names
 from discovery.api.consul.directory import Directory
 from discovery.api.consul.ending import Ending
 from discovery.api.consul.frame import Ask, duration_ms, fold, refuse, text_of
+from discovery.api.consul.keeper import REPEATS_MAX
+from discovery.api.consul.key_commit import commit_keys
 from discovery.api.consul.kv import fresh
+from discovery.api.consul.plan import Plan
 from discovery.api.consul.records import LOCK_DELAY_MS_MAX, SessionRecord, encode, session_at
-from discovery.command import Command, Compare, Grant, Put, Txn
-from discovery.errors import NotFound
+from discovery.command import Command
+from discovery.errors import DiskFull, NotFound, Overloaded
+from discovery.model import KeyRecord
 from discovery.store import Store
 from discovery.topics import Topic
 
 SERF: Final = "serfHealth"
 LOCK_DELAY_MS_DEFAULT: Final = 15_000
 TTL_MS_MAX: Final = limits.LEASE_TTL_MS_MAX
+TTL_MULTIPLIER: Final = 2  # as in Consul; Patroni relies on it and asks for half the time it needs
 _SECONDS_BELOW: Final = 1_000  # Go's clients mean seconds by a LockDelay below this, nanoseconds from it on
 _ABOUT: Final[Topic] = topics.prefix(names.SESSIONS)
 
@@ -59,17 +65,29 @@ async def create(ask: Ask) -> web.Response:
     fields = await ask.body()
     ttl_ms, session = _ttl(fields), _session(fields)
     await ask.call.registry.barrier()  # the node and the checks may just have been registered elsewhere
-    watched = _watched(Directory.of(ask), session)
-    session = msgspec.structs.replace(session, watched=tuple(watched))
-    lease = new_lease_id() if ttl_ms else 0
+    for _ in range(REPEATS_MAX):
+        watched = tuple(_watched(Directory.of(ask), session))
+        plan = Plan(ask.call.store)
+        for key in watched:
+            plan.key(key)
+        value = encode(msgspec.structs.replace(session, watched=watched))
+        if await _put(ask, plan, session.id, value, _lifetime_ms(ask, ttl_ms)):
+            return ask.told({"ID": session.id})
+    refuse("Cannot create the session because its checks keep changing; try again", 500)
+
+
+def _lifetime_ms(ask: Ask, ttl_ms: int) -> int:
+    """Return how long a session lives without a renewal."""
+    return min(TTL_MULTIPLIER * ttl_ms, limits.LEASE_TTL_MS_MAX)
+
+
+async def _put(ask: Ask, plan: Plan, id: str, value: bytes, lifetime_ms: int) -> bool:
+    """Store a session on a new lease, or on none if its lifetime is 0. Return whether the plan's guards held."""
+    lease = new_lease_id() if lifetime_ms else 0
     if lease:
-        await _write(ask, Grant(lease, ttl_ms))
-    key = names.key(names.SESSIONS, session.id)
-    there = tuple(Compare(one, "revision", ">", 0) for one in session.watched)
-    done = await _write(ask, Txn(there, (Put(key, encode(session), lease),), ()))
-    if not done.succeeded:
-        refuse("A check of the session was deregistered just now", 500)
-    return ask.told({"ID": session.id})
+        plan.grant(lease, lifetime_ms)
+    plan.put(names.key(names.SESSIONS, id), value, lease)
+    return await commit_keys(plan, partial(_write, ask), ask.call.registry.status().level)
 
 
 async def _write(ask: Ask, command: Command) -> Any:
@@ -162,18 +180,32 @@ async def renew(ask: Ask) -> web.Response:
     """``PUT /v1/session/renew/{id}``: its time begins anew; a list of one."""
     ask.check_datacenter()
     key = names.key(names.SESSIONS, _id(ask))
-    if ask.call.store.key(key) is None:
-        await ask.call.registry.barrier()
-    found = ask.call.store.key(key)
-    session = session_at(key, found)
-    if found is None or session is None:
-        refuse(f"Session id '{_id(ask)}' not found", 404)
-    if found.lease:
-        try:
-            await ask.call.registry.renew_lease(found.lease)
-        except NotFound:
+    for attempt in range(REPEATS_MAX):
+        record = ask.call.store.key(key)
+        session = session_at(key, record)
+        current = attempt > 0  # before a barrier, only the leader's renewal of the lease proves anything
+        if record is not None and session is not None:
+            if await _renew_lease(ask, session, record) if record.lease else current:
+                return ask.told([_shown(session)])
+        elif current:
             refuse(f"Session id '{_id(ask)}' not found", 404)
-    return ask.told([_shown(session)])
+        await ask.call.registry.barrier()
+    refuse("Cannot renew the session because it keeps changing; try again", 500)
+
+
+async def _renew_lease(ask: Ask, session: SessionRecord, record: KeyRecord) -> bool:
+    """Renew the lease, and replace one that an older version made too short. Return false if the record is stale."""
+    lifetime_ms = _lifetime_ms(ask, duration_ms("TTL", session.ttl or "0"))
+    plan = Plan(ask.call.store)
+    plan.key(names.key(names.SESSIONS, session.id))
+    try:
+        lease = await ask.call.registry.renew_lease(record.lease)
+    except NotFound:
+        return False
+    try:
+        return lease.ttl_ms >= lifetime_ms or await _put(ask, plan, session.id, record.value, lifetime_ms)
+    except (Overloaded, DiskFull):  # a full store must not end the session; the next renewal tries again
+        return True
 
 
 async def destroy(ask: Ask) -> web.Response:
@@ -181,12 +213,8 @@ async def destroy(ask: Ask) -> web.Response:
     ask.check_datacenter()
     registry, id = ask.call.registry, _id(ask)
     await registry.barrier()
-    ending = Ending(lambda: ask.call.store, lambda command: _write(ask, command))
-    await ending.end(id)
-    for _ in range(limits.LEASE_ATTACHMENTS_MAX):
-        if await ending.let_go(id):
-            return ask.told(True)
-    refuse("The session is gone; what it held changes all the time and is let go later", 500)
+    await Ending(lambda: registry.store, partial(_write, ask), lambda: registry.status().level).destroy(id)
+    return ask.told(True)
 
 
 async def info(ask: Ask) -> web.Response:

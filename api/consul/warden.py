@@ -57,7 +57,7 @@ class Warden:
         self._critical: dict[str, tuple[int, float, float]] = {}
         self._term = 0
         self._wake = asyncio.Event()
-        self._sessions = Wardship(lambda: registry.store, self._write, self._look)
+        self._sessions = Wardship(lambda: registry.store, self._write, self._look, lambda: registry.status().level)
         registry.waiting.followers.append(self)
 
     async def _write(self, command: Command) -> Written | TxnDone:

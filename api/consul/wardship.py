@@ -33,6 +33,7 @@ class Wardship:
         store: the state as it is now.
         write: applies a command.
         look: the directory as it is now.
+        level: the feature level in force.
 
     Attributes:
         due: ids of sessions that are to be looked at.
@@ -43,10 +44,11 @@ class Wardship:
         store: Callable[[], Store],
         write: Callable[[Command], Awaitable[Written | TxnDone]],
         look: Callable[[], Directory],
+        level: Callable[[], int],
     ) -> None:
         self._store = store
         self._look = look
-        self._ending = Ending(store, write)
+        self._ending = Ending(store, write, level)
         self._watchers: dict[str, set[str]] = {}
         self._watched: dict[str, tuple[str, ...]] = {}
         self._nodes: dict[str, str] = {}

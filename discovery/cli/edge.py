@@ -25,7 +25,17 @@ answers on from what it knows, marked stale; started then, from what it saved. W
 sent on to a node (307). Configuration as of `discovery serve`; [edge] follow = [...] in
 the file. Prints `ready id=… http=… dns=…` once DNS answers. SIGTERM ends it."""
 
-NODES_ONLY: Final = ("peers", "restore", "backup.", "containers.", "checks.", "xds.", "raft.", "tls.", "dns.update_keys")
+NODES_ONLY: Final = (
+    "peers",
+    "restore",
+    "backup.",
+    "containers.",
+    "checks.",
+    "xds.",
+    "raft.",
+    "tls.",
+    "dns.update_keys",
+)
 
 
 def _edge(config: Path | None, **flags: Any) -> None:

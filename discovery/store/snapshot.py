@@ -181,6 +181,8 @@ class Snapshot:
 
     def level(self) -> int:
         """The feature level without which the content cannot be restored; 0: any will do."""
+        if any(held.ttl_ms > limits.LEASE_TTL_MS_MAX for held in self._leases.values()):
+            return levels.ATOMIC
         needed = levels.TOKENS if self._tokens else 0
         for service in self._services:
             for record in service[4].values():

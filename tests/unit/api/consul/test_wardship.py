@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery import errors
+from discovery import errors, levels
 from discovery.api.consul import entry, names
 from discovery.api.consul.ending import AT_ONCE, Ending
 from discovery.api.consul.keeper import Keeper
@@ -21,7 +21,7 @@ from discovery.api.consul.records import SessionRecord
 from discovery.api.consul.records import encode as stored
 from discovery.api.consul.script import Op, Verb
 from discovery.api.consul.warden import Warden
-from discovery.command import Delete, Evict, Failure, Grant, Meta, Put, Txn, TxnDone, encode
+from discovery.command import Batch, Delete, Evict, Failure, Grant, Meta, Put, Txn, TxnDone, encode
 from discovery.store import Store
 
 
@@ -54,7 +54,7 @@ async def test_the_locks_of_a_dead_holder_are_free_after_the_delay(client: Any, 
     await put(client, "lead", f"acquire={dead}")
     index = (await client.ask("GET", "/v1/kv/lead")).headers["X-Consul-Index"]
     waiting = asyncio.create_task(client.ask("GET", f"/v1/kv/lead?index={index}&wait=60s"))
-    expire(registry, 10_000)
+    expire(registry, 20_000)
     assert await warden._act()
     assert "Session" not in (await waiting).json[0]
     assert await put(client, "lead", f"acquire={living}") is False
@@ -66,7 +66,7 @@ async def test_the_locks_of_a_dead_holder_are_free_after_the_delay(client: Any, 
 async def test_one_who_begins_to_lead_lets_go_of_what_was_left_behind(client: Any, registry: Any) -> None:
     dead = await create(client, TTL="10s", LockDelay="0s", Behavior="delete")
     await put(client, "a", f"acquire={dead}")
-    expire(registry, 10_000)
+    expire(registry, 20_000)
     registry.lead = SimpleNamespace(ready=True, term=1)
     warden = Warden(registry)
     await warden._begin(1)
@@ -78,7 +78,7 @@ async def test_who_held_more_than_a_portion_is_let_go_of_in_several(client: Any,
     dead = await create(client, TTL="10s", LockDelay="0s", Behavior="delete")
     for number in range(AT_ONCE + 5):
         await put(client, f"k{number}", f"acquire={dead}")
-    expire(registry, 10_000)
+    expire(registry, 20_000)
     for _ in range(2):
         assert warden._sessions.due
         assert await warden._act()
@@ -115,7 +115,7 @@ async def test_a_session_at_a_node_of_ours_ends_when_that_is_away(client: Any, r
 async def test_what_could_not_be_written_is_done_later(client: Any, registry: Any, warden: Warden) -> None:
     dead = await create(client, TTL="10s", LockDelay="0s")
     await put(client, "a", f"acquire={dead}")
-    expire(registry, 10_000)
+    expire(registry, 20_000)
     registry.failure = errors.Unavailable("no quorum")
     assert not await warden._act()
     registry.failure = None
@@ -170,7 +170,7 @@ async def test_a_delay_that_begins_while_the_key_is_being_locked_counts(client: 
 async def test_what_is_written_while_a_key_is_let_go_is_kept(client: Any, registry: Any, warden: Warden) -> None:
     dead = await create(client, TTL="10s", LockDelay="0s")
     await put(client, "a", f"acquire={dead}")
-    expire(registry, 10_000)
+    expire(registry, 20_000)
     interrupt(registry, lambda: client.ask("PUT", "/v1/kv/a", b"new"))
     for _ in range(2):
         assert await warden._act()
@@ -181,7 +181,7 @@ async def test_what_is_written_while_a_key_is_let_go_is_kept(client: Any, regist
 async def test_nobody_lets_go_of_what_a_living_session_holds(client: Any, registry: Any) -> None:
     id = await create(client)
     await put(client, "a", f"acquire={id}")
-    assert not await Ending(lambda: registry.store, registry.write).let_go(id)
+    assert not await Ending(lambda: registry.store, registry.write, lambda: levels.LEVEL).let_go(id)
     assert (await client.ask("GET", "/v1/kv/a")).json[0]["Session"] == id
 
 
@@ -201,9 +201,14 @@ class World:
         self.deadlines: dict[int, int] = {}
         self.leases = iter(range(1, 10**6))
         self.chance = random.Random(seed)
+        self.delay_ms = self.chance.choice([500, 501, DELAY_MS])
         self.free_at: dict[str, int] = {}
-        self.keeper = Keeper(lambda: self.store, self.write_for_client, self.pause)
-        self.ending = Ending(lambda: self.store, self.write)
+        self.keeper = Keeper(lambda: self.store, self.write_for_client, self.pause, self.remaining)
+        self.ending = Ending(lambda: self.store, self.write, lambda: levels.ATOMIC - seed % 2)
+
+    async def remaining(self, ids: Any) -> dict[int, int | None]:
+        await self.pause()
+        return {id: self.deadlines[id] - self.now_ms if id in self.deadlines else None for id in ids}
 
     async def pause(self) -> None:
         for _ in range(self.chance.randrange(4)):
@@ -233,8 +238,9 @@ class World:
         result = self.store.apply(encode(command), Meta(self.index, 1, self.now_ms)).result
         for key in KEYS:
             self.judge(key, held[key], alive)
-        if isinstance(command, Grant):
-            self.deadlines[command.id] = self.now_ms + command.ttl_ms
+        for grant in command.grants if isinstance(command, Batch) else [command]:
+            if isinstance(grant, Grant):
+                self.deadlines[grant.id] = self.now_ms + grant.ttl_ms
         return result
 
     def judge(self, key: str, before: str, alive: set[str]) -> None:
@@ -261,7 +267,7 @@ class World:
         for key in keys:
             for name in KEYS:
                 if holder(self.store, name) == key.removeprefix(names.SESSIONS):
-                    self.free_at[name] = self.now_ms + DELAY_MS
+                    self.free_at[name] = self.now_ms + self.delay_ms
 
 
 DELAY_MS = 2_000
@@ -276,7 +282,7 @@ def holder(store: Store, key: str) -> str:
 async def open_session(world: World, id: str, behavior: Any) -> None:
     lease = next(world.leases)
     await world.write(Grant(lease, TTL_MS))
-    record = SessionRecord(id, "discovery", lock_delay_ms=DELAY_MS, behavior=behavior)
+    record = SessionRecord(id, "discovery", lock_delay_ms=world.delay_ms, behavior=behavior)
     with contextlib.suppress(errors.ClientError):  # the lease was over before it was used
         await world.write(Txn((), (Put(names.SESSIONS + id, stored(record), lease),), ()))
 
