@@ -120,7 +120,7 @@ INSTANCE: Final = Body(
         "address": Field(ADDRESS, "either this or addresses"),
         "addresses": Field(list_of(either(PLACED.kind, ADDRESS), limits.ADDRESSES_PER_INSTANCE_MAX)),
         "ports": Field(PORTS),
-        "ttl": Field(nullable(LEASE_TTL), "of a lease of its own; null: for ever; default 15 s"),
+        "ttl": Field(nullable(LEASE_TTL), "of a lease of its own; null: for ever; default 15 s, or null with checks"),
         "lease": Field(nullable(LEASE_ID), "joins this lease, instead of ttl"),
         "hostname": Field(nullable(HOST_LABEL), "its label below the service's name"),
         "weight": Field(whole(0, validate.UINT16_MAX), "of its SRV records, default 1"),
@@ -267,7 +267,8 @@ def _lease(fields: dict[str, Any]) -> tuple[int | None, bool, int]:
     ttl_given = "ttl" in fields
     join = fields.get("lease")
     if join is None:
-        return fields.get("ttl"), ttl_given, 0
+        # Checks without a TTL mean no lease: there is no client to register the instance again after an outage.
+        return fields.get("ttl"), ttl_given or bool(fields.get("checks")), 0
     if ttl_given:
         refuse("lease", "must not stand beside ttl: an instance joins a lease or has its own", f"{join:016x}")
     return None, True, join

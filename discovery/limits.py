@@ -54,6 +54,8 @@ HISTORY_CHARS_MAX: Final = 64
 
 # The state as a whole
 INSTANCES_MAX: Final = 1_000_000
+DRAINS_RETAINED_MAX: Final = 10_000  # of instances that lost their lease
+DRAIN_RETENTION_MS: Final = 7 * 24 * 3_600_000
 SERVICES_MAX: Final = 250_000
 LEASES_MAX: Final = 2_000_000
 KEYS_MAX: Final = 1_000_000

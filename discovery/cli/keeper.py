@@ -78,6 +78,7 @@ class Registration:
         self._status: str | None = None  # None: as given in the body, else as the registry has it
         self._told: str | None = None
         self.lease: str | None = None
+        self._lost_lease: str | None = None
 
     @property
     def interval_s(self) -> float:
@@ -116,7 +117,8 @@ class Registration:
         self._attempt = self._attempt or uuid.uuid4().hex
         patience_s = min(max(self.interval_s, 2.0), REGISTER_S_MAX)
         headers = {"Idempotency-Key": f"{self._attempt}-{status}"} if self._condition else {}
-        path = with_query(self.path, self._condition)
+        # Naming the lost lease marks the request as the holder's, so that a retry cannot end an operator's drain.
+        path = with_lease(with_query(self.path, self._condition), self._lost_lease)
         answer = self._client.send("PUT", path, body, headers, timeout_s=patience_s)
         self._told = status
         return self._registered(answer)
@@ -150,6 +152,8 @@ class Registration:
         lease = answer.json()["lease"]
         self.lease, self._ttl_s, self._failures = lease["id"], float(lease["ttl"]), 0
         self._tell(f"registered as {self.path.rsplit('/', 1)[1]} by {answer.server}, lease {self.lease}")
+        if (status := answer.json().get("status")) in (DRAINING, "maintenance"):
+            self._tell(f"the status is {status}: the instance stays out of DNS until it is set to ready")
         return self.interval_s
 
     def _renewed(self, answer: Answer) -> float:
@@ -159,7 +163,7 @@ class Registration:
             return self.interval_s
         if answer.status == 404:
             self._tell(f"the registration is gone ({answer.server}); registering again")
-            self.lease = None
+            self._lost_lease, self.lease = self.lease, None
             return 0.0
         return self._refused("cannot renew", answer)
 

@@ -7,8 +7,9 @@ import msgspec
 from discovery import levels, limits, validate
 from discovery.command import DeleteService, Deregister, Failure, Guarded, Register, Result, SetService, SetStatus
 from discovery.errors import FieldError
-from discovery.model import Instance, InstanceRecord, ServiceRecord, Status, lease_text
+from discovery.model import OWN_SERVICE, Instance, InstanceRecord, ServiceRecord, Status, lease_text
 from discovery.store.catalog import ServiceState
+from discovery.store.drains import Drain
 from discovery.store.quotas import Growth
 from discovery.store.work import Work, full, invalid, moved, unknown_lease
 
@@ -27,12 +28,26 @@ def register(work: Work, command: Register) -> Result:
     lease = _settled_lease(work, command, state, record)
     if isinstance(lease, Failure):
         return lease
+    drain = work.tables.drains.after_registration(command, work.time_ms) if lease[0] else None
+    if drain is not None:
+        spec = _with_status(spec, drain.status)
     if record is not None and _same(work, record, spec, lease):
-        return _renew(work, record, lease)
-    if refusal := _over_quota(work, record, spec, lease[0]):
+        result = _renew(work, record, lease)
+    elif refusal := _over_quota(work, record, spec, lease[0]):
         return refusal
-    taken_over = record is not None and record.lease not in (0, command.holder, command.join)
-    return _replace(work, record, spec, lease, "replaced by another holder" if taken_over else "")
+    else:
+        result = _replace(work, record, spec, lease, _event_detail(command, record, drain))
+    if drain is None:
+        work.tables.drains.discard((given.namespace, given.service, given.id))
+    else:
+        work.tables.drains.put(drain)
+    return result
+
+
+def _event_detail(command: Register, old: InstanceRecord | None, drain: Drain | None) -> str:
+    if old is None:
+        return f"status {drain.status}, set by an operator before the lease was lost" if drain else ""
+    return "" if old.lease in (0, command.holder, command.join) else "replaced by another holder"
 
 
 def permanent_refusal(work: Work, command: Register) -> Failure | None:
@@ -50,6 +65,7 @@ def put_permanent(work: Work, command: Register) -> None:
     state = work.tables.catalog.find(given.namespace, given.service)
     record = None if state is None else state.instances.get(given.id)
     spec, _ = _settled_spec(work, command, state, record)
+    work.tables.drains.discard((given.namespace, given.service, given.id))
     if record is None or record.lease or record.spec != spec:
         _replace(work, record, spec, (0, 0, False), "replaced by another holder" if record and record.lease else "")
 
@@ -184,7 +200,7 @@ def _replace(
     revision = work.revision
     if old is None:
         record = InstanceRecord(spec, lease_id, revision, revision, 1)
-        work.put_instance(record, "registered")
+        work.put_instance(record, "registered", detail)
     else:
         record = InstanceRecord(spec, lease_id, old.create_revision, revision, old.version + 1)
         work.put_instance(record, "updated", detail)
@@ -219,6 +235,7 @@ def deregister(work: Work, command: Deregister) -> Result:
     if refusal is not None:
         return refusal
     if record is None:
+        work.tables.drains.discard(names)
         return work.written(dns=work.tables.catalog.index(work.tables.log.floor, *names))
     work.remove_instance(record, command.reason, None, command.detail)
     if record.lease:
@@ -260,10 +277,13 @@ def set_status(work: Work, command: SetStatus) -> Result:
     if refusal is not None:
         return refusal
     before = record.spec.status
-    if before != command.status:
-        spec = _with_status(record.spec, command.status)
+    # The nodes' own instances are exempt: a restore replaces them.
+    retains = record.lease and work.level >= levels.RETENTION and names[:2] != OWN_SERVICE
+    status = work.tables.drains.on_status(command) if retains else command.status
+    if before != status:
+        spec = _with_status(record.spec, status)
         record = InstanceRecord(spec, record.lease, record.create_revision, work.revision, record.version + 1)
-        work.put_instance(record, "updated", f"status {before} -> {command.status}")
+        work.put_instance(record, "updated", f"status {before} -> {status}")
         if record.lease:
             work.attach(record.lease, spec)  # a lease names its instance by the specification: let the old one go
     return work.written(dns=record.mod_revision, instance=record, lease=work.brief(record.lease))

@@ -12,6 +12,7 @@ import msgspec
 from discovery.errors import CorruptData
 from discovery.model import Change, Event, Group, InstanceRecord, Token
 from discovery.store.catalog import NamespaceState, ServiceState, instance_size, settings_size
+from discovery.store.drains import Drain
 from discovery.store.history import ChangeLog
 from discovery.store.leases import Held
 from discovery.store.ledger import OwnerRow, Scope
@@ -94,6 +95,7 @@ class Loader:
             "staged": self._staged,
             "brakes": self._brakes,
             "tokens": self._tokens,
+            "drains": self._drains,
             "owners": self._owners,
         }
 
@@ -231,6 +233,10 @@ class Loader:
                 return name, len(tables.dedup.kept[name].result)
             case _:
                 return name, len(tables.keys.records[name].value) + len(name)
+
+    def _drains(self, rows: list[Drain]) -> None:
+        for drain in rows:
+            self.tables.drains.put(drain)
 
     def _settle(self, head: Head) -> None:
         tables = self.tables

@@ -18,6 +18,7 @@ import msgspec
 from discovery import levels, limits
 from discovery.model import Event, Group, InstanceRecord, KeyRecord, ServiceRecord, Token
 from discovery.store.dedup import Kept
+from discovery.store.drains import Drain
 from discovery.store.leases import Held
 from discovery.store.ledger import OwnerRow, owner_rows
 from discovery.store.tables import Staged, Tables
@@ -77,11 +78,12 @@ SECTIONS: Final[dict[str, Any]] = {
     "staged": StagedRow,
     "brakes": BrakeRow,
     "tokens": Token,
+    "drains": Drain,
     "owners": OwnerRow,
 }
-CONTENT: Final = ("namespaces", "services", "leases", "instances", "keys", "tokens")
+CONTENT: Final = ("namespaces", "services", "leases", "instances", "keys", "tokens", "drains")
 """The sections that a backup holds: what is, without what happened."""
-OWN: Final = frozenset({"dedup", "staged", "owners"})
+OWN: Final = frozenset({"dedup", "drains", "staged", "owners"})
 """The sections that only nodes need: edges get the others."""
 
 
@@ -91,6 +93,7 @@ class Snapshot:
     __slots__ = (
         "_brakes",
         "_dedup",
+        "_drains",
         "_events",
         "_groups",
         "_keys",
@@ -129,6 +132,7 @@ class Snapshot:
         self._dedup: dict[str, Kept] = tables.dedup.kept.copy()
         self._owners = tables.ledger.copy_owners()
         self._staged: list[StagedRow] = _staged_rows(tables.staged)
+        self._drains = tables.drains.rows()
         self._tokens = [tables.tokens[name] for name in sorted(tables.tokens)]
         self._brakes: list[BrakeRow] = [
             (*key, brake.losses.copy(), sorted(brake.held.items()))
@@ -177,12 +181,15 @@ class Snapshot:
         instances = sum(len(service[4]) for service in self._services)
         counts = (len(self._namespaces), len(self._services), len(self._leases), instances, len(self._keys))
         tokens = {"tokens": len(self._tokens)} if self._tokens else {}
-        return dict(zip(CONTENT, counts, strict=False)) | tokens
+        drains = {"drains": len(self._drains)} if self._drains else {}
+        return dict(zip(CONTENT, counts, strict=False)) | tokens | drains
 
     def level(self) -> int:
         """The feature level without which the content cannot be restored; 0: any will do."""
         if any(held.ttl_ms > limits.LEASE_TTL_MS_MAX for held in self._leases.values()):
             return levels.ATOMIC
+        if self._drains:
+            return levels.RETENTION
         needed = levels.TOKENS if self._tokens else 0
         for service in self._services:
             for record in service[4].values():
@@ -212,6 +219,7 @@ class Snapshot:
             "staged": self._staged,
             "brakes": self._brakes,
             "tokens": self._tokens,
+            "drains": self._drains,
             "owners": owner_rows(self._owners, ordered),
         }
 

@@ -8,6 +8,7 @@ from discovery.model import Group, Token
 from discovery.store.brakes import Brakes
 from discovery.store.catalog import Catalog
 from discovery.store.dedup import Dedup
+from discovery.store.drains import Drains
 from discovery.store.history import ChangeLog, EventLog
 from discovery.store.keyspace import Keyspace
 from discovery.store.leases import Leases
@@ -57,6 +58,7 @@ class Tables:
         "brakes",
         "catalog",
         "dedup",
+        "drains",
         "events",
         "history",
         "keys",
@@ -81,6 +83,7 @@ class Tables:
         self.keys = Keyspace()
         self.leases = Leases()
         self.brakes = Brakes()
+        self.drains = Drains()
         self.log = ChangeLog()
         self.events = EventLog()
         self.ledger = Ledger()

@@ -110,6 +110,7 @@ class Work:
         """Remove an instance; its lease, if any, must be detached or dropped by the caller."""
         spec = record.spec
         size = self._catalog.remove_instance(record, self.revision)
+        self.tables.drains.on_removal((spec.namespace, spec.service, spec.id), kind, self.time_ms)
         if self._ledger.owners:
             self._ledger.remove(("instances", spec.namespace, spec.service), spec.id, size)
             if self._catalog.find(spec.namespace, spec.service) is None:

@@ -74,7 +74,7 @@ def test_a_404_registers_again_at_once() -> None:
     ours.step()
     assert ours.step() == 0
     assert ours.step() == TTL_S / 3
-    assert cluster.asked == [("PUT", ""), ("PUT", "/heartbeat?lease=00aa"), ("PUT", "")]
+    assert cluster.asked == [("PUT", ""), ("PUT", "/heartbeat?lease=00aa"), ("PUT", "?lease=00aa")]
 
 
 def test_a_successor_is_not_fought_but_replaced_once_it_has_gone() -> None:
@@ -82,7 +82,7 @@ def test_a_successor_is_not_fought_but_replaced_once_it_has_gone() -> None:
     ours = registration(cluster)
     delays = [ours.step() for _ in range(5)]
     assert delays == [3, 3, 3, 0, 3]
-    assert [path for _, path in cluster.asked] == ["", *["/heartbeat?lease=00aa"] * 3, ""]
+    assert [path for _, path in cluster.asked] == ["", *["/heartbeat?lease=00aa"] * 3, "?lease=00aa"]
 
 
 @pytest.mark.parametrize("trouble", [None, NO_LEADER])
@@ -228,7 +228,7 @@ def test_whoever_lost_the_registration_comes_back_with_the_status_wanted_now(los
     ours.want("not_ready")
     assert ours.step() == 0
     ours.step()
-    assert cluster.asked[-1] == ("PUT", "")
+    assert cluster.asked[-1] == ("PUT", "?lease=00aa")
     assert json.loads(cluster.bodies[-1] or b"")["status"] == "not_ready"
 
 

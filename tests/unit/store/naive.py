@@ -22,6 +22,7 @@ class Naive:
     def __init__(self):
         self.instances, self.services, self.keys, self.leases, self.last = {}, {}, {}, {}, {}
         self.revision = self.serial = 0
+        self.drains = {}  # instance -> (the operator's status, the holder's)
 
     def apply(self, command):
         """(code, None, None, None) of a refusal, or ("", changed, created, deleted)."""
@@ -97,6 +98,11 @@ class Naive:
             raise Refused("conflict")
         else:
             lease = command.new_lease
+        drain = self.drains.pop(key, None)
+        if drain and lease and not (old and command.status_given and not command.holder):
+            silent = command.holder and not command.status_given
+            self.drains[key] = drain if silent else (drain[0], command.instance.status)
+            spec = msgspec.structs.replace(spec, status=drain[0])
         same = old and old[0] == spec and old[1] == lease and (not lease or self.leases[lease]["ttl"] == ttl)
         if lease:
             self.grant_lease(lease, ttl, True)
@@ -113,6 +119,7 @@ class Naive:
     def deregister(self, command):
         key = (command.namespace, command.service, command.id)
         self.check(command.if_revision, self.instances, key)
+        self.drains.pop(key, None)
         if self.held(command) in self.instances:
             self.drop_row(self.instances, key, key)
             self.deleted = 1
@@ -123,8 +130,16 @@ class Naive:
             raise Refused("not_found")
         self.held(command)
         spec, lease, *_ = self.instances[key]
-        if spec.status != command.status:
-            self.store_row(self.instances, key, msgspec.structs.replace(spec, status=command.status), lease, key)
+        status = command.status
+        drained, reported = self.drains.pop(key, (None, "ready"))
+        if command.holder and drained:
+            self.drains[key], status = (drained, status), drained
+        elif lease and not command.holder and status in ("draining", "maintenance"):
+            self.drains[key] = (status, reported)
+        elif status == "ready":
+            status = reported
+        if spec.status != status:
+            self.store_row(self.instances, key, msgspec.structs.replace(spec, status=status), lease, key)
 
     def setservice(self, command):
         spec = command.service

@@ -1,0 +1,66 @@
+"""Failing checks and operator drains outlast a lease, on a real node."""
+
+from __future__ import annotations
+
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from discovery.testing.cluster import Node, eventually, free_port, running_cluster
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    with running_cluster(tmp_path_factory.mktemp("cluster"), 1) as cluster:
+        yield cluster.nodes[0]
+
+
+def path(service: str) -> str:
+    return f"namespaces/default/services/{service}/instances/a"
+
+
+def status(node: Node, service: str) -> str | None:
+    answer = node.request("GET", path(service))
+    return None if answer.status == 404 else answer.json()["status"]
+
+
+def in_dns(node: Node, service: str) -> bool:
+    return bool(node.ask(f"{service}.default").addresses)
+
+
+def test_checked_instance_without_ttl_returns_after_an_outage(node: Node) -> None:
+    assert node.request("PUT", "namespaces/default/services/db", {"default_ttl": 1}).status == 201
+    port = free_port()
+    body = {"address": "127.0.0.1", "checks": [{"type": "tcp", "port": port, "interval": 1, "failure_threshold": 1}]}
+    assert node.request("PUT", path("db"), body).status == 201
+    assert node.request("PUT", path("with-ttl"), {**body, "ttl": 3}).status == 201
+    eventually(lambda: status(node, "with-ttl") is None, what="the expiry of an explicit TTL")
+    assert status(node, "db") == "not_ready"
+    assert node.request("GET", path("db")).json()["lease"] is None
+    assert not in_dns(node, "db")
+    with socket.create_server(("127.0.0.1", port)):
+        eventually(lambda: in_dns(node, "db"))
+
+
+@pytest.mark.parametrize(("drain", "checked"), [("maintenance", False), ("draining", True)])
+def test_drain_set_while_run_is_paused_survives_the_lost_lease(node: Node, drain: str, checked: bool) -> None:
+    service = f"web-{drain}"
+    line = [sys.executable, "-P", "-m", "discovery", "run", service, "--id", "a", "--address", "127.0.0.1"]
+    line += ["--ttl", "3", "--server", node.url, *(["--check-http", f"{node.url}/healthz"] if checked else [])]
+    with subprocess.Popen([*line, "--", "sleep", "600"], stdin=subprocess.DEVNULL) as run:
+        try:
+            eventually(lambda: in_dns(node, service))
+            run.send_signal(signal.SIGSTOP)
+            assert node.request("PUT", f"{path(service)}/status", {"status": drain}).status == 200
+            eventually(lambda: status(node, service) is None, what="the expiry of the lease")
+            run.send_signal(signal.SIGCONT)
+            assert eventually(lambda: status(node, service)) == drain
+            assert not in_dns(node, service)
+            assert node.request("PUT", f"{path(service)}/status", {"status": "ready"}).status == 200
+            eventually(lambda: in_dns(node, service))
+        finally:
+            run.kill()
