@@ -284,6 +284,8 @@ def advertised_host(config: Config) -> str:
 def _numbers(config: Config, settings: Settings) -> None:
     for key, value, least, most in (
         ("http.rate_limit", config.http.rate_limit, 0, limits.HTTP_RATE_MAX),
+        ("backup.interval", config.backup.interval, 1, limits.BACKUP_INTERVAL_S_MAX),
+        ("backup.keep", config.backup.keep, 1, limits.BACKUP_KEEP_MAX),
         ("dns.workers", config.dns.workers, 1, limits.DNS_WORKERS_MAX),
         ("dns.ttl", config.dns.ttl, 0, limits.DNS_TTL_S_MAX),
         ("dns.udp_max", config.dns.udp_max, 512, limits.DNS_UDP_BYTES_MAX),
@@ -293,6 +295,15 @@ def _numbers(config: Config, settings: Settings) -> None:
     ):
         if not least <= value <= most:
             settings.refuse(key, f"must be {least}..{most}", value)
+
+
+def _recovery(config: Config, settings: Settings) -> None:
+    for key, path in (("restore", config.restore), ("backup.dir", config.backup.dir)):
+        if path and config.edge.follow:
+            settings.refuse(key, "is not for an edge: set it on a node")
+    for key in ("backup.interval", "backup.keep"):
+        if key in settings.origins and not config.backup.dir:
+            settings.refuse(key, "has no effect without backup.dir: set --backup-dir to enable backups")
 
 
 def _forward(config: Config, settings: Settings) -> None:
@@ -336,7 +347,7 @@ def _words(config: Config, settings: Settings) -> None:
 
 
 _RULES: Final[tuple[Callable[[Config, Settings], None], ...]] = (
-    _identity, _zone, _peers, _listeners, _advertised, protection, _secret, _certificate, _served, _numbers,
+    _identity, _zone, _peers, _listeners, _advertised, protection, _secret, _certificate, _served, _numbers, _recovery,
     *config_networks.RULES, _forward, *config_servers.RULES, *config_edge.RULES, _containers, _words,
 )  # fmt: skip
 

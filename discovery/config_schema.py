@@ -55,6 +55,10 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("data_dir", "text", "Data directory  [$STATE_DIRECTORY or ./discovery-data]"),
     Option("zone", "text", "DNS zone served  [cluster.local]"),
     Option("peers", "table", "A member of the cluster to found, ID=HOST:PORT (repeat)", short="peer"),
+    Option("restore", "text", "Backup file to bootstrap a new cluster from; ignored once the cluster has a state"),
+    Option("backup.dir", "text", "Directory for scheduled backups  [no backups]"),
+    Option("backup.interval", "integer", "Time between scheduled backups, seconds  [3600]"),
+    Option("backup.keep", "integer", "Number of scheduled backups to keep  [48]"),
     Option("networks", "lists", "Addresses of clients on a network, NAME=CIDR (repeat)", short="network"),
     Option("http.listen", "list", "HTTP address (repeat)  [127.0.0.1:8500]", short="http"),
     Option("http.advertise", "text", "URL under which others reach this node's HTTP"),
@@ -115,7 +119,7 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("log.level", "text", "debug, info, warning or error  [info]"),
 )
 BY_KEY: Final = {option.key: option for option in OPTIONS}
-SECTIONS: Final = ("http", "dns", "containers", "checks", "xds", "edge", "raft", "tls", "log")
+SECTIONS: Final = ("http", "dns", "containers", "checks", "backup", "xds", "edge", "raft", "tls", "log")
 FORWARD_CLIENTS: Final = (
     "127.0.0.0/8", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "169.254.0.0/16",
     "::1/128", "fc00::/7", "fe80::/10",
@@ -182,6 +186,14 @@ class Checks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     allow: tuple[str, ...] = CHECKS_ALLOW
 
 
+class Backup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Section ``[backup]``: scheduled backups, enabled by ``dir``. ``interval`` is in seconds."""
+
+    dir: str = ""
+    interval: int = 3600
+    keep: int = 48
+
+
 class Xds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Section ``[xds]``: what Envoys follow by gRPC; without an address there is none."""
 
@@ -230,11 +242,13 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     data_dir: str = "discovery-data"
     zone: str = "cluster.local"
     peers: dict[str, str] = {}
+    restore: str = ""
     networks: dict[str, tuple[str, ...]] = {}
     http: Http = Http()
     dns: Dns = Dns()
     containers: Containers = Containers()
     checks: Checks = Checks()
+    backup: Backup = Backup()
     xds: Xds = Xds()
     edge: Edge = Edge()
     raft: Raft = Raft()

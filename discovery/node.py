@@ -27,6 +27,8 @@ import discovery
 from discovery import log, presence, pulse
 from discovery.api import access
 from discovery.api.consul.warden import Warden
+from discovery.backups import BackupScheduler
+from discovery.bootstrap import Bootstrap
 from discovery.checks.allowed import Allowed
 from discovery.checks.runner import Runner
 from discovery.config_rules import is_loopback, read_secret
@@ -40,6 +42,7 @@ from discovery.front import Front, beat
 from discovery.hub import Hub
 from discovery.launch import NodeSettings
 from discovery.levels import Beyond, supported
+from discovery.link import refuse_update
 from discovery.raft import identity
 from discovery.raft.certificate import Keeper
 from discovery.raft.driver import end_process
@@ -81,6 +84,9 @@ class Node:
         self._keeper = _keeper(settings.config)
         self._raft = self._member(_raft_config(settings, self._keeper))
         self._registry.attach(self._raft)
+        self._bootstrap = Bootstrap(
+            self._registry, Path(settings.config.data_dir), settings.config.restore, is_new=not self._raft.cluster
+        )
         self._presence = _presence(settings, self._registry)
         self._front = Front(settings, self._registry)
         self._checks = Runner(self._registry, _allowed(settings.config), end_process)
@@ -124,6 +130,11 @@ class Node:
         gc.freeze()
         gc.set_threshold(_COLLECT_AFTER, 50, 100)
         self._spawn("readiness", self._until_ready())
+        self._spawn("bootstrap", self._bootstrap.run())
+        if (config := self._settings.config).backup.dir:
+            backups = BackupScheduler(self._registry, config.backup, config.zone)
+            self._registry.samples.append(backups.samples)
+            self._spawn("backups", backups.run())
         if self._presence is not None:
             self._spawn("presence", self._presence.run())
         self._spawn("consul", Warden(self._registry).run())
@@ -137,9 +148,10 @@ class Node:
         settings = self._settings
         await self._hub.start(settings.feed)
         self._hub.on_serving(self._control.serving)
-        self._hub.on_update = Updates(
-            self._registry, settings.config.zone, msgspec.convert(settings.dns, DnsSettings)
-        ).take
+        updates = Updates(self._registry, settings.config.zone, msgspec.convert(settings.dns, DnsSettings))
+        self._hub.on_update = lambda link, update: (
+            updates.take(link, update) if self._registry.store.history else refuse_update(link, update)
+        )
         for keeper in self._keepers():
             self._spawn("certificate", keeper.run())
         self._control.listen(self._set_workers, self._reload)

@@ -28,7 +28,7 @@ class Problem(msgspec.Struct, frozen=True):
     areas: frozenset[str]
 
 
-def problems(status: RaftStatus, founded: bool, workers_behind: Sequence[str]) -> list[Problem]:
+def problems(status: RaftStatus, founded: bool, workers_behind: Sequence[str], bootstrap: str = "") -> list[Problem]:
     """Everything that keeps a node from being ready (CONTRACT section 2, Operating)."""
     found = []
     if status.standing == "removed":
@@ -42,6 +42,8 @@ def problems(status: RaftStatus, founded: bool, workers_behind: Sequence[str]) -
         found.append(Problem("leader", "this node was elected and has not begun to lead", frozenset({"writes"})))
     if not founded:
         found.append(Problem("history", "the cluster is not founded yet, or this node knows nothing of it", ALL))
+        if bootstrap and status.leader is not None:
+            found.append(Problem("bootstrap", bootstrap, ALL))
     if status.disk.full:
         found.append(Problem("disk", status.disk.full, frozenset({"writes"})))
     if status.applied < status.commit:

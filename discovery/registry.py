@@ -61,6 +61,8 @@ class Registry:
         current: set once the state is no longer one of the past, see :meth:`_consider`.
         waiting: who wants to hear of changes of the state.
         samples: what other rooms of this node count, for ``/metrics``.
+        before_founding: awaited before an empty history is started; raises RegistryError to postpone that.
+        bootstrap_status: why the cluster has no history yet, if known.
     """
 
     def __init__(
@@ -88,6 +90,8 @@ class Registry:
         self._considered: asyncio.Handle | None = None
         self.waiting = Waiting(lambda: self.store)
         self.samples: list[Callable[[], Iterable[Sample]]] = []
+        self.before_founding: Callable[[], Awaitable[None]] | None = None
+        self.bootstrap_status = ""
 
     def attach(self, raft: Consensus) -> None:
         """Give it Raft, before that is started."""
@@ -237,9 +241,11 @@ class Registry:
         command = encode(Found(self._history()))
         while self.lead.ready and self.lead.term == term and not self.store.history:
             try:
+                if self.before_founding is not None:
+                    await self.before_founding()
                 await self.consensus().propose(command, limits.WRITE_TIMEOUT_S, term)
             except RegistryError as error:
-                logger.info("the history is not founded yet: %s", error.detail)
+                self.bootstrap_status = error.detail
                 await asyncio.sleep(FOUND_RETRY_S)
 
     async def _tell(self) -> None:
@@ -391,7 +397,7 @@ class Registry:
 
     def readiness(self) -> list[Problem]:
         """What keeps this node from being ready, each with what it keeps it from; empty: ready."""
-        return problems(self.status(), bool(self.store.history), self.hub.behind())
+        return problems(self.status(), bool(self.store.history), self.hub.behind(), self.bootstrap_status)
 
     def consensus(self) -> Consensus:
         """Raft, for who changes its members; raises NotApplied before it is there."""

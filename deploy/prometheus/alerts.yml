@@ -226,6 +226,15 @@ groups:
           action: Raise LimitNOFILE of the unit (ulimit -n), or find the client with so many connections.
           page: docs/operations.md#metrics
 
+      - alert: DiscoveryBackupFails
+        expr: discovery_backup_failing == 1 or discovery_backup_overdue_seconds > 600
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Scheduled backups on {{ $labels.instance }} are failing or overdue"
+          action: Check the node's log, its quorum, and the free space and permissions of its backup directory.
+          page: docs/recovery.md#have-a-backup
+
       - alert: DiscoveryHttpFails
         expr: |
           sum by (job, instance) (rate(discovery_http_requests_total{route!="readyz", status=~"5.."}[5m]))

@@ -15,6 +15,7 @@ import msgspec
 
 BEHIND_MAX: Final = 1_000  # entries of the log; those of a moment are in flight
 CLOCK_S_MAX: Final = 5.0  # HTTP tells whole seconds, and an answer takes its time
+BACKUP_OVERDUE_S_MAX: Final = 600.0
 STARTS_MAX: Final = 3  # an upgrade makes two
 SYNC_S_MAX: Final = 0.1
 SYNCS_MIN: Final = 50  # one slow sync among the first few says nothing of a disk
@@ -131,6 +132,8 @@ def _count(number: int, what: str) -> str:
 
 def _unfounded(view: View) -> Finding:
     """Before it began nothing else is wrong with a cluster; to a node that was emptied it looks like that too."""
+    if reason := next((text for node in view.answering for name, text in node.missing if name == "bootstrap"), ""):
+        return Finding("problem", "", f"is not founded yet: {reason}", "see docs/recovery.md, All are lost")
     away = ", ".join(str(member["id"]) for member in view.members if not member["alive"])
     way = "start them, with the same peers everywhere (docs/recovery.md, The peer list is wrong)"
     wiped = "if there is a cluster already, add this node to it: discovery members add"
@@ -277,6 +280,16 @@ def _processes(view: View) -> Iterator[Finding]:
                 yield Finding("advice", node.id, what, "its log says what ended it; SIGKILL: often a want of memory")
 
 
+def _backups(view: View) -> Iterator[Finding]:
+    remedy = "check its log and its backup directory; docs/recovery.md, Have a backup"
+    for node in view.answering:
+        overdue_s = max(node.values("backup_overdue_seconds"), default=0.0)
+        if any(node.values("backup_failing")):
+            yield Finding("problem", node.id, "failed its last scheduled backup", remedy)
+        elif overdue_s > BACKUP_OVERDUE_S_MAX:
+            yield Finding("problem", node.id, f"has a backup that is {overdue_s / 60:.0f} minutes overdue", remedy)
+
+
 def _clocks(view: View) -> Iterator[Finding]:
     clocks = {node.id: node.clock_s for node in view.answering if node.clock_s is not None}
     middle = median_low(clocks.values()) if len(clocks) > 1 else 0.0
@@ -361,5 +374,5 @@ def _forwarding(view: View) -> Iterator[Finding]:
 
 RULES: Final[tuple[Callable[[View], Iterator[Finding]], ...]] = (
     _leader, _away, _strangers, _not_ready, _disks, _stale, _refused, _certificates, _processes, _size,
-    _behind, _clocks, _quotas, _services, _forwarding, _versions,
+    _behind, _backups, _clocks, _quotas, _services, _forwarding, _versions,
 )  # fmt: skip

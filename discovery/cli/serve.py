@@ -24,6 +24,10 @@ The first of three nodes; the other two likewise, with the same list of peers:
       --dns 10.0.0.1:53
 
 \b
+A new cluster from a backup, with hourly backups from then on (docs/recovery.md):
+  discovery serve --restore last.snapshot --backup-dir /var/backups/discovery
+
+\b
 Defaults < file (--config) < environment < flag. --dns-workers is the key dns.workers
 of the file and the variable DISCOVERY_DNS_WORKERS; lists by comma in variables.
 Prints `ready id=… http=… dns=… raft=…` once it serves. SIGTERM drains and ends it."""

@@ -14,6 +14,7 @@ from typing import IO, Any, Final
 import click
 import msgspec
 
+from discovery.backup_file import BLOCK_BYTES, publish, read_blocks
 from discovery.cli import client, options, output
 from discovery.cli.client import Answer, Client, Unreachable
 from discovery.errors import CorruptData
@@ -21,7 +22,6 @@ from discovery.store import backup
 from discovery.store.backup import Header
 
 PATH: Final = client.API + "snapshot"
-BLOCK_BYTES: Final = 256 * 1024
 
 file_argument = click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 
@@ -62,7 +62,7 @@ def save(file: Path, stale: bool, as_json: bool, servers: list[str], token: str,
                 answer = node.send("GET", client.with_query(PATH, query), take=take)
             output.checked(answer)
             with _local(file):
-                _publish(Path(part.name), file)
+                publish(Path(part.name), file)
     except (Unreachable, LocalError, CorruptData) as problem:
         output.fail(str(problem))
     _show(file, taken[0], as_json)
@@ -98,15 +98,6 @@ def _write(part: IO[bytes], file: Path, response: http.client.HTTPResponse) -> H
         part.flush()
         os.fsync(part.fileno())
     return header
-
-
-def _publish(part: Path, file: Path) -> None:
-    part.rename(file)
-    descriptor = os.open(file.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 @contextlib.contextmanager
@@ -160,8 +151,8 @@ def _checked(file: Path) -> Header:
     """The header of a file that was read whole, or the end of the program."""
     reader = backup.Reader()
     try:
-        with _local(file), file.open("rb") as source:
-            while data := source.read(BLOCK_BYTES):
+        with _local(file):
+            for data in read_blocks(file):
                 reader.push(data)
         return reader.finish()
     except (LocalError, CorruptData) as problem:

@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from email.utils import parsedate_to_datetime
 from typing import Any, Final
 
@@ -142,6 +143,7 @@ def _told(view: View, found: Sequence[Finding]) -> dict[str, Any]:
         "findings": [msgspec.structs.asdict(one) for one in found],
         "ready": not (own.missing or own.error),
         "missing": [{"field": name, "rule": detail} for name, detail in own.missing],
+        "backup_age_seconds": _backup_ages(view),
         **view.cluster,
     }
 
@@ -149,11 +151,21 @@ def _told(view: View, found: Sequence[Finding]) -> dict[str, Any]:
 def _shown(view: View, found: Sequence[Finding]) -> str:
     cluster = view.cluster
     pairs = [(name, cluster[name]) for name in ("node", "leader", "term", "revision", "history")]
-    pairs += [("level", cluster.get("level"))]
+    pairs += [("level", cluster.get("level")), ("backup", _newest_backup(view))]
     parts = [output.fields(pairs), output.table(HEADINGS, [_row(view, node) for node in view.nodes])]
     if found:
         parts.append("\n".join(map(_lines, found)))
     return "\n\n".join([*parts, verdict(view, found)])
+
+
+def _backup_ages(view: View) -> dict[str, int]:
+    return {node.id: round(age_s) for node in view.nodes for age_s in node.values("backup_age_seconds")}
+
+
+def _newest_backup(view: View) -> str | None:
+    ages = _backup_ages(view)
+    node = min(ages, key=ages.__getitem__, default=None)
+    return None if node is None else f"{timedelta(seconds=ages[node])} ago on {node}"
 
 
 HEADINGS: Final = ("NODE", "ROLE", "READY", "REVISION", "VERSION", "API")

@@ -109,6 +109,11 @@ class Store:
         return self._tables.history
 
     @property
+    def restored(self) -> bool:
+        """Whether the history started with a restore."""
+        return self._tables.base > 0
+
+    @property
     def revision(self) -> int:
         """Number of commands that changed something followers see."""
         return self._tables.revision

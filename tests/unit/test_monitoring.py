@@ -50,6 +50,8 @@ HEALTHY: Final = {
     'discovery_dns_responses_total{rcode="NOERROR",worker="0"}': "0+6000x30",
     SERVFAIL: "0+6x30",
     "discovery_dns_errors_total": "0x30",
+    "discovery_backup_failing": "0x30",
+    "discovery_backup_overdue_seconds": "0x30",
     UPSTREAM: "1x30",
     'discovery_process_starts_total{process="dns-0"}': "1x30",
     'discovery_http_requests_total{route="instance",method="PUT",status="200"}': "0+600x30",
@@ -70,6 +72,8 @@ def on(nodes: Iterable[str], series: Mapping[str, str]) -> dict[str, Mapping[str
 CASES: Final[dict[str, tuple[dict[str, Mapping[str, str]], set[str]]]] = {
     "healthy": ({}, set()),
     "no leader": (on(NODES, {"discovery_raft_leader_known": "0x30"}), {"NoLeader"}),
+    "backup fails": ({"n2": {"discovery_backup_failing": "1x30"}}, {"BackupFails"}),
+    "backup hangs": ({"n2": {"discovery_backup_overdue_seconds": "600+60x30"}}, {"BackupFails"}),
     "one knows none": ({"n2": {"discovery_raft_leader_known": "0x30"}}, {"NodeWithoutLeader"}),
     "one is gone": (
         on(("n1", "n2"), {'discovery_raft_member_alive{member="n3"}': "0x30"}) | {"n3": GONE},

@@ -1,0 +1,43 @@
+"""The choice of a new cluster's first state, and the verification of a backup file."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from discovery.bootstrap import Offer, choose_source, verify
+from discovery.command import Meta, Put, encode
+from discovery.errors import ConfigError, NotApplied
+from discovery.store import Store, backup
+
+OFFERS = st.sampled_from([Offer(), Offer(True), Offer(True, "a"), Offer(True, "b")])
+
+
+@given(st.dictionaries(st.sampled_from(["n1", "n2", "n3"]), OFFERS))
+def test_cluster_starts_empty_only_if_no_member_has_a_backup(offers):
+    backups = {offer.backup for offer in offers.values() if offer.pending}
+    if not backups:
+        assert choose_source(offers) is None
+    elif backups in ({"a"}, {"b"}):
+        assert offers[choose_source(offers)].pending
+        assert choose_source(offers) == choose_source(dict(reversed(offers.items())))
+    else:
+        with pytest.raises(NotApplied):
+            choose_source(offers)
+
+
+@pytest.mark.parametrize(("name", "message"), [("missing", "No such file"), (".", "not a regular file")])
+def test_unreadable_backup_is_refused(tmp_path, name, message):
+    with pytest.raises(ConfigError, match=message):
+        verify(tmp_path / name)
+
+
+def test_inconsistent_backup_is_refused_despite_a_valid_checksum(tmp_path):
+    store, file = Store(), tmp_path / "backup"
+    store.apply(encode(Put("k", b"v")), Meta(1, 1, 1))
+    header = backup.header(store.snapshot(), version="1", node="n1", zone="z", time_ms=1)
+    file.write_bytes(b"".join(backup.write(store.snapshot(), msgspec.structs.replace(header, revision=0))))
+    with pytest.raises(ConfigError, match="contradicts itself"):
+        verify(file)
