@@ -130,10 +130,8 @@ class Bootstrap:
             except RegistryError as error:
                 registry.bootstrap_status = error.detail
                 await asyncio.sleep(BAD_FILE_RETRY_S if isinstance(error, ConfigError) else RETRY_S)
-        if self._header is None:
-            logger.info("ignoring --restore %s: the cluster already has a state", self._file)
-        elif not registry.store.restored:
-            logger.warning("did not restore %s: this node joined a cluster that already has a state", self._file)
+        if self._header is None or not registry.store.restored:
+            logger.warning("ignoring --restore %s: the cluster already has a state", self._file)
         with contextlib.suppress(OSError):  # a leftover marker has no effect once there is a history
             self._marker.unlink()
 

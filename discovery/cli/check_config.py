@@ -19,6 +19,7 @@ from discovery.cli.serve import serve
 from discovery.config import examine
 from discovery.config_rules import advertised_host
 from discovery.config_schema import OPTIONS, Config, Settings, value_of
+from discovery.errors import ConfigError
 
 EPILOG: Final = """\b
 Before a restart:
@@ -35,7 +36,7 @@ ALIKE: Final = 0.85
 def _check(as_json: bool, config: Path | None, **flags: Any) -> None:
     """Say what the configuration comes to, where each value is from, and all that is wrong with it."""
     found, settings = examine(config, os.environ, flags)
-    faults = [fault.detail for fault in settings.faults] + list(_of_directory(found))
+    faults = [fault.detail for fault in settings.faults] + [*_of_directory(found), *_of_backup(found)]
     notes = [*_misspelt(os.environ), *_certificates(found)]
     if as_json:
         values = {key: {"value": value, "from": origin} for key, value, origin in _values(found, settings)}
@@ -81,6 +82,20 @@ def _of_directory(config: Config) -> Iterator[str]:
     for key, given, held in pairs:
         if given != held:
             yield f"{config.data_dir}: {key}: belongs to {key} {held}; give that, or another data_dir (got {given!r})"
+
+
+def _of_backup(config: Config) -> Iterator[str]:
+    """Verify the file of ``--restore``, unless the data directory belongs to a cluster and the file is ignored."""
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+        if msgspec.json.decode((Path(config.data_dir) / "identity.json").read_bytes())["cluster"]:
+            return
+    if config.restore:
+        from discovery.bootstrap import verify  # slow to import
+
+        try:
+            verify(Path(config.restore))
+        except ConfigError as error:
+            yield error.detail
 
 
 def _misspelt(env: Mapping[str, str]) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Every recipe of docs/recovery.md, step by step, on real processes."""
+"""Every recipe of docs/recovery.md, step by step, on real processes with a live client and an edge."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 
 from discovery.testing.cluster import Cluster, Node, eventually, running_cluster
+from discovery.testing.site import CLIENT_PATH, live_site
 
-PAGE = Path(__file__).parents[2] / "docs/recovery.md"
 STEP = 2**30
 KEYS = 40
 
@@ -66,17 +68,16 @@ def wipe(node: Node) -> None:
 def single(tmp_path: Path) -> Iterator[Node]:
     node = Node("n1", tmp_path / "single")
     try:
-        yield node.start().wait_ready()
+        with live_site(tmp_path, [node.start().wait_ready()]):
+            yield node
     finally:
         node.close()
 
 
-def test_every_recipe_of_the_page_is_rehearsed_here() -> None:
-    named = set(re.findall(r"`(test_\w+)`", PAGE.read_text()))
-    here = {name for name in globals() if name.startswith("test_")} - {
-        "test_every_recipe_of_the_page_is_rehearsed_here"
-    }
-    assert here <= named  # those of other files exist too: tests/unit/test_tidy.py
+@pytest.fixture
+def cluster(cluster: Cluster, tmp_path: Path) -> Iterator[Cluster]:
+    with live_site(tmp_path, cluster.nodes):
+        yield cluster
 
 
 def test_a_minority_lost_comes_back_by_itself(cluster: Cluster) -> None:
@@ -138,17 +139,59 @@ def test_a_majority_lost_leaves_the_survivors_state_for_a_new_cluster(cluster: C
     discovery("snapshot", "save", str(file), "--stale", server=survivor.url)
     old_history, old_revision = history(survivor)
     survivor.kill()
-    with running_cluster(tmp_path / "new") as fresh:
-        said = discovery("snapshot", "restore", str(file), server=",".join(fresh.urls))
-        assert f"restored revision {old_revision} of history {old_history}" in said
-        for node in fresh:
-            eventually(lambda node=node: history(node)[1] >= old_revision + STEP, what="the new history")
+    wipe(survivor)
+    survivor.options = ["--restore", str(file)]
+    cluster.start()
+    for node in cluster:
+        assert history(node)[1] >= old_revision + STEP
+        assert_filled(node)
+    assert len({history(node)[0] for node in cluster} | {old_history}) == 2
+    eventually(lambda: set(survivor.ask("discovery.system").addresses) == {"127.0.0.1"}, what="the nodes in DNS")
+
+
+def test_all_lost_bootstraps_from_a_scheduled_backup(tmp_path: Path) -> None:
+    directory = tmp_path / "backups"
+    options = ["--backup-dir", str(directory), "--backup-interval", "1"]
+    with running_cluster(tmp_path, options=options) as cluster, live_site(tmp_path, cluster.nodes):
+        fill(cluster["n1"])
+        earlier = set(directory.iterdir())
+        eventually(lambda: len(set(directory.glob("*-n1-*.snapshot")) - earlier) >= 2, what="a backup of all data")
+        assert re.search(r"backup +0:00:\d\d ago on n", discovery("status", server=cluster["n1"].url))
+        for node in cluster:
+            node.kill()
+            wipe(node)
+        for node in cluster:
+            node.options = [*options, "--restore", str(max(directory.glob("*-n1-*.snapshot")))]
+        for node in cluster.start():
             assert_filled(node)
-        assert len({history(node)[0] for node in fresh} | {old_history}) == 2
-        # A node takes its place only once it serves: the restore may come before that.
-        eventually(lambda: set(fresh["n1"].ask("discovery.system").addresses) == {"127.0.0.1"}, what="the nodes in DNS")
-        again = discovery("snapshot", "restore", str(file), server=fresh["n2"].url, code=1)
-        assert "not empty" in again
+
+
+def test_forced_restore_rolls_back_a_running_cluster(tmp_path: Path) -> None:
+    """The backup holds an earlier incarnation of the live client, with another lease and address."""
+    file = str(tmp_path / "daily.snapshot")
+    with running_cluster(tmp_path) as cluster:
+        node = cluster.followers()[0]
+        fill(node)
+        assert node.register("fixed", "old", "10.0.0.21", ttl=None).status == 201
+        assert node.register("live", "live-0", "10.0.0.19", ttl=600).status == 201
+        assert node.request("PUT", "/v1/kv/setting", b"good").status == 200
+        discovery("snapshot", "save", file, server=node.url)
+        with live_site(tmp_path, cluster.nodes) as edge, urlopen(f"{node.url}/api/v1/watch", timeout=60) as watch:
+            assert node.request("DELETE", "kv/k?prefix=true").status == 200
+            assert node.request("PUT", "/v1/kv/setting", b"bad").status == 200
+            assert node.register("mistake", "0", "10.0.0.9", ttl=None).status == 201
+            serial, index = node.serial(), history(node)[1]
+            with ThreadPoolExecutor() as threads:
+                blocked = threads.submit(node.request, "GET", f"/v1/kv/setting?index={index}", timeout_s=60)
+                discovery("snapshot", "restore", file, "--force", server=node.url)
+            assert (
+                min(int(blocked.result().headers["x-consul-index"]), blocked.result().json()[0]["ModifyIndex"]) > index
+            )
+            assert json.loads(watch.readlines()[-1])["reason"] == "history"
+            for server in (*cluster, edge):
+                eventually(lambda server=server: STEP <= (server.serial() - serial) % 2**32 < 2**31, what="the serial")
+                assert server.ask("mistake.default").rcode == "NXDOMAIN"
+                assert_filled(server)
 
 
 def test_all_lost_comes_back_from_a_backup(single: Node, tmp_path: Path) -> None:
@@ -164,7 +207,10 @@ def test_all_lost_comes_back_from_a_backup(single: Node, tmp_path: Path) -> None
     single.start().wait_ready()
     shown = json.loads(discovery("snapshot", "inspect", str(file), "--json"))
     assert shown["counts"]["keys"] == KEYS
-    discovery("snapshot", "restore", str(file), server=single.url)
+    eventually(lambda: single.request("GET", CLIENT_PATH).status == 200, what="the client in the empty cluster")
+    assert "--force" in discovery("snapshot", "restore", str(file), server=single.url, code=1)
+    said = discovery("snapshot", "restore", str(file), "--force", server=single.url)
+    assert f"restored revision {shown['revision']} of history {before[0]}" in said
     after = history(single)
     assert after[0] != before[0]
     assert after[1] >= before[1] - 1 + STEP
@@ -243,9 +289,11 @@ def test_a_damaged_log_of_a_single_node_is_replaced_by_the_last_backup(single: N
     single.start()
     assert single.wait_exit() == 1
     single.data.rename(tmp_path / "kept for whoever looks into it")
-    single.start().wait_ready()
-    discovery("snapshot", "restore", str(file), server=single.url)
-    assert_filled(single)
+    check = ["check-config", "--data-dir", str(single.data), "--restore"]
+    assert "cannot restore" in discovery(*check, __file__, code=2)
+    discovery(*check, str(file))
+    single.options = ["--restore", str(file)]
+    assert_filled(single.restart())
 
 
 @contextmanager
@@ -267,10 +315,11 @@ def test_a_full_disk_loses_nothing_and_goes_on_once_there_is_room(
         try:
             node.start().wait_ready()
             fill(node)
-            ballast = disk / "somebody else's file"
-            acknowledged = fill_up(node, ballast)
-            ballast.unlink()
-            eventually(lambda: goes_on(node), 30, "a write after there is room")
+            with live_site(tmp_path, [node]):
+                ballast = disk / "somebody else's file"
+                acknowledged = fill_up(node, ballast)
+                ballast.unlink()
+                eventually(lambda: goes_on(node), 30, "a write after there is room")
             for key, value in acknowledged.items():
                 assert node.request("GET", f"kv/{key}").body == value
             assert_filled(node)

@@ -24,6 +24,7 @@ def shown(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
     files = Authority(folder / "tls").files("n1")
     options = [*certificates.options(files), "--http-cert", files.cert, "--http-key", files.key]
     options += ["--dns-tls", f"{HOST}:0", "--dns-https", f"{HOST}:0", "--xds", f"{HOST}:0"]
+    options += ["--backup-dir", str(folder / "backups")]
     node = Node("n1", folder, options=[*options, "--dns-forward", f"{HOST}:{free_port()}"])
     trust = ssl.create_default_context(cafile=files.ca)
     trust.check_hostname = False  # it is for n1
@@ -33,7 +34,7 @@ def shown(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
             text = answer.read().decode()
         found = dict(re.findall(r"^# TYPE (\w+) (\w+)$", text, re.M))
         told = {"discovery_dns_upstream_up", "discovery_dns_responses_total"}  # a worker tells once a second
-        return found if told <= found.keys() else {}
+        return found if told | {"discovery_backup_age_seconds"} <= found.keys() else {}
 
     try:
         node.start().wait_ready()
