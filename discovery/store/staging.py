@@ -46,6 +46,7 @@ class Checked(Loader):
     def __init__(self) -> None:
         super().__init__()
         self.newest = 0
+        self.check_ttl = validate.stored_ttl
         self._section = 0
         self._bare: dict[tuple[str, ...], None] = {}
 
@@ -90,7 +91,7 @@ class Checked(Loader):
         held = self.tables.leases.held
         count = len(held) + len(rows)
         for number, ttl_ms, *_ in rows:
-            _keep(validate.lease_id(number, "id") + validate.ttl(ttl_ms))
+            _keep(validate.lease_id(number, "id") + self.check_ttl(ttl_ms))
         super()._leases([(number, ttl_ms, version, None, own) for number, ttl_ms, version, _, own in rows])
         _once("lease", len(held), count)
 
@@ -200,6 +201,7 @@ def _loaded(staged: Staged) -> Checked | Failure:
 
 
 def _add(loaded: Checked, part: bytes, *, bounded: bool = False) -> Failure | None:
+    loaded.check_ttl = validate.ttl if bounded else validate.stored_ttl
     try:
         loaded.add(part)
         if bounded:
