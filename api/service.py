@@ -8,7 +8,7 @@ from typing import Final
 from aiohttp import web
 
 from discovery import limits
-from discovery.api import codec, spec, view
+from discovery.api import codec, spec, topic, view
 from discovery.api.answers import Namespaces, ServiceCount
 from discovery.api.call import Call
 from discovery.api.paging import cut, in_slices, names_after, only, page_of
@@ -16,6 +16,7 @@ from discovery.command import DeleteService, SetService
 from discovery.errors import NotFound
 from discovery.model import Service
 from discovery.store import Store
+from discovery.topics import index_of
 
 _WHOLE: Final = str
 
@@ -42,7 +43,7 @@ async def list_services(call: Call) -> web.StreamResponse:
     namespace = spec.label("namespace", call.parameters["namespace"])
     store = call.store
     page = page_of(call)
-    index, revision = store.index_of_namespace(namespace), store.revision
+    index, revision = index_of(store, topic.services(call)), store.revision
     there = only(names_after(store.services(namespace), page.after), lambda name: call.sees(namespace, name))
     names, following = await cut(there, page.limit, _WHOLE)
     shown = [_counted(store, namespace, name) async for name in in_slices(names)]

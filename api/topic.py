@@ -56,7 +56,8 @@ def lease(call: Call) -> Topic:
 def services(call: Call) -> Topic:
     """A page of the services of a namespace."""
     page_of(call)
-    return topics.namespace(spec.label("namespace", call.parameters["namespace"]))
+    namespace = spec.label("namespace", call.parameters["namespace"])
+    return topics.namespace(namespace) if call.access.within("read", namespace) else topics.NOTHING
 
 
 def service(call: Call) -> Topic:

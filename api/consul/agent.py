@@ -65,7 +65,7 @@ async def services(ask: Ask) -> web.Response:
 
 async def service(ask: Ask) -> web.Response:
     """``GET /v1/agent/service/{id}``; with ``?hash=``, the ``ContentHash`` that a client knows, once it is another."""
-    about = about_service(_service(ask).name)
+    about = about_service(ask, _service(ask).name)
     await ask.wait(*about)
 
     def look() -> tuple[str, dict[str, Any]]:
@@ -244,7 +244,7 @@ def _health(ask: Ask, directory: Directory, entry: Entry, status: Status) -> web
         "Service": shown_service(entry),
         "Checks": [shown_check(one, tags) for one in directory.checks_of(entry)],
     }
-    return ask.read(shown, *about_service(entry.name), status=_CODES[status])
+    return ask.read(shown, *about_service(ask, entry.name), status=_CODES[status])
 
 
 async def health_by_name(ask: Ask) -> web.Response:
@@ -252,7 +252,7 @@ async def health_by_name(ask: Ask) -> web.Response:
     await ask.admit()
     directory = Directory.of(ask)
     name = ask.call.parameters["name"]
-    index = ask.index(*about_service(name))
+    index = ask.index(*about_service(ask, name))
     shown: list[dict[str, Any]] = [
         {"AggregatedStatus": directory.status_of(entry), "Service": shown_service(entry),
          "Checks": [shown_check(one, entry.tags) for one in directory.checks_of(entry)]}

@@ -76,7 +76,7 @@ async def services(ask: Ask) -> web.Response:
 async def service(ask: Ask) -> web.Response:
     """``GET /v1/catalog/service/{name}``."""
     name = ask.call.parameters["name"]
-    about = about_service(name)
+    about = about_service(ask, name)
     await ask.wait(*about)
     wanted = parse(ask.text("filter"), CATALOG)
     found = entries(Directory.of(ask), name)

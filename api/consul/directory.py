@@ -23,6 +23,7 @@ from discovery.api.consul.records import (
     decode,
     encode,
     read,
+    service_at,
     worst,
 )
 from discovery.config_rules import split_address
@@ -128,11 +129,6 @@ class Directory:
         all_seen = call.access is rights.FULL
         return cls(call.store, call.registry.status().members, own_address(ask), None if all_seen else sees)
 
-    @classmethod
-    def whole(cls, ask: Ask) -> Directory:
-        """All there is, for who writes: what he does is judged by itself."""
-        return cls(ask.call.store, ask.call.registry.status().members, own_address(ask))
-
     # Nodes
 
     def agent(self) -> NodeRecord:
@@ -175,11 +171,7 @@ class Directory:
 
     def record(self, instance_id: str, label: str) -> ServiceRecord | None:
         """What Consul's API keeps of an instance of the service ``label``."""
-        found = self._store.key(names.key(names.SERVICES, label, instance_id))
-        record = None if found is None else decode(found.value, ServiceRecord)
-        if record is None or (record.label, names.instance_id(record.node, record.id)) != (label, instance_id):
-            return None
-        return record
+        return service_at(label, instance_id, self._store.key(names.key(names.SERVICES, label, instance_id)))
 
     def find(self, node: str, id: str) -> ServiceRecord | None:
         """A service that was registered by Consul's API, by its id on its node."""
@@ -304,9 +296,11 @@ def text(value: bytes) -> str:
     return value.decode("utf-8", "replace")
 
 
-def about_service(name: str) -> tuple[Topic, ...]:
+def about_service(ask: Ask, name: str) -> tuple[Topic, ...]:
     """What moves the answer about one service: its instances, its checks, and nodes with theirs."""
     label = names.label(name)
+    if not ask.call.sees(names.NAMESPACE, label):
+        return (topics.NOTHING,)
     below = (names.key(prefix, label) + "/" for prefix in (names.SERVICES, names.CHECKS))
     nodes = names.key(names.CHECKS, "") + "/"
     return topics.service(names.NAMESPACE, label), *map(topics.prefix, (*below, nodes, names.NODES))

@@ -31,7 +31,7 @@ ANY: Final = "any"
 async def service(ask: Ask) -> web.Response:
     """``GET /v1/health/service/{name}``; ``?passing`` only those whose every check passes."""
     name = ask.call.parameters["name"]
-    about = about_service(name)
+    about = about_service(ask, name)
     await ask.wait(*about)
     wanted, passing = parse(ask.text("filter"), HEALTH), ask.flag("passing")
     directory = Directory.of(ask)
@@ -55,7 +55,7 @@ def shown_instance(directory: Directory, entry: Entry) -> dict[str, Any]:
 async def checks(ask: Ask) -> web.Response:
     """``GET /v1/health/checks/{name}``: the checks of a service."""
     name = ask.call.parameters["name"]
-    about = about_service(name)
+    about = about_service(ask, name)
     await ask.wait(*about)
     directory = Directory.of(ask)
     found = (

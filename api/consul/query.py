@@ -169,7 +169,7 @@ async def execute(ask: Ask) -> web.Response:
         refuse("Query not found", 404)
     head = {"Service": query.service, "DNS": definition(query)["DNS"], "Datacenter": DATACENTER, "Failovers": 0}
     nodes = _results(query, Directory.of(ask), limit)
-    return await ask.read_list(nodes, *about_service(query.service), within=(head, "Nodes"))
+    return await ask.read_list(nodes, *about_service(ask, query.service), within=(head, "Nodes"))
 
 
 def _results(query: QueryRecord, directory: Directory, limit: int | None) -> Iterator[dict[str, Any] | None]:

@@ -10,6 +10,11 @@ PATHS = [
     "/api/v1/events?namespace=default&service={}",
     "/api/v1/events?namespace={}",
     "/api/v1/sd/prometheus?namespace=default&service={}",
+    "/api/v1/namespaces/{}/services",
+    "/v1/health/service/{}",
+    "/v1/health/checks/{}",
+    "/v1/catalog/service/{}",
+    "/v1/agent/health/service/name/{}",
 ]
 
 
