@@ -22,6 +22,7 @@ from weakref import WeakKeyDictionary
 from discovery import limits
 
 WAKES: Final = 64  # per turn; those that find the time used up keep their place
+REST_TURNS: Final = 8  # without reads after the budget was used up; nearly free when there is nothing else to do
 
 
 class Ticket(NamedTuple):
@@ -79,7 +80,19 @@ class Budget:
     def _schedule(self) -> None:
         if not self._scheduled:
             self._scheduled = True
-            asyncio.get_running_loop().call_soon(self._next_turn)
+            asyncio.get_running_loop().call_soon(self._end_turn)
+
+    def _end_turn(self) -> None:
+        now = self.now()
+        used_up = self._deadline is not None and now >= self._deadline
+        self._rest(REST_TURNS if used_up else 0, now + limits.READ_TURN_S_MAX)
+
+    def _rest(self, turns: int, end: float) -> None:
+        """Keep reads paused for a few short turns: a heartbeat needs several, and each accepts few connections."""
+        if turns and self.now() < end:
+            asyncio.get_running_loop().call_soon(self._rest, turns - 1, end)
+        else:
+            self._next_turn()
 
     def _next_turn(self) -> None:
         self._scheduled = False

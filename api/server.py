@@ -27,6 +27,7 @@ from aiohttp.http_exceptions import LineTooLong
 from aiohttp.web_protocol import RequestHandler, RequestPayloadError
 
 from discovery import limits
+from discovery.api.arrivals import READ_PREFIXES, Arrivals
 from discovery.api.kept import Handler, Kept
 from discovery.api.problem import BadRequest, HeadersTooLarge, RequestTimeout, unexpected
 from discovery.errors import Overloaded, RegistryError
@@ -93,6 +94,18 @@ class Connection(Kept):
         self.server.admit(self)
 
     def data_received(self, data: bytes) -> None:
+        """Parse ``data``, unless it belongs to a read that has to wait for a later turn."""
+        if self.is_held() or (data.startswith(READ_PREFIXES) and self.transport is not None and self.waits()):
+            self.server.arrivals.feed(self.parse, data)
+        else:
+            self.parse(data)
+
+    def is_held(self) -> bool:
+        """Return whether a read has arrived that is not parsed yet."""
+        held = self.server.arrivals.held
+        return bool(held) and self.parse in held
+
+    def parse(self, data: bytes) -> None:
         """Feed the parser, and watch how long and how large a head grows."""
         if self.transport is None:
             return  # lingering
@@ -155,7 +168,7 @@ class Connection(Kept):
 
     def waits(self) -> bool:
         """Whether no request is being answered."""
-        return self._current_request is None and not self._messages
+        return self._current_request is None and not self._messages and not self.is_held()
 
     def is_stalled(self) -> bool:
         """Return whether the client has stopped reading its response."""
@@ -243,6 +256,7 @@ class Server(web.Server):
         )
         self.pages: Final = pages
         self.clock = 0.0
+        self.arrivals: Final = Arrivals()
         self.opening: Final[dict[Connection, float]] = {}  # connections without a whole head, oldest first
         self.receiving: Final[dict[Connection, tuple[float, asyncio.Timeout]]] = {}  # bodies under way, oldest first
         self.lingering: Final[dict[Connection, tuple[float, asyncio.Transport]]] = {}  # rejected, oldest first
@@ -323,7 +337,7 @@ class Server(web.Server):
 
     def _close_waiting(self, candidates: dict[Connection, None]) -> bool:
         """Reject a queued read, else close the oldest with an incomplete head, then body, else an idle one."""
-        if (reader := next((one for one in reversed(candidates) if one.queued), None)) is not None:
+        if (reader := next((one for one in reversed(candidates) if one.queued or one.is_held()), None)) is not None:
             self.refused += 1
             reader.refuse(Overloaded("too many connections are waiting for reads; retry later or use another node"))
             return True
@@ -370,6 +384,7 @@ class Server(web.Server):
         """Count a connection off; once is enough."""
         self.opening.pop(connection, None)
         self.receiving.pop(connection, None)
+        self.arrivals.held.pop(connection.parse, None)
         self.took(connection)
         mine = self.peers.get(connection.peer)
         if mine is None or connection not in mine:

@@ -105,10 +105,6 @@ class Watcher:
         if self._woken is not None and not self._woken.done():
             self._woken.set_result(None)
 
-    async def _pause(self) -> None:
-        """Wait for the read budget. Edges have their own lane, so that they never queue behind other watchers."""
-        await budget.turn("feed" if self.channel.style.feed else "watch")
-
     async def _room(self) -> None:
         """Return when the connection takes more, or it ended."""
         while self.full and not self.ended:
@@ -183,7 +179,8 @@ class Watcher:
             self.revision = revision
 
     async def _all(self, pieces: Iterator[Piece | None]) -> None:
-        """Write pieces as they are taken; other work gets its turn between them."""
+        """Write pieces as they are taken, within the read budget, which has a lane for each topic."""
+        budget.take_ticket(" ".join(self.channel.topic))
         for piece in pieces:
             if piece is not None:
                 self._write(piece)
@@ -191,7 +188,7 @@ class Watcher:
                     await self._room()
             if self.ended:
                 return
-            await self._pause()
+            await budget.checkpoint()
 
     async def _catch_up(self) -> None:
         """Write what the change log has after the revision reached, until nothing is missing any more."""
@@ -212,8 +209,9 @@ class Watcher:
 
     async def _missed(self, groups: list[Group]) -> None:
         channel = self.channel
-        await self._all(self._hub.pieces(channel.topic, groups, channel.style))
-        await self._pause()
+        await budget.checkpoint()
+        if not self.ended:
+            await self._all(self._hub.pieces(channel.topic, groups, channel.style))
         if not self.ended:
             self.revision = groups[-1].revision
 

@@ -180,6 +180,7 @@ WATCH_STALL_S_MAX: Final = 30.0  # without reading; then a watch is cut off
 WATCH_STATE_STALL_S_MAX: Final = 5.0  # the same while it has one of these places and others wait for one
 WATCH_PROGRESS_S: Final = 15.0  # of quiet, then the revision is told
 READ_TURN_S_MAX: Final = 0.003  # for all reads together, in one turn of the event loop
+READ_ARRIVALS_MAX: Final = 32  # read requests parsed in one turn
 READ_QUEUE_S_MAX: Final = 5.0  # a read that cannot start within this time is rejected
 READ_BODIES_BYTES_MAX: Final = 128 * 1024 * 1024  # of large responses being sent; equal bodies count once
 READ_STALL_S_MAX: Final = 2.0  # without progress; then a client may be disconnected to free that space

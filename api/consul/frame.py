@@ -182,8 +182,7 @@ class Ask:
             return None
         query = ((name, *values) for name, values in self._values.items() if name not in _OF_THE_WAIT)
         address = request.transport.get_extra_info("sockname")
-        blocking = bool(self.text("index").strip("0"))  # changes the default consistency of keys and sessions
-        return ("consul", request.raw_path.partition("?")[0], *sorted(query), blocking, str(address), self.call.access)
+        return ("consul", request.raw_path.partition("?")[0], *sorted(query), str(address), self.call.access)
 
     def index(self, *about: Topic) -> int:
         """The index of what was read: never 0, and within a history never falling."""

@@ -146,6 +146,32 @@ async def test_work_per_turn_does_not_grow_with_distinct_reads(client: Any, web:
     assert 0 < max(calls.values()) <= INSTANCES
 
 
+@pytest.mark.parametrize("path", [NATIVE, HEALTH, ENVOY])
+async def test_burst_of_reads_is_parsed_over_several_turns(client: Any, registry: Any, connect: Any, path: str) -> None:
+    await register(registry, 0)
+    readers = await connect(client, 200)
+    with calls_per_turn("app.App._target") as calls:
+        for reader in readers:
+            reader.send(path)
+        assert {status for status, _ in await responses(readers)} == {200}
+    assert max(calls.values()) <= 64
+
+
+async def test_held_requests_keep_their_byte_order(client: Any, connect: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "READ_ARRIVALS_MAX", 1)
+    gone, *readers = await connect(client, 20)
+    for part in (b"GET /v1/status/", b"leader HTTP/1.1\r\nHost: localhost\r\n\r\n"):
+        for reader in [*readers, gone]:
+            reader.writer.write(part)
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+    gone.writer.transport.abort()
+    for reader in readers:
+        reader.send("/nowhere")
+    for expected in (200, 404):
+        assert {status for status, _ in await responses(readers)} == {expected}
+
+
 async def test_all_apis_share_one_budget(client: Any, web: None, connect: Any) -> None:
     watcher, *readers = await connect(client, 1 + len(FORMATTERS))
     with calls_per_turn(*FORMATTERS.values()) as calls:

@@ -1,0 +1,51 @@
+"""Spread a burst of read requests over several turns of the event loop.
+
+A request is parsed, routed and authorized before it reaches the read budget. For thousands that arrive together, that
+alone would stall the loop. Reads are therefore recognized by their first bytes and held back unparsed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable
+from typing import Final
+
+from discovery import limits
+
+READ_PREFIXES: Final = (b"GET /api/", b"GET /v1/", b"POST /v3/")
+HELD_BYTES: Final = 128 * 1024  # per connection; a request from Envoy has about 77 KB
+
+Parser = Callable[[bytes], None]
+
+
+class Arrivals:
+    """The unparsed reads of one server.
+
+    Attributes:
+        held: received bytes by the parser of their connection, oldest first.
+    """
+
+    def __init__(self) -> None:
+        self.held: Final[dict[Parser, bytes]] = {}
+        self._count = 0  # in this turn
+
+    def feed(self, parser: Parser, data: bytes) -> None:
+        """Pass ``data`` to ``parser``, now or in a later turn, after any bytes already held for it."""
+        if parser not in self.held and self._count < limits.READ_ARRIVALS_MAX:
+            self._parse(parser, data)
+            return
+        data = self.held[parser] = self.held.get(parser, b"") + data
+        if len(data) > HELD_BYTES:
+            self._parse(parser, self.held.pop(parser))
+
+    def _parse(self, parser: Parser, data: bytes) -> None:
+        if not self._count:
+            asyncio.get_running_loop().call_soon(self._next_turn)
+        self._count += 1
+        parser(data)
+
+    def _next_turn(self) -> None:
+        self._count = 0
+        for parser in list(itertools.islice(self.held, limits.READ_ARRIVALS_MAX)):
+            self._parse(parser, self.held.pop(parser))
