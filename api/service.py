@@ -71,6 +71,8 @@ async def put(call: Call) -> web.StreamResponse:
     """``PUT …/services/{svc}``: its settings."""
     namespace, name = _names(call)
     wanted = spec.service(namespace, name, call.body)
+    if _inside(wanted.external_name, call.app.zone) is not None:
+        await call.registry.barrier()
     _check_loop(call.store, wanted, call.app.zone)
     result = await call.write(SetService(wanted, if_revision=call.number("if_revision")))
     counts = call.store.counts(namespace, name)

@@ -26,7 +26,7 @@ from discovery.api.paging import in_slices
 from discovery.api.problem import ReadRejected
 from discovery.api.sharing import Key, Made, Told
 from discovery.api.whole import is_shared
-from discovery.command import Command, TxnDone, Written
+from discovery.command import Command, Written
 from discovery.errors import RegistryError
 from discovery.topics import Topic, index_of
 
@@ -234,12 +234,6 @@ class Ask:
     async def write(self, command: Command) -> Written:
         """Apply a command, and return when this node shows it by HTTP and DNS."""
         result = await self.call.write(command)
-        await self.call.registry.visible(result)
-        return result
-
-    async def transact(self, command: Command) -> TxnDone:
-        """Apply a transaction on keys, and return when this node shows it."""
-        result = await self.call.transact(command)
         await self.call.registry.visible(result)
         return result
 

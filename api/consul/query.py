@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Any, Final
 
 from aiohttp import web
@@ -18,8 +19,10 @@ from discovery.api.consul.catalog import entries
 from discovery.api.consul.directory import SERVERS, Directory, Entry, about_service
 from discovery.api.consul.frame import DATACENTER, Ask, duration_ms, refuse, text_of
 from discovery.api.consul.health import shown_instance
+from discovery.api.consul.key_commit import commit_keys
+from discovery.api.consul.plan import Plan
 from discovery.api.consul.records import QueryRecord, decode, encode
-from discovery.command import Compare, Delete, Put, Txn
+from discovery.command import Delete
 from discovery.store import Store
 from discovery.topics import Topic
 
@@ -103,7 +106,10 @@ def definition(query: QueryRecord) -> dict[str, Any]:
 async def create(ask: Ask) -> web.Response:
     """``POST /v1/query``."""
     ask.check_datacenter()
-    query = read(str(uuid.uuid4()), await ask.body())
+    fields, key = await ask.body(), ask.call.idempotency_key()
+    # A repeated request gets the same id, so it does not create a second query.
+    id = uuid.uuid4() if key is None else uuid.uuid5(uuid.NAMESPACE_OID, repr((ask.call.access.who, key, fields)))
+    query = read(str(id), fields)
     await _put(ask, query)
     return ask.told({"ID": query.id})
 
@@ -113,25 +119,27 @@ async def update(ask: Ask) -> web.Response:
     ask.check_datacenter()
     id = ask.call.parameters["id"]
     query = read(id, await ask.body())
-    if ask.call.store.key(_key(id)) is None:
-        refuse("Query not found", 404)
-    await _put(ask, query)
+    await _put(ask, query, must_exist=True)
     return ask.done()
 
 
-async def _put(ask: Ask, query: QueryRecord) -> None:
+async def _put(ask: Ask, query: QueryRecord, *, must_exist: bool = False) -> None:
     """Put it, if its name is not another's: of all that was seen of queries nothing may have moved meanwhile."""
+    registry = ask.call.registry
+    await registry.barrier()
     for _ in range(REPEATS_MAX):
-        store = ask.call.store
+        store, plan = registry.store, Plan(registry.store)
+        if must_exist and plan.key(_key(query.id)) is None:
+            refuse("Query not found", 404)
         known = _queries(store)
         if query.name and any(one.name == query.name and one.id != query.id for one in known):
             refuse(f"Query name {query.name!r} is taken already", 500)
         if len(known) >= limits.CONSUL_QUERIES_MAX and store.key(_key(query.id)) is None:
             refuse(f"There are {limits.CONSUL_QUERIES_MAX} prepared queries already: delete some", 500)
-        count = store.key(names.QUERY_COUNT)
-        seen = Compare(names.QUERY_COUNT, "revision", "==", 0 if count is None else count.mod_revision)
-        change = (Put(_key(query.id), encode(query)), Put(names.QUERY_COUNT, str(uuid.uuid4()).encode()))
-        if (await ask.transact(Txn((seen,), change, ()))).succeeded:
+        plan.key(names.QUERY_COUNT)
+        plan.put(_key(query.id), encode(query))
+        plan.put(names.QUERY_COUNT, str(uuid.uuid4()).encode())
+        if await commit_keys(plan, partial(registry.write, actor=ask.call.actor), registry.status().level):
             return
     refuse("Others write queries all the time; try again", 500)
 

@@ -1,0 +1,69 @@
+"""Prepared queries and service settings are refused only on current state."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+from discovery.api.consul import names
+from discovery.command import Delete
+from discovery.store import Store
+
+QUERY = {"Name": "q", "Service": {"Service": "web"}}
+
+
+@contextlib.contextmanager
+def missed(registry) -> Iterator[None]:
+    """Hide the block's writes from the node until its next read barrier."""
+    stale, current = Store.load(registry.store.snapshot().chunks()), registry.store
+    yield
+
+    async def catch_up() -> None:
+        registry.store = current
+
+    registry.store, registry.barrier = stale, catch_up
+
+
+async def test_query_created_at_another_node_can_be_updated(client, registry) -> None:
+    with missed(registry):
+        id = (await client.ask("POST", "/v1/query", QUERY)).json["ID"]
+    assert (await client.ask("PUT", f"/v1/query/{id}", QUERY)).status == 200
+
+
+async def test_query_name_freed_at_another_node_can_be_used(client, registry) -> None:
+    id = (await client.ask("POST", "/v1/query", QUERY)).json["ID"]
+    with missed(registry):
+        await client.ask("DELETE", f"/v1/query/{id}")
+    assert (await client.ask("POST", "/v1/query", QUERY)).status == 200
+
+
+async def test_query_update_does_not_undo_a_concurrent_delete(client, registry) -> None:
+    id = (await client.ask("POST", "/v1/query", QUERY)).json["ID"]
+    write = registry.write
+
+    async def delete_first(command, **options):
+        await write(Delete(names.QUERIES + id))
+        return await write(command, **options)
+
+    registry.write = delete_first
+    assert (await client.ask("PUT", f"/v1/query/{id}", QUERY)).status == 404
+    assert registry.store.keys(names.QUERIES) == []
+
+
+async def test_repeated_query_creation_returns_an_id_that_exists(client) -> None:
+    for _ in range(2):
+        answer = await client.ask("POST", "/v1/query", {**QUERY, "Name": ""}, {"Idempotency-Key": "k"})
+        assert [query["ID"] for query in (await client.ask("GET", "/v1/query")).json] == [answer.json["ID"]]
+
+
+async def test_alias_loop_is_checked_on_current_state(client, registry) -> None:
+    services = "/api/v1/namespaces/default/services"
+
+    async def alias(name: str, target: str) -> int:
+        body = {"type": "external", "external_name": f"{target}.default.svc.cluster.local"}
+        return (await client.ask("PUT", f"{services}/{name}", body)).status
+
+    assert await alias("a", "b") == 201
+    with missed(registry):
+        await client.ask("DELETE", f"{services}/a")
+    assert await alias("b", "a") == 201
