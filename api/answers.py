@@ -174,6 +174,7 @@ class Member(TypedDict):
 
     id: str
     raft: str
+    raft_mismatch: str | None
     http: str
     role: Role
     alive: bool

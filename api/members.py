@@ -25,6 +25,13 @@ async def add(call: Call) -> web.StreamResponse:
     return await _shown(call)
 
 
+async def update(call: Call) -> web.StreamResponse:
+    """``PUT /api/v1/cluster/members/{id}``: change a member's addresses."""
+    node, fields = spec.label("id", call.parameters["id"]), UPDATE.read(call.body)
+    await call.registry.consensus().admin.update(node, fields["raft"], fields.get("http", ""))
+    return await _shown(call)
+
+
 async def remove(call: Call) -> web.StreamResponse:
     """``DELETE /api/v1/cluster/members/{id}``: one that leads hands over first."""
     await call.registry.consensus().admin.remove(spec.label("id", call.parameters["id"]))
@@ -76,11 +83,10 @@ def _can_be_dialed(address: str) -> bool:
     return listen_address(address) is not None or HOST_NAME.fullmatch(parts[0]) is not None
 
 
-ADD: Final = Body(
-    {
-        "id": Field(spec.LABEL, "stable, not its address", required=True),
-        "raft": Field(described(Kind(_raft, TEXT.schema), "HOST:PORT that the other members can dial"), required=True),
-        "http": Field(described(Kind(_http, TEXT.schema), "URL of its API; it says its own once it is connected")),
-    }
-)
+_ADDRESSES: Final = {
+    "raft": Field(described(Kind(_raft, TEXT.schema), "HOST:PORT that the other members can dial"), required=True),
+    "http": Field(described(Kind(_http, TEXT.schema), "URL of its API; it says its own once it is connected")),
+}
+ADD: Final = Body({"id": Field(spec.LABEL, "stable, not its address", required=True), **_ADDRESSES})
+UPDATE: Final = Body(_ADDRESSES)
 LEAD: Final = Body({"to": Field(spec.LABEL, "id of a voter", required=True)})

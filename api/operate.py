@@ -87,6 +87,7 @@ def _member(member: MemberStatus) -> Member:
     return {
         "id": member.id,
         "raft": member.raft,
+        "raft_mismatch": member.raft_mismatch or None,
         "http": member.http,
         "role": _ROLES.get(member.role, "follower"),  # a candidate leads nobody yet
         "alive": member.alive,

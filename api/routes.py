@@ -309,7 +309,18 @@ ROUTES: Final = (
     Route(
         "member",
         "/api/v1/cluster/members/{id}",
-        {"DELETE": Endpoint(members.remove, "write", answers={204: None}, right="operate", over="all")},
+        {
+            "PUT": Endpoint(
+                members.update,
+                "write",
+                body_max=_JSON,
+                body=members.UPDATE,
+                answers={200: answers.Cluster},
+                right="operate",
+                over="all",
+            ),
+            "DELETE": Endpoint(members.remove, "write", answers={204: None}, right="operate", over="all"),
+        },
     ),
     Route(
         "leader",

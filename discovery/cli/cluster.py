@@ -22,6 +22,7 @@ LOOK_S: Final = 0.2
 Examples:
   discovery members
   discovery members add n4 --raft 10.0.0.4:8300 --http http://10.0.0.4:8500
+  discovery members update n3 --raft 10.0.1.3:8300
   discovery members remove n2
 To replace a node whose disk was lost: remove it, start it on an empty data directory
 with the same id and --peer for the others, add it.""",
@@ -29,7 +30,7 @@ with the same id and --peer for the others, add it.""",
 @options.client
 @click.pass_context
 def members(context: click.Context, /, as_json: bool, **connection: Any) -> None:
-    """List the members of the cluster; add or remove one."""
+    """List the members of the cluster; add, update or remove one."""
     if context.invoked_subcommand is None:
         _list(as_json, connection)
     else:
@@ -89,6 +90,23 @@ def remove(id: str, as_json: bool, **connection: Any) -> None:
         output.show_json({"removed": id})
     else:
         click.echo(f"{id} is no member any more")
+
+
+@members.command()
+@click.argument("id")
+@click.option("--raft", required=True, metavar="HOST:PORT", help="The Raft address that the other members dial")
+@click.option("--http", default="", metavar="URL", help="The URL of its API, used until it connects and reports one")
+@options.client
+def update(id: str, raft: str, http: str, as_json: bool, **connection: Any) -> None:
+    """Change the stored address of a member. It keeps its data and its vote.
+
+    This needs a quorum. If most nodes have moved, first restart all of them with the new --peer list.
+    """
+    body = options.ask("PUT", client.path("cluster", "members", id), {"raft": raft, "http": http}, **connection).json()
+    if as_json:
+        output.show_json({"members": body["members"]})
+    else:
+        click.echo(f"the Raft address of {id} is now {raft}")
 
 
 def _list(as_json: bool, connection: Mapping[str, Any]) -> None:

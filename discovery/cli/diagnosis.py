@@ -202,6 +202,17 @@ def _strangers(view: View) -> Iterator[Finding]:
             yield Finding("problem", node.id, "has another history than the others", way)
 
 
+def _addresses(view: View) -> Iterator[Finding]:
+    for member in view.members:
+        if advertised := member.get("raft_mismatch"):
+            what = f"advertises the Raft address {advertised}, but the cluster has stored {member['raft']}"
+            remedy = (
+                f"if it has moved: discovery members update {member['id']} --raft {advertised} (without a leader: "
+                f"docs/recovery.md, Addresses have changed); otherwise start it with --raft-advertise {member['raft']}"
+            )
+            yield Finding("problem", str(member["id"]), what, remedy)
+
+
 def _disks(view: View) -> Iterator[Finding]:
     told = {detail for node in view.answering for _, detail in node.missing}
     for member in view.members:
@@ -373,6 +384,7 @@ def _forwarding(view: View) -> Iterator[Finding]:
 
 
 RULES: Final[tuple[Callable[[View], Iterator[Finding]], ...]] = (
+    _addresses,
     _leader, _away, _strangers, _not_ready, _disks, _stale, _refused, _certificates, _processes, _size,
     _behind, _backups, _clocks, _quotas, _services, _forwarding, _versions,
 )  # fmt: skip

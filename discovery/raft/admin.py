@@ -14,9 +14,10 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from discovery import limits
-from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, OutcomeUnknown, RegistryError, Unavailable
-from discovery.raft.configuration import Add, Change, Remove, decode_change
+from discovery import levels, limits
+from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, OutcomeUnknown, Unavailable
+from discovery.raft.addresses import same_address
+from discovery.raft.configuration import Add, Change, Remove, Update, decode_change
 from discovery.raft.founding import MEMBERS_BYTES_MAX, members_bytes
 from discovery.raft.types import RaftStatus
 
@@ -41,6 +42,9 @@ class Facade(Protocol):
     def on_request(self, kind: str, handler: Callable[[str, bytes], bytes | Awaitable[bytes]]) -> None:
         """Answer such questions."""
 
+    async def read_barrier(self, timeout_s: float) -> None:
+        """Wait until this node has applied everything that was acknowledged."""
+
     async def change(self, change: Change, timeout_s: float) -> Any:
         """At the leader: make a change; returns once it is applied here."""
 
@@ -63,11 +67,34 @@ class Admin:
             Conflict: the id is a member's already, or there are too many members, or too long addresses.
             NotApplied, OutcomeUnknown: no leader did it in time.
         """
+        self._check_size(node, raft)
+        await self._at_leader(_CHANGE, msgspec.msgpack.encode(Add(node, raft, http)), timeout_s)
+
+    async def update(self, node: str, raft: str, http: str, timeout_s: float = limits.MEMBERSHIP_TIMEOUT_S) -> None:
+        """Store a member's new addresses. It keeps its data and its vote.
+
+        Raises:
+            NotFound: there is no such member.
+            Conflict: the feature level is too low, another member is running at the address, or it is too long.
+            NotApplied, OutcomeUnknown: no leader made the change in time.
+        """
+        await self._raft.read_barrier(timeout_s)
         status = self._raft.status()
-        places = {member.id: member.raft for member in status.members}
+        if status.level < levels.RECOVERY:
+            raise Conflict(
+                f"changing an address needs feature level {levels.RECOVERY}, but the cluster is at {status.level}; "
+                f"upgrade all members first, and give them the new address with --peer until then"
+            )
+        for other in status.members:
+            if other.id != node and other.alive and same_address(other.raft_mismatch or other.raft, raft):
+                raise Conflict(f"{raft} is in use by {other.id}; each member needs its own address")
+        self._check_size(node, raft)
+        await self._at_leader(_CHANGE, msgspec.msgpack.encode(Update(node, raft, http)), timeout_s)
+
+    def _check_size(self, node: str, raft: str) -> None:
+        places = {member.id: member.raft for member in self._raft.status().members}
         if members_bytes({**places, node: raft}) > MEMBERS_BYTES_MAX:
             raise Conflict("ids and Raft addresses of all members are too long for a handshake")
-        await self._at_leader(_CHANGE, msgspec.msgpack.encode(Add(node, raft, http)), timeout_s)
 
     async def remove(self, node: str, timeout_s: float = limits.MEMBERSHIP_TIMEOUT_S) -> None:
         """Remove a member. One that leads hands its leadership over first.
@@ -149,5 +176,5 @@ class Admin:
         return b""
 
 
-class _AlreadyDone(RegistryError):
+class _AlreadyDone(NotFound):
     """What was to be removed is not there any more: the attempt whose outcome was unknown did it."""

@@ -13,7 +13,7 @@ from typing import Final
 from discovery import levels
 from discovery.errors import Conflict, NotApplied, OutcomeUnknown, RegistryError
 from discovery.raft.codec import Campaign
-from discovery.raft.configuration import Add, Change, Configuration, entry, one_step
+from discovery.raft.configuration import Add, Change, Configuration, Update, entry, one_step
 from discovery.raft.core import LEADER, Core
 from discovery.raft.seam import instant
 from discovery.raft.types import Settings
@@ -61,6 +61,8 @@ class Changes:
         active = self._core.electorate.active
         if isinstance(change, Add):
             after = active.added(change, self._arrived(change.node))
+        elif isinstance(change, Update):
+            after = active.updated(change)
         else:
             after = active.removed(change.node)
             self._check_removal(change.node, after)

@@ -58,7 +58,15 @@ class Remove(msgspec.Struct, frozen=True, tag="remove"):
     node: str
 
 
-Change = Add | Remove
+class Update(msgspec.Struct, frozen=True, tag="update"):
+    """A change of a member's addresses. An empty ``http`` keeps the stored URL."""
+
+    node: str
+    raft: str
+    http: str
+
+
+Change = Add | Remove | Update
 
 
 class Configuration(msgspec.Struct, frozen=True):
@@ -95,11 +103,23 @@ class Configuration(msgspec.Struct, frozen=True):
             if (member.raft, member.http) == (change.raft, change.http) and incarnation in ("", member.incarnation):
                 return self
             lost = bool(incarnation) and incarnation != member.incarnation != ""
-            why = "has lost its data directory" if lost else f"is a member already, at {member.raft}"
-            raise Conflict(f"{change.node} {why}: remove it, then add it")
+            if lost:
+                raise Conflict(f"{change.node} has lost its data directory: remove it, then add it")
+            raise Conflict(
+                f"{change.node} is a member already, at {member.raft}: to change its address, use `discovery members "
+                f"update`; to replace it, remove it, then add it"
+            )
         if len(self.members) >= limits.PEERS_MAX:
             raise Conflict(f"the cluster has {len(self.members)} members, at most {limits.PEERS_MAX} are allowed")
         return self._with(change.node, Member(change.raft, incarnation, change.http, "learner"))
+
+    def updated(self, change: Update) -> Configuration:
+        """Return the configuration with a member's new addresses, or this one if it has them. Raises NotFound."""
+        member = self.members.get(change.node)
+        if member is None:
+            raise NotFound(f"{change.node} is not a member; `discovery members` lists the members")
+        moved = msgspec.structs.replace(member, raft=change.raft, http=change.http or member.http)
+        return self if moved == member else self._with(change.node, moved)
 
     def bound(self, node: str, incarnation: str) -> Configuration:
         """With the data directory of a learner that came now."""

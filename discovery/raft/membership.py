@@ -13,6 +13,7 @@ import msgspec
 
 from discovery import levels
 from discovery.errors import ConfigError
+from discovery.raft.addresses import is_mismatch, same_address
 from discovery.raft.configuration import Configuration
 from discovery.raft.founding import REJOIN, Announced, adopt, found, is_foreign, judge
 from discovery.raft.hello import Refused, decode_announced, encode_announced
@@ -227,6 +228,17 @@ class Membership:
         member = self.active.members.get(peer)
         return member.raft if member is not None else self.configured.get(peer, "")
 
+    def mismatch_of(self, peer: str) -> str:
+        """Return the Raft address that a connected member advertises if it contradicts the stored one, else ""."""
+        member, announced = self.active.members.get(peer), self.announced.get(peer)
+        if peer == self.node:
+            incarnation, address = self.identity.incarnation, self.configured[peer]
+        elif announced is not None and announced.cluster == self.identity.cluster:
+            incarnation, address = announced.incarnation, announced.raft
+        else:
+            return ""
+        return address if member and member.incarnation == incarnation and is_mismatch(member.raft, address) else ""
+
     def http_of(self, peer: str) -> str:
         """Advertised HTTP address, as the peer told it last, else as it was added; empty when neither is known."""
         if peer == self.node:
@@ -360,14 +372,22 @@ class Membership:
         return "; ".join(sorted(self._reasons.values())) or "the founding of the cluster"
 
     def warn_of_difference(self) -> None:
-        """The founded list holds; say so when the configuration says something else."""
-        members = {peer: member.raft for peer, member in self.identity.members.items()}
-        if self.identity.founded and len(self.configured) > 1 and members != self.configured:
-            _log.warning(
-                "--peer says %s, the data directory %s: the data directory holds; mend --peer or see discovery members",
-                self.configured,
-                members,
-            )
+        """Log how ``--peer`` differs from the stored members, with the remedy for each kind of difference."""
+        if not self.identity.founded:
+            return
+        for peer, address in self.configured.items():
+            member = self.identity.members.get(peer)
+            if peer == self.node or (member is not None and same_address(member.raft, address)):
+                continue
+            if member is None:
+                advice = "is not a member; add it with `discovery members add`, or drop it from --peer"
+            else:
+                advice = (
+                    f"is stored at {member.raft}, and both addresses are tried. If it has moved to {address}, keep "
+                    f"--peer until `discovery members` shows that (`discovery members update {peer} --raft {address}` "
+                    f"stores it); otherwise correct --peer"
+                )
+            _log.warning("--peer differs from the stored members: %s %s", peer, advice)
 
 
 def listed(ids: Iterable[str]) -> str:

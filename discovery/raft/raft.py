@@ -32,6 +32,7 @@ from discovery.raft.hello import SECRET_BYTES_MIN
 from discovery.raft.identity import DataDirectory
 from discovery.raft.membership import Membership, listed
 from discovery.raft.peers import Peers
+from discovery.raft.relocation import Relocation
 from discovery.raft.rpc import Handler
 from discovery.raft.snapshots import SnapshotStore
 from discovery.raft.types import Machine, RaftStatus, Settings
@@ -113,6 +114,7 @@ class Raft:
         self._engine: Engine | None = None
         self._driver: Driver | None = None
         self.admin = Admin(self)
+        self._relocation = Relocation(self, self.admin, self._members)
         self._calls: Final = Calls()
         self._before_round: Callable[[], None] | None = None
         self._before_transfer: Callable[[], Awaitable[None]] = _no_hook
@@ -132,9 +134,11 @@ class Raft:
             _check_socket(sock, protected=self._peers.transport.is_protected)
         await self._peers.transport.start(sockets)
         self._peers.begin()
+        self._relocation.start()
 
     async def stop(self) -> None:
         """Hand leadership over if there is somebody to take it, then end; pending calls get "outcome unknown"."""
+        await self._relocation.stop()
         if self._driver is not None:
             await self.hand_over()
         self._peers.rpc.close()
@@ -239,7 +243,7 @@ class Raft:
         return None if leader == self.node else leader
 
     async def change(self, change: Change, timeout_s: float) -> Configuration:
-        """At the leader: add or remove a member; returns once that is applied here.
+        """At the leader: add, update or remove a member; returns once that is applied here.
 
         Raises:
             NotApplied: this node does not lead, or another change is under way.

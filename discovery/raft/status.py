@@ -57,6 +57,7 @@ class MemberStatus(msgspec.Struct, frozen=True):
 
     ``problem``: what hinders its disk, as it told; empty: nothing that is known here.
     ``level``: the highest feature level that it announced, ``None`` before it was heard; ``version``: of its program.
+    ``raft_mismatch``: the Raft address that it advertises, if that contradicts ``raft``.
     """
 
     id: str
@@ -69,6 +70,7 @@ class MemberStatus(msgspec.Struct, frozen=True):
     problem: str = ""
     level: int | None = None
     version: str = ""
+    raft_mismatch: str = ""
 
 
 class DiskStatus(msgspec.Struct, frozen=True):

@@ -91,4 +91,5 @@ def _member(members: Membership, peer: PeerStatus, leader: str | None) -> Member
         applied=peer.applied,
         level=members.level if peer.id == members.node else level,
         version=members.version if peer.id == members.node else version,
+        raft_mismatch=members.mismatch_of(peer.id),
     )

@@ -244,7 +244,7 @@ def test_a_wrong_peer_list_is_mended_before_the_founding_and_harmless_after(tmp_
         cluster["n3"].kill()
         cluster["n3"].peers = {**right, "n2": "127.0.0.1:3"}
         cluster["n3"].restart()
-        assert "the data directory holds" in cluster["n3"].log()
+        assert "--peer differs from the stored members" in cluster["n3"].log()
         assert_filled(cluster["n3"])
     finally:
         cluster.close()

@@ -174,7 +174,7 @@ def test_once_founded_the_list_in_the_data_directory_holds(own_cluster: Cluster)
     assert node.terminate() == 0
     node.peers = {"n8": "127.0.0.1:1", "n9": "127.0.0.1:2"}
     node.restart()
-    assert "the data directory holds" in node.log()
+    assert "--peer differs from the stored members" in node.log()
     assert len(node.request("GET", "cluster").json()["members"]) == 3
 
 

@@ -224,7 +224,7 @@ async def test_the_founded_list_holds_and_another_one_is_only_a_warning(cluster,
     await cluster.start("n1", "n2")
     await cluster.start("n3", peers={"n1": "127.0.0.1:1", "n9": "127.0.0.1:2"})
     await cluster.elected()
-    assert "the data directory holds" in caplog.text
+    assert "--peer differs from the stored members" in caplog.text
     assert [member.id for member in cluster.rafts["n3"].status().members] == list(IDS)
     assert await cluster.rafts["n3"].propose(b"x", 30.0) == 1
 

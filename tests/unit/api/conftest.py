@@ -50,6 +50,7 @@ class Member(msgspec.Struct):
     problem: str = ""
     level: int | None = 2
     version: str = "0.1"
+    raft_mismatch: str = ""
 
 
 class Status(msgspec.Struct):

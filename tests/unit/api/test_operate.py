@@ -90,6 +90,7 @@ async def test_the_cluster_is_shown_as_this_node_sees_it(client: Any) -> None:
             {
                 "id": "n1",
                 "raft": "127.0.0.1:8300",
+                "raft_mismatch": None,
                 "http": "http://127.0.0.1:8500",
                 "role": "leader",
                 "alive": True,
