@@ -84,7 +84,8 @@ REQUESTS = [
 ]
 CREATED_IDS = {"/api/v1/leases": ("lease", "id"), "/v1/session/create": ("session", "ID"), "/v1/query": ("query", "ID")}
 RULES = [("register:team-a",), ("read", "register:default/web"), ("register:default",), ("register:key:consul/kv/*",)]
-WORDS = ["", "web", "db", "alias", "w1", "d1", "c1", "c2", "-1", "0000000000000001", "x" * 600]
+# None of these may be a valid short TTL: an expiry would change the state during an unrelated request.
+WORDS = ["", "web", "db", "alias", "w1", "d1", "c1", "c2", "-1", "000000000000000f", "x" * 600]
 VALUES = [*WORDS, None, True, -1, 2**70, [], [""], {}, "\x00", "%" * 128, "x" * limits.VALUE_BYTES_MAX]
 
 
@@ -113,7 +114,8 @@ def observe(registry):
     store = registry.store
     deadlines = registry.lead.lessor.remaining(store.lease_terms(), 0.0)
     members = [(member.id, member.raft) for member in registry.status().members]
-    return store.history, store.revision, list(store.leases()), deadlines, store.tokens(), members
+    leases = {lease.id: (lease, deadlines[lease.id]) for lease in store.leases()}
+    return {"revision": (store.history, store.revision), "tokens": store.tokens(), "members": members, **leases}
 
 
 class Client:
