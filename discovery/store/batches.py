@@ -56,7 +56,7 @@ def target(change: Register | SetStatus | Deregister) -> tuple[str, str, str]:
 def _errors(batch: Batch) -> list[FieldError]:
     errors: list[FieldError] = []
     for grant in batch.grants:
-        errors += validate.lease_id(grant.id, "id") + validate.ttl(grant.ttl_ms)
+        errors += validate.lease_id(grant.id, "id") + validate.stored_ttl(grant.ttl_ms)
     for put in batch.puts:
         errors += validate.key(put.key) + validate.value(put.value)
     for change in batch.instances:
