@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.bootstrap import Offer, choose_source, verify
+from discovery.bootstrap import Bootstrap, Offer, choose_source, verify
 from discovery.command import Meta, Put, encode
 from discovery.errors import ConfigError, NotApplied
 from discovery.store import Store, backup
@@ -41,3 +41,10 @@ def test_inconsistent_backup_is_refused_despite_a_valid_checksum(tmp_path):
     file.write_bytes(b"".join(backup.write(store.snapshot(), msgspec.structs.replace(header, revision=0))))
     with pytest.raises(ConfigError, match="contradicts itself"):
         verify(file)
+
+
+async def test_members_that_predate_the_bootstrap_request_do_not_block_it(cluster, leader, until, tmp_path):
+    registry = leader(await cluster(3)).registry
+    await until(lambda: all(member.alive for member in registry.status().members))
+    Bootstrap(registry, tmp_path, "", is_new=True)
+    await registry.before_founding()
