@@ -321,7 +321,7 @@ class Member:
             self._core.forget_leader(peer, term)
 
     def _on_campaign(self, peer: str, message: codec.Campaign) -> None:
-        self._handover.on_campaign(peer, message, self._prevoting.campaign)
+        self._handover.on_campaign(peer, message, self._prevoting.take_over)
 
     # -- snapshots ------------------------------------------------------------------------------------------------
 

@@ -29,6 +29,7 @@ class PreVoting:
         self._granted: set[str] = set()
         self._hold_until = float("-inf")
         self._won = False
+        self._transfer_term: int | None = None
         self.elections = 0
         self.may_campaign = True
         self.may_vote = True
@@ -41,6 +42,9 @@ class PreVoting:
     def tick(self) -> None:
         """Begin an attempt when the election deadline is past."""
         core = self._core
+        if self._transfer_term == core.term:
+            self.campaign()
+        self._transfer_term = None
         won, self._won = self._won, False
         if core.state == LEADER or core.election_deadline > instant.now:
             return
@@ -110,6 +114,10 @@ class PreVoting:
         self.void()
         self._won = True
         self._core.election_deadline = _AT_ONCE
+
+    def take_over(self) -> None:
+        """Campaign in this pass at the leader's request, even if more of its appends follow the request."""
+        self._transfer_term = self._core.term
 
     def hint(self) -> None:
         """The leader's connection was closed, or all of us just met: ask soon, each at another moment."""

@@ -326,6 +326,16 @@ def test_a_pause_of_a_node_is_harmless(who):
     assert node.status.term == 1
 
 
+def test_a_transfer_survives_an_append_that_arrives_in_the_same_pass():
+    rig = Rig(3)
+    rig.elect("a")
+    status = rig["a"].status
+    rig["b"].engine.receive("a", codec.Campaign(status.term))
+    rig.inject("a", "b", codec.AppendEntries(status.term, status.last_index, status.term, status.commit, 0))
+    rig.settle()
+    assert rig["b"].status.role == "leader"
+
+
 def test_leadership_is_handed_over_without_a_gap():
     rig = led_by_a()
     rig["a"].engine.transfer("b")
