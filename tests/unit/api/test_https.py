@@ -17,6 +17,7 @@ from click.testing import CliRunner
 from discovery import limits, progress, trust
 from discovery.api import Settings, https, make_app, serve
 from discovery.cli.root import group
+from discovery.command import Put
 from discovery.credentials import Files, Unfit, load_served
 from discovery.raft.certificate import Keeper
 from discovery.testing.certificates import Authority
@@ -147,3 +148,23 @@ def test_files_that_clients_cannot_be_shown_are_named(ours: Authority) -> None:
         with pytest.raises(Unfit, match=words) as caught:
             load_served(wrong, host)
         assert caught.value.part == part
+
+
+@pytest.mark.parametrize("version", [b"1.0", b"1.1"])
+async def test_large_response_is_complete_before_the_connection_closes(
+    served: Served, believing: ssl.SSLContext, registry: Any, version: bytes
+) -> None:
+    for number in range(12):
+        await registry.write(Put(str(number), bytes(limits.VALUE_BYTES_MAX)))
+    reader, writer = await asyncio.open_connection("127.0.0.1", served.port, ssl=believing, server_hostname="n1")
+    with contextlib.closing(writer):
+        writer.write(b"GET /api/v1/kv/?prefix=true HTTP/%b\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n" % version)
+        body = (await asyncio.wait_for(reader.read(), 60)).partition(b"\r\n\r\n")[2]
+    assert len(msgspec.json.decode(body)["items"]) == 12
+
+
+async def test_malformed_request_gets_400_over_tls(served: Served, believing: ssl.SSLContext) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", served.port, ssl=believing, server_hostname="n1")
+    with contextlib.closing(writer):
+        writer.write(b"GET\r\n\r\n")
+        assert (await asyncio.wait_for(reader.read(), 20)).startswith(b"HTTP/1.1 400 ")
