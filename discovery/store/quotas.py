@@ -46,6 +46,17 @@ _RESOURCES: Final[Mapping[str, _Resource]] = {
 }
 
 
+def fits_any_registration(tables: Tables) -> bool:
+    """Return whether a registration can skip :class:`Growth`: no share can be exceeded within half of a limit."""
+    catalog = tables.catalog
+    return (
+        catalog.instances < limits.INSTANCES_MAX // 2
+        and catalog.services < limits.SERVICES_MAX // 2
+        and catalog.bytes + limits.COMMAND_BYTES_MAX < limits.CATALOG_BYTES_MAX // 2
+        and len(tables.leases.held) < limits.LEASES_MAX // 2
+    )
+
+
 class Growth:
     """The net effect that a command would have on each resource. Each record must be named at most once."""
 

@@ -10,7 +10,7 @@ from discovery.errors import FieldError
 from discovery.model import OWN_SERVICE, Instance, InstanceRecord, ServiceRecord, Status, lease_text
 from discovery.store.catalog import ServiceState
 from discovery.store.drains import Drain
-from discovery.store.quotas import Growth
+from discovery.store.quotas import Growth, fits_any_registration
 from discovery.store.work import Work, full, invalid, moved, unknown_lease
 
 
@@ -71,7 +71,7 @@ def put_permanent(work: Work, command: Register) -> None:
 
 
 def _over_quota(work: Work, old: InstanceRecord | None, spec: Instance, lease_id: int) -> Failure | None:
-    if work.is_own_registration(spec):
+    if fits_any_registration(work.tables) or work.is_own_registration(spec):
         return None
     leases = work.tables.leases
     growth = Growth(work)

@@ -99,7 +99,8 @@ class Work:
         if self.owner and self._catalog.find(spec.namespace, spec.service) is None:
             self._ledger.add(("services", spec.namespace, ""), spec.service, self.owner)
         before, after = self._catalog.put_instance(record)
-        self._ledger.put(("instances", spec.namespace, spec.service), spec.id, self.owner, before, after)
+        if self.owner or self._ledger.owners:
+            self._ledger.put(("instances", spec.namespace, spec.service), spec.id, self.owner, before, after)
         self._changes.append(Change("put", "instance", spec.namespace, spec.service, spec.id, record))
         self._tell(kind, spec, None, detail)
         self._touches_dns = True

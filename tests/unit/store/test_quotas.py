@@ -34,7 +34,7 @@ from discovery.command import (
     encode,
 )
 from discovery.model import Check, Checks, Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord, Token
-from discovery.store import Store
+from discovery.store import Store, staging
 from discovery.store.snapshot import CONTENT, OWN
 
 LEASE_IDS = count(1)
@@ -135,6 +135,16 @@ def test_state_above_a_limit_opens_and_restores(monkeypatch, limit, value, make)
     assert not isinstance(target.restore(source), Failure)
     assert target.usage() == source.usage()
     assert not target.accepts(make("more"))
+
+
+def test_backup_too_large_for_level_6_restores_at_level_7(monkeypatch):
+    monkeypatch.setattr(staging, "_FORMER_BYTES_MAX", 1_000)
+    monkeypatch.setattr(limits, "CATALOG_BYTES_MAX", 250)
+    source, target = Machine(FORMER), Machine()
+    assert source.accepts(register("0", size=1_000), "a")
+    assert Machine(FORMER).restore(source).code == "too_large"
+    assert target.restore(source).changed
+    assert target.accepts(register("0", size=500), "a")
 
 
 def test_level_6_has_no_shares_and_keeps_its_limits(monkeypatch):
