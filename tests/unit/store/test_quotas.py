@@ -35,6 +35,7 @@ from discovery.command import (
 )
 from discovery.model import Check, Checks, Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord, Token
 from discovery.store import Store, staging
+from discovery.store.drains import Drain
 from discovery.store.snapshot import CONTENT, OWN
 
 LEASE_IDS = count(1)
@@ -339,6 +340,7 @@ def test_largest_state_within_the_limits_fits_a_restore():
     largest_row = size((key, KeyRecord(value, big, big, big, big)))
     key_row = largest_row - len(key) - len(value)
     rules = ("\U0001f600" * limits.TOKEN_RULE_CHARS_MAX,) * limits.TOKEN_RULES_MAX
+    drain = Drain((label, label, "x" * limits.INSTANCE_ID_CHARS_MAX), "maintenance", "maintenance", big)
     sections = {
         "namespaces": limits.SERVICES_MAX * size((label, big)),
         "services": limits.SERVICES_MAX * service_row,
@@ -348,6 +350,7 @@ def test_largest_state_within_the_limits_fits_a_restore():
         + limits.KEYS_BYTES_MAX
         + limits.CONSUL_RECORDS_BYTES_MAX,
         "tokens": limits.TOKENS_MAX * size(Token(label, bytes(32), rules, big, big)),
+        "drains": (limits.INSTANCES_MAX + limits.DRAINS_RETAINED_MAX) * size(drain),
     }
     assert set(sections) == set(CONTENT)
     framing = 1.01  # less than 32 bytes per 64 KiB
