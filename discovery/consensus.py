@@ -40,6 +40,9 @@ class Consensus(Protocol):
     def before_round(self, callback: Callable[[], None]) -> None:
         """Run ``callback`` before each answer to a leader's round."""
 
+    def on_transfer(self, before: Callable[[], Awaitable[None]], after: Callable[[], Awaitable[None]]) -> None:
+        """Set the hooks that are awaited before and after each attempt to transfer leadership."""
+
     def status(self) -> RaftStatus:
         """The cluster as this node sees it."""
 
@@ -71,8 +74,19 @@ class Leadership:
         self.lessor = Lessor()
         self._clock = clock
         self._lease_clock = LeaseClock(clock())
+        self._term_started = float("-inf")
         self._stalls = 0
         self._looking: asyncio.TimerHandle | None = None
+
+    def update(self, leader: str | None, term: int, ready: bool) -> None:
+        """Record a change of leadership."""
+        if term != self.term:
+            self._term_started = self._clock()
+        self.leader, self.term, self.ready = leader, term, ready
+
+    def term_age_s(self) -> float:
+        """Return the seconds since this node learned of the current term."""
+        return self._clock() - self._term_started
 
     def now(self) -> float:
         """Lease time in seconds."""

@@ -138,6 +138,10 @@ class Evictions:
         """For a held lease: True once its eviction was applied, skipped, or surely was not; False: nobody knows."""
         return self._outcomes.get(id)
 
+    def wake(self) -> None:
+        """Look for due leases again, because deadlines have moved closer."""
+        self._again.set()
+
     def unbrake(self, ids: Iterable[int]) -> None:
         """Leases that are held back were renewed; the log is told, which nobody has to wait for."""
         self._brakes.renewed(self._lead.lessor, ids, self._lead.now())

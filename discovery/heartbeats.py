@@ -33,6 +33,7 @@ CONFLICT: Final = -2
 
 BATCH_S: Final = 0.01  # from one message to the leader to the next, unless enough heartbeats wait for it
 ROUND_S: Final = 0.01  # the same of the leader's rounds
+RETRY_S: Final = 0.05
 ENOUGH: Final = 32
 KIND: Final = "heartbeat"
 
@@ -126,9 +127,35 @@ class HeartbeatService:
         """
         if not items:
             return []
+        try:
+            return await self._attempt(items, records)
+        except NotApplied as error:
+            return await self._retry(items, error)
+
+    def _attempt(self, items: Sequence[Beat], records: Records | None = None) -> Awaitable[list[int]]:
         if self._lead.ready:
-            return await self._settle(self._note(items, records), len(items))
-        return await self._forward(items)
+            return self._settle(self._note(items, records), len(items))
+        return self._forward(items)
+
+    async def _retry(self, items: Sequence[Beat], error: NotApplied) -> list[int]:
+        """Retry while a new leader takes over. It may continue the old TTLs, so a lost heartbeat could cost the lease.
+
+        A node that is cut off sees no new term and fails after one pause, so that its clients can try another node.
+        """
+        deadline = self._loop.time() + limits.HEARTBEAT_TIMEOUT_S
+        while self._loop.time() < deadline and self._waiting + len(items) <= limits.HEARTBEATS_WAITING_MAX:
+            self._waiting += len(items)
+            try:
+                await asyncio.sleep(RETRY_S)  # the old leader's refusal may arrive before the news of the election
+            finally:
+                self._waiting -= len(items)
+            if self._lead.term_age_s() > limits.HEARTBEAT_TIMEOUT_S:
+                break
+            try:
+                return await self._attempt(items)
+            except NotApplied as again:
+                error = again
+        raise error
 
     def close(self) -> None:
         """Drop what waits."""

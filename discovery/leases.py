@@ -7,7 +7,8 @@ leader (DESIGN guarantees 4 and 5). The rules:
    20 ms later: a deadline is rounded up to the next slot, plus one.
 2. ``promote`` gives every lease its full TTL: who is elected starts its clocks after every acknowledged heartbeat.
    A lease of 60 s or more goes on from its checkpoint instead, which errs late only, because a heartbeat is not
-   acknowledged before a checkpoint older than it is cleared (``checkpointed``).
+   acknowledged before a checkpoint older than it is cleared (``checkpointed``). After a planned transfer, ``shorten``
+   takes over what the previous leader had left (:mod:`discovery.carryover`).
 3. ``demote`` drops all clocks; nothing is due on a node that does not lead.
 4. A lease whose eviction is decided is *held*: heartbeats are still noted, but not acknowledged before the outcome
    is known. Who took leases by :meth:`Lessor.due` ends each by ``forget``, ``release`` or ``demote``.
@@ -19,7 +20,7 @@ The structure is a lazy timing wheel: a heartbeat only stores a float; the lease
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 
 import msgspec
@@ -34,6 +35,7 @@ WORK_PER_CALL_MAX: Final = 5_000
 SLOT_LEASES: Final = 1_000  # moved in about a millisecond
 CHECKPOINT_AFTER_S_MAX: Final = 300.0
 CHECKPOINT_STEP_S: Final = 15.0
+CARRYOVER_GRACE_S: Final = 0.25  # for heartbeats that a leadership transfer delayed
 _NOWHERE: Final = 0
 
 
@@ -83,6 +85,7 @@ class _Clock(msgspec.Struct, gc=False):
     renewed: float
     slot: int = _NOWHERE
     check: int = _NOWHERE
+    inherited: bool = False  # not renewed since the promotion; times cannot tell, as lease time may stand still
 
     def deadline(self) -> float:
         return self.renewed + self.ttl_ms / 1000
@@ -130,7 +133,7 @@ class Lessor:
         self.active = True
         self._promoted = now
         # Leases of one TTL share everything but their id, and mostly stand side by side.
-        alike: dict[tuple[int, int | None], tuple[float, int, list[int]]] = {}
+        alike: dict[tuple[int, int | None], tuple[float, int, int, list[int]]] = {}
         clocks = self._clocks
         last_ttl_ms, last_remaining_ms = 0, None
         for id, lease in leases.items():
@@ -139,17 +142,20 @@ class Lessor:
                 shared = alike.get((ttl_ms, remaining_ms))
                 if shared is None:
                     left_s = _left_s(lease)
-                    shared = alike[ttl_ms, remaining_ms] = (now + left_s - ttl_ms / 1000, _slot(now + left_s), [])
-                renewed, slot, ids = shared
+                    renewed = now + left_s - ttl_ms / 1000
+                    long = ttl_ms >= limits.LEASE_CHECKPOINT_TTL_MS_MIN
+                    check = _check_slot(renewed, ttl_ms, now) if long else _NOWHERE
+                    shared = alike[ttl_ms, remaining_ms] = (renewed, _slot(now + left_s), check, [])
+                renewed, slot, check, ids = shared
                 last_ttl_ms, last_remaining_ms = ttl_ms, remaining_ms
-            clock = clocks[id] = _Clock(lease.version, ttl_ms, renewed, slot)
+            clocks[id] = _Clock(lease.version, ttl_ms, renewed, slot, check, True)
             ids.append(id)
-            if ttl_ms >= limits.LEASE_CHECKPOINT_TTL_MS_MIN:
-                self._watch(id, clock, now)
+        for (_, remaining_ms), (_, slot, check, ids) in alike.items():
+            self._spread(ids, slot, now)
+            if check != _NOWHERE:
+                self._checks.add(check, ids)
                 if remaining_ms is not None:
-                    self.checkpointed.add(id)
-        for _, slot, alike_ids in alike.values():
-            self._spread(alike_ids, slot, now)
+                    self.checkpointed.update(ids)
 
     def _spread(self, ids: list[int], last: int, now: float) -> None:
         """Many of one deadline wait in the slots before it: the living are out of the way when the dead are due."""
@@ -163,12 +169,28 @@ class Lessor:
     def demote(self) -> None:
         """Drop all clocks: this node does not lead (any more)."""
         self.active = False
-        self._clocks.clear()
+        self._clocks = {}
         self.held.clear()
         self.checkpointed.clear()
         self.braked.clear()
         self._wheel = Wheel()
         self._checks = Wheel()
+
+    def export(self, at: float) -> Iterator[tuple[int, int]]:
+        """Demote, and return a lazy iterator over each lease's ID and the milliseconds from ``at`` to its deadline."""
+        clocks = self._clocks
+        self.demote()
+        return ((id, max(0, math.ceil((clock.deadline() - at) * 1000))) for id, clock in clocks.items())
+
+    def shorten(self, remaining: Iterable[tuple[int, int]], now: float) -> None:
+        """Apply the previous leader's :meth:`export`, counted from the promotion, to leases not renewed since then."""
+        earliest = now + CARRYOVER_GRACE_S
+        for id, remaining_ms in remaining:
+            clock = self._clocks.get(id)
+            deadline = max(earliest, self._promoted + remaining_ms / 1000)
+            if clock is not None and clock.inherited and deadline < clock.deadline():
+                clock.renewed = deadline - clock.ttl_ms / 1000
+                self._place(id, clock, now)
 
     def start(self, id: int, version: int, ttl_ms: int, now: float) -> None:
         """A lease was granted, or started afresh by a registration: its full TTL begins (ignored while not leading)."""
@@ -178,7 +200,7 @@ class Lessor:
         if clock is None:
             clock = self._clocks[id] = _Clock(version, ttl_ms, now)
         else:
-            clock.version, clock.ttl_ms, clock.renewed = version, ttl_ms, now
+            clock.version, clock.ttl_ms, clock.renewed, clock.inherited = version, ttl_ms, now, False
         # The version moved: a checkpoint of the old one is void, and one under way will be skipped.
         self.checkpointed.discard(id)
         self.braked.discard(id)
@@ -212,7 +234,7 @@ class Lessor:
         clock = self._clocks.get(id)
         if clock is None:
             return None
-        clock.renewed = now
+        clock.renewed, clock.inherited = now, False
         return clock.ttl_ms
 
     def renew_all(self, ids: Sequence[int], now: float) -> list[int] | None:
@@ -224,7 +246,7 @@ class Lessor:
         try:
             for id in ids:
                 clock = clocks[id]
-                clock.renewed = now
+                clock.renewed, clock.inherited = now, False
                 ttls.append(clock.ttl_ms)
         except KeyError:
             return None
@@ -368,8 +390,7 @@ class Lessor:
         self._wheel.add(slot, (id,))
 
     def _watch(self, id: int, clock: _Clock, now: float) -> None:
-        at = max(clock.renewed + _patience_s(clock.ttl_ms), now + CHECKPOINT_STEP_S)
-        clock.check = math.ceil(at)
+        clock.check = _check_slot(clock.renewed, clock.ttl_ms, now)
         self._checks.add(clock.check, (id,))
 
     def _unwatch(self, id: int, clock: _Clock) -> None:
@@ -385,6 +406,11 @@ def _slot_now(now: float) -> int:
 def _slot(deadline: float) -> int:
     """The first slot that may act on a deadline: the next one, plus one."""
     return math.ceil(deadline * SLOTS_PER_S) + 1
+
+
+def _check_slot(renewed: float, ttl_ms: int, now: float) -> int:
+    """Return the second at which a long lease is next considered for a checkpoint."""
+    return math.ceil(max(renewed + _patience_s(ttl_ms), now + CHECKPOINT_STEP_S))
 
 
 def _left_s(lease: Timed) -> float:

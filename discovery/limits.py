@@ -109,6 +109,7 @@ PEER_TLS_HANDSHAKE_BYTES_MAX: Final = 64 * 1024
 PEER_HANDSHAKE_S_MAX: Final = 1.0
 MEMBERSHIP_TIMEOUT_S: Final = 10.0  # a change of members; then 503 or 504
 HANDOVER_TIMEOUT_S: Final = 3.0
+CARRYOVER_WAIT_S_MAX: Final = 5.0  # a leadership transfer waits this long for the remaining TTLs to be sent
 SNAPSHOT_CHUNK_BYTES: Final = 512 * 1024
 
 # HTTP

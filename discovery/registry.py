@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from discovery import limits
+from discovery.carryover import Carryover
 from discovery.checkpoints import Checkpoints
 from discovery.command import Command, Failure, Found, Idempotency, LeaseEffect, Meta, TxnDone, Written, encode
 from discovery.consensus import Consensus, Leadership, Tasks, report, understood
@@ -99,6 +100,7 @@ class Registry:
         self.evictions = Evictions(raft, self.lead, self._tasks, self._wall_ms, lambda: self.store)
         self.checkpoints = Checkpoints(raft, self.lead, self._tasks)
         self._beats = HeartbeatService(raft, self.lead, lambda: self.store, self.evictions, self.checkpoints)
+        self._carryover = Carryover(raft, self.lead, self._tasks, lambda: self.store, self.evictions)
         self._freshness = Freshness(raft.status, self._clock)
         self._troubles = Troubles(raft, self._clock)
         raft.on_request(_VISIBLE, self._asked_visible)
@@ -129,7 +131,7 @@ class Registry:
         """Apply a committed command; feed and clocks hear of it at once."""
         history = self.store.history
         outcome = self._apply_to_store(command, meta)
-        if self.lead.ready and outcome.leases:
+        if outcome.leases:
             self._lease_effects(outcome.leases)
         if history != self.store.history:
             self._history_began()
@@ -203,7 +205,9 @@ class Registry:
         """Leadership changed: clocks run only while this node leads and has applied the no-op of its term."""
         lead = self.lead
         again = ready and (not lead.ready or lead.term != term)
-        lead.leader, lead.term, lead.ready = leader, term, ready
+        if again or not ready:
+            self._carryover.step_down()
+        lead.update(leader, term, ready)
         if not ready:
             self._retire()
         elif again:
@@ -229,6 +233,9 @@ class Registry:
         self.checkpoints.demote()
 
     def _lease_effects(self, effects: Sequence[LeaseEffect]) -> None:
+        self._carryover.exclude(effects)
+        if not self.lead.ready:
+            return
         lessor, now = self.lead.lessor, self.lead.now()
         for effect in effects:
             if effect.kind == "started":

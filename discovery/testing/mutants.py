@@ -11,11 +11,13 @@ from unittest.mock import patch
 import msgspec
 
 from discovery import command as commands
+from discovery.carryover import Carryover
 from discovery.checkpoints import Checkpoints
 from discovery.command import Evict, Meta
+from discovery.errors import NotApplied
 from discovery.evictions import Evictions
-from discovery.heartbeats import HeartbeatService
-from discovery.leases import Due, LeaseClock
+from discovery.heartbeats import Beat, HeartbeatService
+from discovery.leases import Due, LeaseClock, Lessor
 from discovery.model import Group
 from discovery.raft import member
 from discovery.raft.changes import Changes
@@ -206,6 +208,44 @@ class KeepsCheckpoints(Checkpoints):
 
     async def clear(self, ids: Iterable[int]) -> None:
         """Do nothing."""
+
+
+class DropsRemainingTtls(Carryover):
+    """Treats a planned transfer like any other election."""
+
+    def step_down(self) -> None:
+        """Send nothing."""
+
+
+class AcceptsTtlsOfAnyTerm(Carryover):
+    """Accepts remaining TTLs although another leader may have acknowledged heartbeats since."""
+
+    def _is_successor(self, term: int) -> bool:
+        return self._lead.ready
+
+
+class CarriesRestartedLeases(Carryover):
+    """Sends the old clock of a lease that was started afresh during the transfer."""
+
+    def exclude(self, effects: object) -> None:
+        """Exclude nothing."""
+
+
+class ShortensRenewedLeases(Lessor):
+    """Lets the previous leader's clocks override its own heartbeats."""
+
+    def renew(self, id: int, now: float) -> int | None:
+        """Leave the clock marked as inherited."""
+        if id in self._clocks:
+            self._clocks[id].renewed = now
+        return self.ttl_ms(id)
+
+
+class RefusesDuringTransfer(HeartbeatService):
+    """Fails the heartbeats that arrive between two leaders."""
+
+    async def _retry(self, items: Sequence[Beat], error: NotApplied) -> list[int]:
+        raise error
 
 
 class CountsStalls(LeaseClock):

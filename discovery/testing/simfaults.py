@@ -268,8 +268,7 @@ class Chaos:
         for node in self._nodes:
             if node.running and node.engine.status().ready:
                 peer = self._source.choice(node.peers)
-                node.engine.transfer(peer)
-                node.wake()
+                node.transfer(peer)
                 asked.append(f"{node.name} to {peer}")
         return ", ".join(asked)
 

@@ -143,8 +143,7 @@ class Operator:
         elif name != "n9" and not self._lost(name) and len(leader.engine.members()[0].voters()) <= FEWEST:
             self._next(f"{name} stays: haste removed another")
         elif leader.name == name:
-            leader.engine.transfer(self._choose(leader))
-            leader.wake()
+            leader.transfer(self._choose(leader))
         else:
             self._ask(leader, Remove(name))
 

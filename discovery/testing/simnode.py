@@ -243,6 +243,10 @@ class SimNode:
         """Replicate a command. ``answer`` gets its result or an exception."""
         self._event(lambda: self.engine.propose(answer, command, self.world.now + within, term))
 
+    def transfer(self, peer: str) -> None:
+        """Ask this node to transfer its leadership."""
+        self.call(lambda: self.raft.transfer(peer), lambda result: None)
+
     def has(self, key: str) -> bool:
         """Return whether the key is in this node's state."""
         return self.registry.store.key(key) is not None

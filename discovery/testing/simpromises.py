@@ -28,6 +28,9 @@ LATE_S: Final = 0.7
 """Beyond the TTL, in the leader's time: two slots, a round and a commit with the slowest pieces on
 their way, and the 0.3 s that a leader waits for a successor who fell silent in the middle of the hand-over."""
 
+TRANSFER_S: Final = 0.4
+"""A planned transfer between healthy nodes is complete by then, including the remaining TTLs."""
+
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -209,10 +212,19 @@ class Strong:
         self.seen(now, revision)
 
 
+class _Transfer(msgspec.Struct, frozen=True):
+    """A request to transfer leadership, and for how many seconds the leader had not heard of each lease by then."""
+
+    leader: SimNode
+    at: float
+    silent_s: dict[int, float]
+
+
 class Lateness:
     """No lease lives longer than its TTL and a bound, in the time of a leader that has a majority all the while.
 
     And none shorter: time in which the leader's process stood still counts against nobody.
+    A planned transfer between healthy nodes stops the count only while it lasts. An unplanned election restarts it.
     """
 
     def __init__(self, majority: int) -> None:
@@ -220,7 +232,16 @@ class Lateness:
         self._heard: dict[tuple[str, int], float] = {}
         self._awake: dict[tuple[str, int], float] = {}
         self._led: tuple[tuple[str, int, int], float] = (("", 0, 0), 0.0)
-        self.judged = 0
+        self._transfers: dict[int, list[_Transfer]] = {}  # by term
+        self._counted_from: dict[int, float] = {}  # by lease, at the last look
+        self._carried_over: dict[int, float] = {}  # the same, as the current leader must have taken it over
+        self._predecessor: _Transfer | None = None
+        self.judged = self.carried = 0
+
+    def transferring(self, leader: SimNode) -> None:
+        """Record that a leader is asked to transfer its leadership."""
+        silent_s = {lease: leader.awake_s() - at for (name, lease), at in self._awake.items() if name == leader.name}
+        self._transfers.setdefault(leader.registry.lead.term, []).append(_Transfer(leader, leader.world.now, silent_s))
 
     def heard(self, lease: int, leader: SimNode) -> None:
         """The leader noted a sign of life, or started the lease."""
@@ -228,9 +249,11 @@ class Lateness:
         self._heard[key], self._awake[key] = leader.world.now, leader.awake_s()
 
     def promoted(self, leader: SimNode, store: Store) -> None:
-        """A new leader begins to count, from the checkpoint of a lease if it has one."""
+        """A new leader begins to count, from a checkpoint or from where a planned transfer left off."""
+        transfers = self._transfers.get(leader.registry.lead.term - 1, [])
         for lease in store.leases():
             used_s = 0.0 if lease.remaining_ms is None else (lease.ttl_ms - lease.remaining_ms) / 1000
+            used_s = max([used_s, *(transfer.silent_s.get(lease.id, 0.0) for transfer in transfers)])
             self._awake[leader.name, lease.id] = leader.awake_s() - used_s
 
     def evicting(self, lease: int, leader: SimNode) -> None:
@@ -249,17 +272,48 @@ class Lateness:
             return
         reign = (leader.name, leader.process, leader.engine.status().term)
         if self._led[0] != reign:
+            self._expect_carryover(reign[2], now)
             self._led = (reign, now)
             self._begin_reign(leader, now)
         since = max(self._led[1], network.fine_since, self._carried_since(leader, nodes, network))
+        if since > self._led[1] or self._transfer_was_disturbed(leader, nodes, network):
+            self._carried_over = {}
+        self._counted_from = {}
         for lease in leader.registry.store.leases():
-            begun = max(since, self._heard.get((leader.name, lease.id), 0.0))
+            # Even a lease that was overdue at the transfer gets the time that the transfer may take.
+            carried = max(self._carried_over.get(lease.id, since), since + TRANSFER_S - lease.ttl_ms / 1000)
+            begun = self._counted_from[lease.id] = max(carried, self._heard.get((leader.name, lease.id), 0.0))
+            self.carried += begun < since
             self.judged += 1
             if now > begun + lease.ttl_ms / 1000 + LATE_S:
                 raise Violation(
                     f"lease {lease.id} of {lease.ttl_ms} ms is alive {now - begun:.3f} s after its last sign of life, "
                     f"though {leader.name} leads and has a majority since {since:.3f}"
                 )
+
+    def _expect_carryover(self, term: int, now: float) -> None:
+        """Continue the previous leader's count if it has just handed over, and had itself finished taking over."""
+        (_, _, previous_term), previous_since = self._led
+        transfer = next((one for one in self._transfers.get(term - 1, []) if one.at > now - TRANSFER_S), None)
+        self._predecessor, self._carried_over = transfer, {}
+        if transfer is not None and previous_term == term - 1 and previous_since < transfer.at - TRANSFER_S:
+            for lease, begun in self._counted_from.items():
+                heard = self._heard.get((transfer.leader.name, lease), 0.0)
+                self._carried_over[lease] = min(now, max(begun, heard) + now - transfer.at)
+
+    def restarted(self, lease: int) -> None:
+        """Record that the log started a lease afresh, which leaves nothing to carry over."""
+        self._counted_from.pop(lease, None)
+
+    def _transfer_was_disturbed(self, leader: SimNode, nodes: list[SimNode], network: Network) -> bool:
+        transfer = self._predecessor
+        if transfer is None:
+            return False
+        link_since = network.steady_since(leader.name, transfer.leader.name)
+        majority_since = self._carried_since(leader, nodes, network)
+        return (
+            max(network.fine_since, link_since, majority_since, transfer.leader.well_since) > transfer.at - TRANSFER_S
+        )
 
     def _begin_reign(self, leader: SimNode, now: float) -> None:
         """Another leader, or the same one in another term."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -69,6 +69,17 @@ class SimRaft:
     def before_round(self, callback: Callable[[], None]) -> None:
         """Run ``callback`` before each reply to a leadership round."""
         self._node.engine.before_round = callback
+
+    def on_transfer(self, before: Callable[[], Awaitable[None]], after: Callable[[], Awaitable[None]]) -> None:
+        """Set the hook for :meth:`transfer`. ``after`` only delays the caller, and no simulated caller waits."""
+        self._before_transfer = before
+
+    async def transfer(self, peer: str) -> None:
+        """Start a planned leadership transfer."""
+        self._node.watch.lateness.transferring(self._node)
+        await self._before_transfer()
+        self._node.engine.transfer(peer)
+        self._node.wake()
 
     def status(self) -> RaftStatus:
         """Return the engine's status, without the member list."""

@@ -68,6 +68,9 @@ class Watch:
             self.once.effect(name, meta.index, position)
             if name in self.refused:
                 raise Violation(f"{name} was refused as surely not applied, but stands at {meta.index}")
+        for effect in outcome.leases:
+            if effect.kind == "started":
+                self.lateness.restarted(effect.id)
         self.checkpoints += isinstance(envelope.command, Checkpoint)
         if isinstance(envelope.command, Evict):
             named = {lease for lease, _, _ in envelope.command.leases}

@@ -177,6 +177,9 @@ class Restarted:
     def on_request(self, kind, handler):
         """Nobody asks."""
 
+    def on_transfer(self, before, after):
+        """There are no transfers."""
+
     def before_round(self, callback):
         """There are no rounds."""
 
