@@ -79,7 +79,7 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("dns.workers", "integer", "DNS worker processes  [one per core]"),
     Option("dns.ttl", "integer", "Default and cap of record TTLs, seconds  [5]"),
     Option("dns.udp_max", "integer", "Largest UDP answer, bytes  [1232]"),
-    Option("dns.max_answers", "integer", "Most records of one type in an answer  [100]"),
+    Option("dns.max_answers", "integer", "Most records of one type in an answer, up to 4096  [100]"),
     Option("dns.rate_limit", "integer", "UDP answers a second to a network of clients, 0 = no limit  [200]"),
     Option("dns.rate_slip", "integer", "Beyond the limit, every how manieth is answered with TC  [2]"),
     Option("dns.rate_exempt", "list", "Networks of clients without that limit (repeat)  [private ones]"),
@@ -157,7 +157,7 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     workers: int = 1
     ttl: int = 5
     udp_max: int = 1232
-    max_answers: int = limits.DNS_ANSWERS_MAX
+    max_answers: int = limits.DNS_ANSWERS_DEFAULT
     rate_limit: int = 200
     rate_slip: int = 2
     rate_exempt: tuple[str, ...] = RATE_EXEMPT

@@ -225,7 +225,8 @@ DNS_HTTPS_STREAMS_MAX: Final = (
     100  # questions of a connection under way; what clients count on (RFC 9113 section 6.5.2)
 )
 DNS_CACHE_BYTES_MAX: Final = 16 * 1024 * 1024  # of a worker
-DNS_ANSWERS_MAX: Final = 100
+DNS_ANSWERS_DEFAULT: Final = 100
+DNS_ANSWERS_MAX: Final = 4_096  # A records of 16 bytes that fill a TCP message
 DNS_ASKERS_MAX: Final = 16_384  # clients whose network a worker remembers
 DNS_RATE_COUNTS_MAX: Final = 65_536  # client networks that a worker counts apart in a second
 DNS_RATE_MAX: Final = 1_000_000

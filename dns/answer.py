@@ -224,7 +224,7 @@ def _headless_srv(catalogue: Catalogue, view: ServiceView, protocol: bytes | Non
     rotor = view.named if protocol is None or port is None else view.ports[protocol][port]
     data: list[bytes] = []
     additional: list[RRSet] = []
-    for member in rotor.deal(count_max):
+    for member in rotor.deal_best(count_max):
         target = view.target(member)
         owner = bytes((len(target),)) + target + view.wire
         spec = member.spec

@@ -49,7 +49,7 @@ def find(view: ServiceView, rtype: int, key: tuple[bytes, bytes] | None, ttl_cap
         return Found(view=view)
     data: list[bytes] = []
     found = Found(rrset=RRSet(rtype, rotor.ttls.least(ttl_cap), data), view=view)
-    for member in rotor.deal(count_max):
+    for member in rotor.deal_best(count_max):
         target = view.target(member)
         owner = bytes((len(target),)) + target + view.wire
         data += dict.fromkeys(of_member(member, key, owner))

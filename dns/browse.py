@@ -138,7 +138,7 @@ def _virtual(view: ServiceView, key: Type, rtype: int, ttl: int) -> Found:
 
 def _members(view: ServiceView, key: Type, count_max: int) -> list[Member]:
     rotor = None if view.is_virtual() else view.ports.get(key[0], {}).get(key[1])
-    return rotor.deal(count_max) if rotor is not None else []
+    return rotor.deal_best(count_max) if rotor is not None else []
 
 
 def _labels(key: Type) -> bytes:

@@ -44,6 +44,11 @@ def is_common(query: Query) -> bool:
     )
 
 
+def set_size(records: int, max_answers: int) -> int:
+    """Return the set size to cache a reply with. A reply at the limit may be part of a large set, which must rotate."""
+    return records if records < max_answers else max(records, ROTATIONS_MAX + 1)
+
+
 class _Entry:
     """The replies to one question, as far as they have been made: one for each rotation."""
 

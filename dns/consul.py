@@ -109,7 +109,7 @@ def _srv(catalogue: Catalogue, view: ServiceView, group: Group, ttl_cap: int) ->
     ttl = group.members.ttls.least(ttl_cap)
     data: dict[bytes, None] = {}
     glue: dict[bytes, RRSet] = {}
-    for member in group.members.deal(catalogue.origin.settings.max_answers):
+    for member in group.members.deal_best(catalogue.origin.settings.max_answers):
         address = member.addresses[0]
         owner = address_name(address[2:], catalogue)
         priority = min(1 + member.spec.priority, _PRIORITY_MAX)  # Consul's is 1

@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import Final
 
 from discovery.dns import codes, name
-from discovery.dns.rotor import Rotor
+from discovery.dns.priority import PriorityRotor
 from discovery.model import Instance, Port
 
 _SRV: Final = struct.Struct("!HHHH")
@@ -46,7 +46,7 @@ def srv(priority: int, weight: int, port: int, target: bytes) -> bytes:
     return _SRV.pack(6 + len(target), priority, weight, port) + target
 
 
-_NO_RECORDS: Final[Rotor[bytes]] = Rotor()  # what most services have of IPv6; never changed
+_NO_RECORDS: Final[PriorityRotor[bytes]] = PriorityRotor()  # what most services have of IPv6; never changed
 
 
 class Addresses:
@@ -57,22 +57,22 @@ class Addresses:
     def __init__(self) -> None:
         self.v4 = self.v6 = _NO_RECORDS
 
-    def add(self, data: bytes, ttl: int | None) -> None:
+    def add(self, data: bytes, ttl: int | None, priority: int = 0) -> None:
         """Count a record in."""
         if len(data) == 6:
             if self.v4 is _NO_RECORDS:
-                self.v4 = Rotor()
-            self.v4.add(data, ttl)
+                self.v4 = PriorityRotor()
+            self.v4.add(data, ttl, priority)
         else:
             if self.v6 is _NO_RECORDS:
-                self.v6 = Rotor()
-            self.v6.add(data, ttl)
+                self.v6 = PriorityRotor()
+            self.v6.add(data, ttl, priority)
 
-    def remove(self, data: bytes, ttl: int | None) -> None:
+    def remove(self, data: bytes, ttl: int | None, priority: int = 0) -> None:
         """Count a record out."""
-        (self.v4 if len(data) == 6 else self.v6).remove(data, ttl)
+        (self.v4 if len(data) == 6 else self.v6).remove(data, ttl, priority)
 
-    def of(self, rtype: int) -> Rotor[bytes] | None:
+    def of(self, rtype: int) -> PriorityRotor[bytes] | None:
         """The records of a type, ``None`` when it is no address type."""
         return self.v4 if rtype == codes.A else self.v6 if rtype == codes.AAAA else None
 
@@ -176,7 +176,7 @@ class Crowd:
         del self.members[member]
         if self._owner is None:
             for data in member.addresses:
-                self.addresses.remove(data, member.spec.dns_ttl)
+                self.addresses.remove(data, member.spec.dns_ttl, member.spec.priority)
         elif self._owner is member:
             self._owner = None
             self.addresses = Addresses()
@@ -185,4 +185,4 @@ class Crowd:
 
     def _count_in(self, member: Member) -> None:
         for data in member.addresses:
-            self.addresses.add(data, member.spec.dns_ttl)
+            self.addresses.add(data, member.spec.dns_ttl, member.spec.priority)

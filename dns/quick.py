@@ -17,7 +17,7 @@ from itertools import accumulate
 from typing import Final, NamedTuple
 
 from discovery.dns import codes, consul, wire, zone
-from discovery.dns.cache import ROTATIONS_MAX, AnswerCache
+from discovery.dns.cache import ROTATIONS_MAX, AnswerCache, set_size
 from discovery.dns.denials import Denials
 from discovery.dns.member import ALL_OF_IT, Addresses, Facet, Member, srv
 from discovery.dns.name import LABEL_BYTES_MAX, NAME_BYTES_MAX, NS_LABELS
@@ -270,9 +270,19 @@ class Quick:
         return self._positive(asked, rotor.deal(count), ttl, facet)
 
     def _positive(
-        self, asked: _Question, data: list[bytes], ttl: int, facet: Facet, more: bytes = b"", others: int = 0
+        self,
+        asked: _Question,
+        data: list[bytes],
+        ttl: int,
+        facet: Facet,
+        more: bytes = b"",
+        others: int = 0,
+        ranked: bool = False,
     ) -> bytes:
-        """``data``: of one set, that of the question; ``more``: ``others`` additional records."""
+        """``data``: of one set, that of the question; ``more``: ``others`` additional records.
+
+        ``ranked``: the records are in priority order, so rotating the reply does not give the next one.
+        """
         rest, end, shape = asked.rest, asked.end, asked.shape
         head = _QUESTION_POINTER + _FIXED.pack(shape.rtype, codes.IN, ttl)
         header = _AFTER_ID.pack(shape.flags, 1, len(data), 0, others + (1 if shape.opt else 0))
@@ -280,8 +290,9 @@ class Quick:
         records = head + head.join(data)
         more += shape.opt
         reply = b"".join((start, records, more))
-        if len(data) > ROTATIONS_MAX:
-            self._cache.put(asked.key, asked.view, len(data), reply, facet)
+        size = set_size(len(data), asked.settings.max_answers)
+        if size > ROTATIONS_MAX or ranked:
+            self._cache.put(asked.key, asked.view, size, reply, facet)
         else:  # every order at once, the one that is given now last
             turned = _turned(start, records, more, [len(head) + len(one) for one in data[:-1]])
             self._cache.put_all(asked.key, asked.view, [*turned, reply], facet)
@@ -297,13 +308,13 @@ class Quick:
         if shape.rtype != codes.SRV:
             return None
         rotor = view.ports[labels[1][1:]][labels[0][1:]]
-        made = self._targets(asked, rotor.deal(asked.settings.max_answers))
+        made = self._targets(asked, rotor.deal_best(asked.settings.max_answers))
         if made is None:  # TC, or an instance with that name twice: the general way deals its own
             rotor.take_back()
             return None
         data, more, others = made
         ttl = rotor.ttls.least(view.ttl_cap(asked.settings.ttl))
-        return self._positive(asked, data, ttl, ALL_OF_IT, more, others)
+        return self._positive(asked, data, ttl, ALL_OF_IT, more, others, rotor.mixed)
 
     def _targets(self, asked: _Question, members: list[Member]) -> tuple[list[bytes], bytes, int] | None:
         """Record data, additional records and their number, when all of it fits."""
@@ -324,6 +335,8 @@ class Quick:
             ttl = ttl_cap if spec.dns_ttl is None else min(spec.dns_ttl, ttl_cap)
             glue.append((owner + service, ttl, member.addresses))
             size += _RECORD_HEAD_BYTES + len(data[-1])
+            if size > asked.shape.bytes_max:
+                return None
         more = _additional(glue, size - len(asked.shape.opt) + 2)
         size += sum(map(len, more))
         return (data, b"".join(more), len(more)) if size <= asked.shape.bytes_max else None

@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol, TypeVar
 from discovery import limits
 from discovery.dns import answer as answers
 from discovery.dns import codes, edns, wire
-from discovery.dns.cache import AnswerCache, is_common
+from discovery.dns.cache import AnswerCache, is_common, set_size
 from discovery.dns.cookies import Cookies
 from discovery.dns.member import rdata
 from discovery.dns.name import Labels
@@ -323,12 +323,14 @@ class Responder:
     def ourselves(self, query: Query, idle_s: float | None, spare: int) -> bytes:
         """What we say of a question of whoever is being answered, whatever others would; ``spare`` bytes are left."""
         answer = self._answer(self._know(query, idle_s))
+        if idle_s is not None:
+            return self._composed(query, answer, self._opt(query, answer), spare)
         reply = self.finish(query, answer)
         fits = len(reply) + spare <= self._bytes_max(query)
         return reply if fits else self.finish(query, Answer(rcode=answer.rcode, truncated=True))
 
-    def _composed(self, query: Query, answer: Answer, opt: bytes) -> bytes:
-        reply = wire.compose(query, answer, self._bytes_max(query), opt)
+    def _composed(self, query: Query, answer: Answer, opt: bytes, spare: int = 0) -> bytes:
+        reply = wire.compose(query, answer, self._bytes_max(query) - spare, opt)
         self.responses[answer.rcode] += 1
         if reply[2] & wire.TC >> 8:
             self.truncated += 1
@@ -338,7 +340,7 @@ class Responder:
         if answer.view is None or answer.rcode != codes.NOERROR:
             return
         if not answer.negative:
-            self._cache.put(key, answer.view, len(answer.answer[0].data), reply)
+            self._cache.put(key, answer.view, set_size(len(answer.answer[0].data), self.settings.max_answers), reply)
         elif reply[_AUTHORITIES_AT : _AUTHORITIES_AT + 2] == b"\0\1":  # the SOA found room
             self._cache.put_negative(key, answer.view, reply, opt_bytes)
 

@@ -97,6 +97,14 @@ class Rotor(Generic[T]):
         if ttl is not None:
             self._own_ttls().add(ttl)
 
+    def copy_elements(self) -> Rotor[T]:
+        """Return a new rotor with the same elements and counts, but without their TTLs."""
+        copy: Rotor[T] = Rotor()
+        copy._items = self._items.copy()
+        copy._where = None if self._where is None else self._where.copy()
+        copy._again = None if self._again is None else self._again.copy()
+        return copy
+
     def _own_ttls(self) -> Ttls:
         if self.ttls is _NO_TTLS:
             self.ttls = Ttls()
@@ -123,8 +131,8 @@ class Rotor(Generic[T]):
         """Count ``old``, which must be in, out and ``new`` in; alone of its kind, it keeps the place."""
         items, where = self._items, self._where
         if new in (items if where is None else where) or (self._again and old in self._again):
-            self.remove(old, old_ttl)
-            self.add(new, new_ttl)
+            Rotor.remove(self, old, old_ttl)  # not the overrides: a subclass updates its own indexes
+            Rotor.add(self, new, new_ttl)
             return
         if where is None:
             items[items.index(old)] = new

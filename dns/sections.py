@@ -5,6 +5,7 @@ Pure.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -16,12 +17,16 @@ from discovery.dns.settings import Settings
 
 
 class RRSet(msgspec.Struct, gc=False):
-    """Records of one name and type. ``data`` comes with lengths in front; ``owner`` ``None``: the question's name."""
+    """Records of one name and type. ``data`` comes with lengths in front; ``owner`` ``None``: the question's name.
+
+    ``by_priority`` is set when ``data`` is not in priority order. It reorders the records if they do not all fit.
+    """
 
     rtype: int
     ttl: int
     data: list[bytes]
     owner: bytes | None = None
+    by_priority: Callable[[int], list[bytes]] | None = None
 
 
 class Answer(msgspec.Struct):
@@ -77,7 +82,10 @@ def records(settings: Settings, addresses: Addresses, rtype: int, ttl_cap: int, 
     rotor = addresses.of(rtype)
     if rotor is None:
         return Found(view=view)
-    return Found(rrset=RRSet(rtype, rotor.ttls.least(ttl_cap), rotor.deal(settings.max_answers)), view=view)
+    rrset = RRSet(rtype, rotor.ttls.least(ttl_cap), rotor.deal(settings.max_answers))
+    if rotor.mixed and len(rrset.data) == len(rotor):
+        rrset.by_priority = rotor.deal_best
+    return Found(rrset=rrset, view=view)
 
 
 def host_records(settings: Settings, there: Member | Crowd, rtype: int, ttl_cap: int, view: ServiceView) -> Found:

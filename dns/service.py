@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from discovery.dns import name
 from discovery.dns.member import NO_ADDRESSES, Addresses, Crowd, Facet, Member, address_record, seen_from, shared
-from discovery.dns.rotor import Rotor
+from discovery.dns.priority import PriorityRotor
 from discovery.dns.tagged import Tagged
 from discovery.model import Instance, Service
 
@@ -56,8 +56,8 @@ class ServiceView:
         self.hidden: dict[str, Instance] = {}
         self.addresses = Addresses()  # of all published instances
         self.virtual = NO_ADDRESSES  # of the service itself
-        self.named: Rotor[Member] = Rotor()  # instances with a named port
-        self.ports: dict[bytes, dict[bytes, Rotor[Member]]] = {}  # protocol, port name
+        self.named: PriorityRotor[Member] = PriorityRotor()  # instances with a named port
+        self.ports: dict[bytes, dict[bytes, PriorityRotor[Member]]] = {}  # protocol, port name
         self.hosts: dict[bytes, Member | Crowd] = {}
         self.tagged = Tagged() if tagged else None
         self.apart: Mapping[str, ServiceView] = _NOWHERE
@@ -162,7 +162,12 @@ class ServiceView:
         member = self._made(spec, old) if made is None else self._own(made, old)
         self._changed(old, member)
         self.published[spec.id] = member
-        if old is not None and len(old.addresses) == len(member.addresses) == 1 and old.hosts == member.hosts:
+        if (
+            old is not None
+            and len(old.addresses) == len(member.addresses) == 1
+            and old.hosts == member.hosts
+            and old.spec.priority == spec.priority
+        ):
             self._replace(old, member)
             return old, member
         if old is not None:
@@ -194,7 +199,7 @@ class ServiceView:
 
     def _add(self, member: Member) -> None:
         for data in member.addresses:
-            self.addresses.add(data, member.spec.dns_ttl)
+            self.addresses.add(data, member.spec.dns_ttl, member.spec.priority)
         for host in member.hosts:
             self._join(host, member)
         self._offer(member)
@@ -203,7 +208,7 @@ class ServiceView:
 
     def _remove(self, member: Member) -> None:
         for data in member.addresses:
-            self.addresses.remove(data, member.spec.dns_ttl)
+            self.addresses.remove(data, member.spec.dns_ttl, member.spec.priority)
         for host in member.hosts:
             self._leave(host, member)
         self._withdraw(member)
@@ -211,14 +216,14 @@ class ServiceView:
             self.tagged.remove(member)
 
     def _replace(self, old: Member, new: Member) -> None:
-        """The same name and one address, as before: what nearly every change is, in a third of the time."""
-        old_ttl, new_ttl = old.spec.dns_ttl, new.spec.dns_ttl
+        """The same name, priority and one address, as before: what nearly every change is, in a third of the time."""
+        old_ttl, new_ttl, priority = old.spec.dns_ttl, new.spec.dns_ttl, new.spec.priority
         was, now = old.addresses[0], new.addresses[0]
         if len(was) != len(now):
-            self.addresses.remove(was, old_ttl)
-            self.addresses.add(now, new_ttl)
+            self.addresses.remove(was, old_ttl, priority)
+            self.addresses.add(now, new_ttl, priority)
         elif was != now or old_ttl != new_ttl:
-            (self.addresses.v4 if len(was) == 6 else self.addresses.v6).replace(was, now, old_ttl, new_ttl)
+            (self.addresses.v4 if len(was) == 6 else self.addresses.v6).replace(was, now, old_ttl, new_ttl, priority)
         for host in new.hosts:
             if self.hosts[host] is old:
                 self.hosts[host] = new
@@ -232,29 +237,29 @@ class ServiceView:
             self._withdraw(old)
             self._offer(new)
         elif new.ports:
-            self.named.replace(old, new, old_ttl, new_ttl)
+            self.named.replace(old, new, old_ttl, new_ttl, priority)
             for protocol, port, _ in new.ports:
-                self.ports[protocol][port].replace(old, new, old_ttl, new_ttl)
+                self.ports[protocol][port].replace(old, new, old_ttl, new_ttl, priority)
 
     def _offer(self, member: Member) -> None:
         if not member.ports:
             return
-        self.named.add(member, member.spec.dns_ttl)
+        self.named.add(member, member.spec.dns_ttl, member.spec.priority)
         for protocol, port, _ in member.ports:
             names = self.ports.setdefault(protocol, {})
             rotor = names.get(port)
             if rotor is None:
-                rotor = names[port] = Rotor()
+                rotor = names[port] = PriorityRotor()
                 self.retyped = True
-            rotor.add(member, member.spec.dns_ttl)
+            rotor.add(member, member.spec.dns_ttl, member.spec.priority)
 
     def _withdraw(self, member: Member) -> None:
         if not member.ports:
             return
-        self.named.remove(member, member.spec.dns_ttl)
+        self.named.remove(member, member.spec.dns_ttl, member.spec.priority)
         for protocol, port, _ in member.ports:
             names = self.ports[protocol]
-            names[port].remove(member, member.spec.dns_ttl)
+            names[port].remove(member, member.spec.dns_ttl, member.spec.priority)
             if not names[port]:
                 del names[port]
                 self.retyped = True

@@ -44,7 +44,7 @@ class Settings(msgspec.Struct, frozen=True):
 
     ttl: int = 5
     udp_max: int = 1232
-    max_answers: int = limits.DNS_ANSWERS_MAX
+    max_answers: int = limits.DNS_ANSWERS_DEFAULT
     rate_limit: int = 200
     rate_slip: int = 2
     rate_exempt: tuple[str, ...] = RATE_EXEMPT

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from discovery.dns.member import Addresses, Member
-from discovery.dns.rotor import Rotor
+from discovery.dns.priority import PriorityRotor
 
 CRITERIA_MAX: Final = 64  # different ones of queries for a service; beyond they are looked for anew
 Criteria = tuple[tuple[str, str], ...]
@@ -22,21 +22,21 @@ class Group:
 
     def __init__(self) -> None:
         self.addresses = Addresses()
-        self.members: Rotor[Member] = Rotor()
+        self.members: PriorityRotor[Member] = PriorityRotor()
 
     def add(self, member: Member) -> None:
         """Count an instance in."""
         ttl = member.spec.dns_ttl
-        self.members.add(member, ttl)
+        self.members.add(member, ttl, member.spec.priority)
         for data in member.addresses:
-            self.addresses.add(data, ttl)
+            self.addresses.add(data, ttl, member.spec.priority)
 
     def remove(self, member: Member) -> None:
         """Count an instance out."""
         ttl = member.spec.dns_ttl
-        self.members.remove(member, ttl)
+        self.members.remove(member, ttl, member.spec.priority)
         for data in member.addresses:
-            self.addresses.remove(data, ttl)
+            self.addresses.remove(data, ttl, member.spec.priority)
 
 
 class Tagged:

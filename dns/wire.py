@@ -218,7 +218,8 @@ class _Message:
             return len(rrset.data), True
         if whole:
             return 0, False
-        return self._fill(first, again, rrset.data), False
+        data = rrset.by_priority(len(rrset.data)) if rrset.by_priority else rrset.data
+        return self._fill(first, again, data), False
 
     def _append(self, first: bytes, again: bytes, data: list[bytes]) -> None:
         written = first + again.join(data)
@@ -250,7 +251,8 @@ class _Message:
 def compose(query: Query, answer: Answer, bytes_max: int, opt: bytes = b"") -> bytes:
     """The answer's bytes, at most ``bytes_max``.
 
-    1. ANSWER first; when records of it are missing TC is set and nothing but OPT follows;
+    1. ANSWER first; when records of it are missing nothing but OPT follows, and TC is set unless our own
+       records fill a TCP message;
     2. then AUTHORITY, whole;
     3. then sets of ADDITIONAL as long as they fit, whole ones; what does not fit is left out without a word;
     4. OPT last, for clients that sent one.
@@ -260,6 +262,8 @@ def compose(query: Query, answer: Answer, bytes_max: int, opt: bytes = b"") -> b
     complete = _add_answers(message, answer.answer, counts) and not answer.truncated  # 1
     if complete:
         _add_rest(message, answer, counts)  # 2, 3
+    elif query.idle_s is not None and answer.authoritative and counts[0] and not answer.truncated:
+        complete = True  # no transport carries more, and resolvers treat TC over TCP as a failure
     flags = QR | query.offered | query.flags & (RD | CD) | (AA if answer.authoritative else 0) | (0 if complete else TC)
     arcount = counts[2] + (1 if opt else 0)  # 4
     questions = 1 if query.question else 0

@@ -250,7 +250,7 @@ def test_an_error_in_a_variable_names_it() -> None:
         ({"dns_workers": 0}, "--dns-workers: must be 1..64 (got 0)"),
         ({"dns_ttl": -1}, "--dns-ttl: must be 0..2147483647"),
         ({"dns_udp_max": 511}, "--dns-udp-max: must be 512..4096"),
-        ({"dns_max_answers": 101}, "--dns-max-answers: must be 1..100"),
+        ({"dns_max_answers": 4097}, "--dns-max-answers: must be 1..4096"),
         ({"dns_reverse_zones": ("10.0.0.1/8",)}, "--dns-reverse-zones: must be networks such as 10.0.0.0/8"),
         ({"network": ("blue",)}, "--network: must be NAME=CIDR"),
         ({"network": ("B_1=10.0.0.0/8",)}, "--network: must have names that are DNS labels"),

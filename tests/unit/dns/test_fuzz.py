@@ -189,7 +189,7 @@ class Bench:
 
 def is_whole(reply: bytes) -> bool:
     """Whether the answer is not a part of a larger set."""
-    return not reply[2] & 2 and int.from_bytes(reply[6:8], "big") < limits.DNS_ANSWERS_MAX
+    return not reply[2] & 2 and int.from_bytes(reply[6:8], "big") < limits.DNS_ANSWERS_DEFAULT
 
 
 def records(reply: bytes | None) -> object:

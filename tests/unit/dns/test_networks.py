@@ -215,7 +215,7 @@ def test_large_sets_are_kept_for_each_network_dealt_anew_and_never_mixed() -> No
             seen[client].add(records[0])
     assert len(host._cache) == 2
     assert host.cache_hits > 600, "most of 768 were ready"
-    assert all(len(firsts) > limits.DNS_ANSWERS_MAX / 10 for firsts in seen.values()), "not always the same begin"
+    assert all(len(firsts) > limits.DNS_ANSWERS_DEFAULT / 10 for firsts in seen.values()), "not always the same begin"
 
 
 def test_clients_of_one_64_may_be_on_different_networks() -> None:
