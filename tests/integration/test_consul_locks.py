@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -113,6 +114,17 @@ def locked(node: Node, key: str, id: str) -> bool:
 def held_by(node: Node, key: str) -> str | None:
     answer = node.request("GET", f"/v1/kv/{key}?stale")
     return answer.json()[0].get("Session") if answer.status == 200 else None
+
+
+def test_follower_grants_a_lock_at_the_first_attempt_after_a_short_delay(tmp_path: Path) -> None:
+    """Patroni asks for 1 ms, and waits a whole cycle if its first attempt fails."""
+    with running_cluster(tmp_path) as cluster:
+        first, second = cluster.followers()
+        holder, successor = session(first, TTL="60s", LockDelay="1ms", Behavior="delete"), session(second)
+        assert locked(first, "leader", holder)
+        assert first.request("PUT", f"/v1/session/destroy/{holder}").json() is True
+        time.sleep(0.002)
+        assert locked(second, "leader", successor)
 
 
 def test_a_lock_outlives_the_leader_and_is_free_after_its_holder_is_dead(tmp_path: Path) -> None:
