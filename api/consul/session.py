@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from discovery import limits, topics
+from discovery import levels, limits, topics
 from discovery.api.call import new_lease_id
 from discovery.api.consul import names
 from discovery.api.consul.directory import Directory
@@ -78,7 +78,10 @@ async def create(ask: Ask) -> web.Response:
 
 def _lifetime_ms(ask: Ask, ttl_ms: int) -> int:
     """Return how long a session lives without a renewal."""
-    return min(TTL_MULTIPLIER * ttl_ms, limits.LEASE_TTL_MS_MAX)
+    lifetime_ms = TTL_MULTIPLIER * ttl_ms
+    if lifetime_ms > limits.LEASE_TTL_MS_MAX and ask.call.registry.status().level < levels.ATOMIC:
+        return limits.LEASE_TTL_MS_MAX
+    return lifetime_ms
 
 
 async def _put(ask: Ask, plan: Plan, id: str, value: bytes, lifetime_ms: int) -> bool:

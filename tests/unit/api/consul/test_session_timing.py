@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
+from discovery import levels, limits
 from discovery.api.consul import names
 from discovery.api.consul.records import SessionRecord, encode
-from discovery.command import Grant, Put, Revoke
+from discovery.command import Failure, Grant, Meta, Put, Revoke, Stage
+from discovery.command import encode as encode_command
+from discovery.store import Store
 
 pytestmark = pytest.mark.usefixtures("level")
 
@@ -46,6 +48,17 @@ async def test_session_lives_for_twice_its_ttl(client, registry, ttl: str, expec
     index = registry.index
     assert (await client.ask("PUT", f"/v1/session/renew/{session}")).json[0]["TTL"] == ttl
     assert registry.index == index
+
+
+async def test_longest_session_is_doubled_and_restorable_once_all_members_allow_it(client, registry, level) -> None:
+    session = await create(client, TTL="24h")
+    assert lifetime_ms(registry.store, session) == (48 if level >= levels.ATOMIC else 24) * 3_600_000
+    snapshot = registry.store.snapshot()
+    assert snapshot.level() == (levels.ATOMIC if level >= levels.ATOMIC else 0)
+    stage = encode_command(Stage(1, 0, b"".join(snapshot.content())))
+    for target_level in (levels.ATOMIC - 1, levels.ATOMIC):
+        result = Store().apply(stage, Meta(1, 1, 0, target_level)).result
+        assert isinstance(result, Failure) == (target_level < snapshot.level())
 
 
 async def test_renewal_extends_an_old_session(client, registry, old_session: str) -> None:
