@@ -41,8 +41,8 @@ def requester(ask: Ask) -> str:
     return own_address(ask) if remote.startswith("127.") or remote in ("", "::1") else remote.removeprefix("::ffff:")
 
 
-def _own(directory: Directory) -> Iterator[Entry]:
-    return (entry for entry in directory.of_node(names.NODE) if entry.record is not None)
+def _own(directory: Directory) -> Iterator[Entry | None]:
+    return (entry if entry and entry.record else None for entry in directory.of_node(names.NODE))
 
 
 def _shown(entry: Entry) -> dict[str, Any]:
@@ -59,7 +59,7 @@ async def services(ask: Ask) -> web.Response:
     await ask.wait(*ABOUT_SERVICES)
     wanted = parse(ask.text("filter"), SERVICE)
     directory = Directory.of(ask)
-    found = ((entry.id, one) if wanted(one := _shown(entry)) else None for entry in _own(directory))
+    found = ((entry.id, one) if entry and wanted(one := _shown(entry)) else None for entry in _own(directory))
     return await ask.read_map(found, *ABOUT_SERVICES)
 
 
@@ -146,14 +146,16 @@ async def checks(ask: Ask) -> web.Response:
     """``GET /v1/agent/checks``: by id."""
     await ask.wait(*ABOUT_CHECKS)
     wanted = parse(ask.text("filter"), CHECK)
-    shown = ((one["CheckID"], one) if wanted(one) else None for one in _checks(Directory.of(ask)))
+    shown = ((one["CheckID"], one) if one and wanted(one) else None for one in _checks(Directory.of(ask)))
     return await ask.read_map(shown, *ABOUT_CHECKS)
 
 
-def _checks(directory: Directory) -> Iterator[dict[str, Any]]:
+def _checks(directory: Directory) -> Iterator[dict[str, Any] | None]:
     yield from map(shown_check, directory.checks_of_node(directory.agent())[1:])
     for entry in _own(directory):
-        yield from (shown_check(check, entry.tags) for check in directory.checks_of(entry))
+        yield None
+        if entry is not None:
+            yield from (shown_check(check, entry.tags) for check in directory.checks_of(entry))
 
 
 async def register_check(ask: Ask) -> web.Response:

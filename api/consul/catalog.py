@@ -92,7 +92,7 @@ async def nodes(ask: Ask) -> web.Response:
     return await ask.read_list(only(wanted, shown), *ABOUT_NODES)
 
 
-def _of_node(directory: Directory, name: str) -> Iterator[Entry]:
+def _of_node(directory: Directory, name: str) -> Iterator[Entry | None]:
     own = (one for one in servers(directory) if one.node.name == name)
     return itertools.chain(own, directory.of_node(name))
 
@@ -120,7 +120,7 @@ async def _node(ask: Ask, by_id: bool) -> web.Response:
     found = directory.node(name)
     if found is None:
         return ask.read(None, *about)
-    shown = only(wanted, map(shown_service, _of_node(directory, name)))
+    shown = only(wanted, (shown_service(entry) if entry else None for entry in _of_node(directory, name)))
     head = {"Node": shown_node(found)}
     if by_id:
         named = (None if one is None else (one["ID"], one) for one in shown)

@@ -196,6 +196,8 @@ class Directory:
         return self._entries(self._instances(label))
 
     def _instances(self, label: str) -> list[InstanceRecord]:
+        if self._hidden(label):
+            return []
         there = self._store.instances(names.NAMESPACE, label)
         return [there[id] for id in self._store.instance_ids(names.NAMESPACE, label)]
 
@@ -217,10 +219,10 @@ class Directory:
         labels = self._store.services(names.NAMESPACE)
         return self._entries([one for label in labels for one in self._instances(label)])
 
-    def of_node(self, name: str) -> Iterator[Entry]:
-        """The services of a node: those of now, each looked at when its turn comes."""
+    def of_node(self, name: str) -> Iterator[Entry | None]:
+        """Yield the current services of a node, and ``None`` for instances skipped, so that a long scan can pause."""
         if name == names.NODE:
-            return (entry for entry in self.all_entries() if entry.node.name == name)
+            return (entry if entry.node.name == name else None for entry in self.all_entries())
         sign = b'"node":' + encode(name)  # as every record of it has it; to decode all would take a second
         kept = [found.value for _, found in self._store.keys(names.SERVICES) if sign in found.value]
         records = (record for value in kept if (record := decode(value, ServiceRecord)) is not None)

@@ -59,9 +59,9 @@ async def checks(ask: Ask) -> web.Response:
     await ask.wait(*about)
     directory = Directory.of(ask)
     found = (
-        shown_check(check, entry.tags) if check.service_id and node_chosen(ask, entry.node) else None
+        shown_check(check, entry.tags) if check and check.service_id and node_chosen(ask, entry.node) else None
         for entry in entries(directory, name)
-        for check in directory.checks_of(entry)
+        for check in (None, *directory.checks_of(entry))
     )
     return await _answer(ask, found, about)
 
@@ -83,10 +83,12 @@ async def node(ask: Ask) -> web.Response:
     return await _answer(ask, _of_node(directory, found), about)
 
 
-def _of_node(directory: Directory, node: NodeRecord) -> Iterator[dict[str, Any]]:
+def _of_node(directory: Directory, node: NodeRecord) -> Iterator[dict[str, Any] | None]:
     yield from map(shown_check, directory.checks_of_node(node))
     for entry in directory.of_node(node.name):
-        yield from (shown_check(check, entry.tags) for check in directory.checks_of(entry))
+        yield None
+        if entry is not None:
+            yield from (shown_check(check, entry.tags) for check in directory.checks_of(entry))
 
 
 async def state(ask: Ask) -> web.Response:
@@ -100,13 +102,12 @@ async def state(ask: Ask) -> web.Response:
 
 
 def _all(ask: Ask) -> Iterator[tuple[CheckRecord, list[str]] | None]:
-    """Every check with the tags of its service, those of nodes first; ``None`` for a service that is not chosen."""
+    """Every check with the tags of its service, those of nodes first; ``None`` where the scan may pause."""
     directory = Directory.of(ask)
     for node in directory.nodes():
         if node_chosen(ask, node):
             yield from ((check, []) for check in directory.checks_of_node(node))
     for entry in directory.all_entries():
-        if not node_chosen(ask, entry.node):
-            yield None
-        else:
+        yield None
+        if node_chosen(ask, entry.node):
             yield from ((check, entry.tags) for check in directory.checks_of(entry))

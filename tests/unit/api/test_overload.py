@@ -33,6 +33,7 @@ FORMATTERS = {  # the function that each read calls once per instance
     "/v1/health/state/any?near={}": "consul.directory.Directory._entry",
     "/v1/catalog/service/web?near={}": "consul.directory.Directory._entry",
     "/v1/catalog/services?near={}": "consul.directory.Directory._entry",
+    "/v1/agent/health/service/name/web?near={}": "consul.directory.Directory._entry",
     "/v1/query/web/execute?near={}": "consul.directory.Directory._entry",
 }
 
@@ -170,6 +171,13 @@ async def test_held_requests_keep_their_byte_order(client: Any, connect: Any, mo
         reader.send("/nowhere")
     for expected in (200, 404):
         assert {status for status, _ in await responses(readers)} == {expected}
+
+
+@pytest.mark.parametrize("path", ["/v1/agent/services", "/v1/agent/checks"])
+async def test_scan_that_skips_every_instance_still_pauses(client: Any, web: None, path: str) -> None:
+    with calls_per_turn("consul.directory.Directory._entry") as calls:
+        assert (await client.ask("GET", path)).json == {}
+    assert max(calls.values()) < INSTANCES / 2
 
 
 async def test_all_apis_share_one_budget(client: Any, web: None, connect: Any) -> None:
