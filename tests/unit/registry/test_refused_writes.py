@@ -60,6 +60,7 @@ REQUESTS = [
     ("DELETE", "/api/v1/kv/k1?prefix=true", None),
     ("POST", "/api/v1/txn", {"then": [{"delete": {"key": "k1"}}, {"put": {"key": "k2", "value_base64": "MQ=="}}]}),
     ("POST", "/api/v1/cluster/members", {"id": "n1", "raft": "127.0.0.1:0"}),
+    ("PUT", "/api/v1/cluster/members/n1", {"raft": "127.0.0.1:0"}),
     ("DELETE", "/api/v1/cluster/members/n1", None),
     ("POST", "/api/v1/cluster/leader", {"to": "n2"}),
     ("POST", "/api/v1/tokens", {"name": "spare", "allow": ["read"]}),
