@@ -7,7 +7,7 @@ from typing import Final
 from aiohttp import HttpVersion11, hdrs, web
 
 from discovery import stream, topics
-from discovery.api import watch
+from discovery.api import budget, watch
 from discovery.api.call import REVISION, Call
 from discovery.api.lines import Style
 from discovery.api.route import Endpoint, Route
@@ -36,6 +36,7 @@ async def _state(call: Call) -> web.StreamResponse:
         response = call.app.stream(stream.STATE_TYPE, headers)
         await response.prepare(call.request)
         async for piece in file.pieces():
+            await budget.checkpoint()
             await response.write(piece)
         await response.write_eof()
     except ConnectionError:
