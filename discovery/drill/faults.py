@@ -13,7 +13,7 @@ from typing import Any, Final
 import aiohttp
 
 from discovery.drill.load import running
-from discovery.drill.target import POLL_S, Target
+from discovery.drill.target import LOOK, POLL_S, Target
 
 SILENCE_MS: Final = 1000  # after this long without a response, a node counts as unreachable
 _PROBE_TIMEOUT: Final = aiohttp.ClientTimeout(total=SILENCE_MS / 1000)
@@ -70,8 +70,9 @@ async def confirm(target: Target, fault: Fault, timeout_s: float, command: Await
     done = asyncio.Event()
 
     async def poll(witness: str) -> None:
+        timeout = _PROBE_TIMEOUT if witness == fault.node else LOOK
         while not done.is_set():
-            fault.observe(witness, await target.cluster(witness, _PROBE_TIMEOUT))
+            fault.observe(witness, await target.cluster(witness, timeout))
             if fault.confirmed:
                 done.set()
             await asyncio.sleep(POLL_S)

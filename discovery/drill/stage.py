@@ -184,8 +184,11 @@ class Stage:
                 f"the {fault.act} of {node} ended before the {UNDO[fault.act]} command: {current.doubts}; "
                 "check whether a watchdog or another tool undid it"
             )
-        if not any(reign.since > since and reign.leader not in (None, node) for reign in self.reigns):
-            raise Unfit(f"no other node became leader during the {fault.act} of {node}; check the nodes' logs")
+        deadline = time.monotonic() + self.scale.confirm_s
+        while not any(reign.since > since and reign.leader not in (None, node) for reign in self.reigns):
+            if time.monotonic() > deadline:
+                raise Unfit(f"no other node became leader during the {fault.act} of {node}; check the nodes' logs")
+            await asyncio.sleep(LOOK_S)
 
     async def mend(self, node: str) -> None:
         """Bring a broken node back, and wait until it serves and all is well."""

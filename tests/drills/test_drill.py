@@ -74,11 +74,11 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
         run.close()
 
 
-@pytest.mark.timeout(180)
+@pytest.mark.timeout(300)
 def test_all_that_is_possible_is_rehearsed_reported_and_removed(run: Run, tmp_path: Path, say: Say) -> None:
     before = run.supervisors()
     drill = run.drill("all", "--short", "--yes", "--json", f"{tmp_path}/r.json", "--html", f"{tmp_path}/r.html")
-    out, err = drill.communicate(timeout=150)
+    out, err = drill.communicate(timeout=270)
     say(out.strip().replace("\n", "\n    "))
     assert drill.returncode == 0, err
     report = json.loads((tmp_path / "r.json").read_text())
