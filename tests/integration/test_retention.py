@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import signal
 import socket
 import subprocess
@@ -10,6 +12,11 @@ from collections.abc import Iterator
 
 import pytest
 
+from discovery.containers.claims import Claim
+from discovery.containers.desk import Desk
+from discovery.containers.registrar import Registrar
+from discovery.containers.tasks import Tasks
+from discovery.containers.telling import Teller
 from discovery.testing.cluster import Node, eventually, free_port, running_cluster
 
 
@@ -64,3 +71,16 @@ def test_drain_set_while_run_is_paused_survives_the_lost_lease(node: Node, drain
             eventually(lambda: in_dns(node, service))
         finally:
             run.kill()
+
+
+async def test_container_agent_keeps_a_drain_across_a_lost_lease(node: Node) -> None:
+    claim = Claim(("default", "container", "a"), "c1", "c1", "1", {"address": "127.0.0.1", "ttl": 3}, "ready")
+    async with Registrar([node.url]) as registrar:
+        with contextlib.closing(Tasks()) as tasks:
+            desk = Desk(registrar, "host", Teller(), tasks)
+            tasks.start(desk.beat())
+            desk.claim("c1", [claim])
+            await asyncio.to_thread(eventually, lambda: in_dns(node, "container"))
+            lease = node.request("PUT", f"{path('container')}/status", {"status": "draining"}).json()["lease"]["id"]
+            assert node.request("DELETE", f"leases/{lease}").status == 204
+            assert await asyncio.to_thread(eventually, lambda: status(node, "container")) == "draining"
