@@ -25,6 +25,7 @@ from discovery.store import staging
 logger: Final = logging.getLogger(__name__)
 
 PATH: Final = "/api/v1/feed"
+CLUSTER_PATH: Final = "/api/v1/cluster"
 CONNECT_S: Final = 2.0
 SILENT_S: Final = 3.0  # a node says something every second
 STATE_SILENT_S: Final = 30.0
@@ -145,11 +146,11 @@ class Follower:
         """
         if not self._token_file:
             return feed_response.status == 401
-        # An open node answers 410 at once, whereas an ordinary read could queue behind other reads.
-        async with self._get({"history": "access-probe", "since": "0"}, SILENT_S, anonymous=True) as response:
-            if response.status not in (401, 403, 410):
-                raise Left(f"cannot tell whether it requires a token: an anonymous request got {response.status}")
-            return response.status != 410
+        async with self._get({}, SILENT_S, CLUSTER_PATH, anonymous=True) as response:
+            if response.status in (401, 403):
+                return True
+            await _check(response)
+            return False
 
     # Changes
 
@@ -243,7 +244,7 @@ class Follower:
     async def latest(self) -> int:
         """A revision that holds all that was acknowledged before this call. Raises Unavailable."""
         try:
-            async with self._get({"consistency": "strong"}, limits.BARRIER_TIMEOUT_S, "/api/v1/cluster") as response:
+            async with self._get({"consistency": "strong"}, limits.BARRIER_TIMEOUT_S, CLUSTER_PATH) as response:
                 await _check(response)
                 if response.headers["X-Registry-History"] != self._replica.store.history:
                     raise Left("it has another history")
