@@ -6,7 +6,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from discovery import command as c
-from discovery import limits
+from discovery import levels, limits
 from discovery.model import STATUSES, Check, Checks, Instance, Port, Service, Token, Verdict
 from discovery.store import Store
 from discovery.testing import level_log
@@ -26,6 +26,13 @@ SMALL_LIMITS = {
     "SERVICES_MAX": 3,
     "TXN_RESULT_BYTES_MAX": 400,
 }
+SMALL_QUOTAS = {
+    "CATALOG_BYTES_MAX": 2_000,
+    "CONSUL_RECORDS_BYTES_MAX": 500,
+    "CONSUL_RECORDS_MAX": 6,
+    "DRAINS_RETAINED_MAX": 2,
+    "DRAIN_RETENTION_MS": 300_000,
+}
 SERVICES = [("default", "web")] * 4 + [("default", "db"), ("shop", "pay"), ("system", "defaults")]
 
 
@@ -35,6 +42,7 @@ class Recorder:
     def __init__(self, level, seed):
         self.level, self.random = level, random.Random(seed)
         self.store, self.entries, self.time_ms = Store(), [], 1_700_000_000_000
+        self.last_lease = {}
 
     def pick(self, *values):
         return self.random.choice(values)
@@ -43,6 +51,8 @@ class Recorder:
         self.time_ms += self.pick(0, 10, 1_000, 15_000)
         meta = c.Meta(len(self.entries) + 1, 1, self.time_ms, self.level)
         self.entries.append(level_log.Entry(data, meta, level_log.fingerprint(self.store.apply(data, meta))))
+        for record in self.store.all_instances():
+            self.last_lease[record.spec.namespace, record.spec.service, record.spec.id] = record.lease
 
     def name(self):
         return (*self.pick(*SERVICES), f"i{self.random.randrange(6)}")
@@ -73,7 +83,7 @@ class Recorder:
         old = self.store.instance(*name)
         join = self.pick(0, 0, 0, 0, self.lease())
         ttl_ms = None if join else self.pick(None, 3_000, 3_000, 120_000)
-        holder = self.pick(0, old.lease if old else 0)
+        holder = self.pick(0, old.lease if old else self.last_lease.get(name, 0))
         status_given, ttl_given = self.pick(True, False), self.pick(True, True, False)
         return c.Register(spec, status_given, ttl_ms, ttl_given, join, holder, len(self.entries) + 1)
 
@@ -85,7 +95,17 @@ class Recorder:
         revision = self.store.index_of_instance(*name)
         return Verdict(*name, revision, self.pick("ready", "not_ready", "gone"), "probe", self.pick(False, False, True))
 
+    def batch(self):
+        key, lease = self.key(), len(self.entries) + 1
+        found = self.store.key(key)
+        guards = c.Guards(keys=((key, self.pick(0, found.mod_revision if found else 0)),))
+        permanent = c.Register(self.register().instance, True, None, True, 0, 0, 0)
+        change = self.pick(permanent, permanent, c.SetStatus(*self.name(), "not_ready"), c.Deregister(*self.name()))
+        return c.Batch(guards, (c.Grant(lease, 3_000),), (c.Put(key, b"", lease),), (self.key(),), (change,))
+
     def command(self):
+        if self.level >= levels.ATOMIC and self.random.random() < 0.15:
+            return self.batch()
         pick, term = self.pick, self.pick(1, 1, 1, 1, 2)
         settings = Service(
             *pick(*SERVICES),
@@ -117,7 +137,7 @@ class Recorder:
         keyed = []
         for step in range(steps):
             request = self.pick(None, None, None, c.Idempotency(f"key-{step}", b"body"))
-            data = c.encode(self.command(), request, self.pick("", "a", "b"))
+            data = c.encode(self.command(), request, self.pick("", "127.0.0.1 a", "127.0.0.1 b"))
             self.apply(data)
             if request is not None:
                 keyed.append(data)
@@ -134,11 +154,16 @@ def record(level, overrides):
         source.run(100)
         log = Recorder(level, seed=level)
         token = Token("a", bytes(32), ("operate",))
+        log.apply(c.encode(c.SetService(Service("default", "unused"))))
+        log.apply(c.encode(c.DeleteService("default", "unused")))
         for command in (c.Found("first"), c.PutToken(token), c.Stage(6, 0, b""), c.Unstage(6)):
             log.apply(c.encode(command))
         log.restore(source.store, "restored")
         log.run(STEPS)
         log.restore(source.store, "refused")
+        if level >= levels.RECOVERY:
+            log.restore(source.store, "forced", True)
+            log.run(STEPS // 4)
         # Expire the idempotency table, so that the digest does not depend on the wording of stored errors.
         log.time_ms += limits.IDEMPOTENCY_AGE_MS
         log.apply(c.encode(c.Revoke(999_999), c.Idempotency("last", b"body")))
@@ -147,4 +172,5 @@ def record(level, overrides):
 
 if __name__ == "__main__":
     level = int(sys.argv[1])
-    level_log.write(Path(__file__).with_name(f"{level}.msgpack.xz"), [record(level, {}), record(level, SMALL_LIMITS)])
+    small = SMALL_LIMITS | (SMALL_QUOTAS if level >= levels.QUOTAS else {})
+    level_log.write(Path(__file__).with_name(f"{level}.msgpack.xz"), [record(level, {}), record(level, small)])
