@@ -11,6 +11,7 @@ from discovery.feed import Sample
 from discovery.metrics import BUCKETS_S, Exposition, HttpCounters
 from discovery.raft.types import CertificateStatus, DiskStatus
 from discovery.store import Totals
+from discovery.store.quotas import Usage
 
 WORKER = (
     Sample("dns_queries_total", (), 5),
@@ -33,7 +34,12 @@ def shown(
     registry = SimpleNamespace(
         node_id="n1",
         store=SimpleNamespace(
-            revision=44, floor=3, serial=9, totals=lambda: Totals(5, 4, 3, 2, 1), braked_leases=lambda: {7, 8}
+            revision=44,
+            floor=3,
+            serial=9,
+            totals=lambda: Totals(5, 4, 3, 2, 1),
+            braked_leases=lambda: {7, 8},
+            usage=lambda now_ms, level: [Usage("keys", 30, 100, "team-a", 10, 40)],
         ),
         staleness_ms=lambda: 1_500,
         status=lambda: status,
@@ -76,6 +82,7 @@ def test_the_nodes_numbers_are_shown() -> None:
     assert values["discovery_lease_evictions"] == 6
     assert values["discovery_lease_clock_stalls"] == 4
     assert values["discovery_lease_braked"] == 2
+    assert [values[f"discovery_quota_{what}"] for what in ("used", "limit", "token_usage_ratio")] == [30, 100, 0.25]
     [tried] = families["discovery_checks_tried"]
     assert (tried.labels, tried.value) == ({"type": "tcp"}, 8)
     assert values["discovery_raft_leader_known"] == 0

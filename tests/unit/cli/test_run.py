@@ -343,10 +343,8 @@ def test_it_registers_as_soon_as_a_server_answers(run, server) -> None:
 def test_after_a_404_it_registers_again_by_itself(run, server) -> None:
     server.will_answer((200, LEASE), (404, {"detail": "no such instance"}), (200, LEASE))
     run("sleep", "60")
-    eventually(
-        lambda: requests(server)[:4] == ["PUT ", "PUT /heartbeat?lease=00aa", "PUT ", "PUT /heartbeat?lease=00aa"],
-        60,
-    )
+    heartbeat = "PUT /heartbeat?lease=00aa"
+    eventually(lambda: requests(server)[:4] == ["PUT ", heartbeat, "PUT ?lease=00aa", heartbeat], 60)
 
 
 def test_the_next_token_is_read_as_soon_as_its_file_has_it(run, server, tmp_path: Path) -> None:
@@ -415,4 +413,4 @@ def test_the_command_is_told_when_its_terminal_goes_away(server, tmp_path: Path)
         person.close()
         wrapped.wait_for("got SIGHUP")
         server.will_answer((404, {"detail": "no such instance"}), (200, LEASE))  # of which it cannot tell anybody
-        eventually(lambda: requests(server).count("PUT ") == 2, 60)
+        eventually(lambda: "PUT ?lease=00aa" in requests(server), 60)
