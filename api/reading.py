@@ -39,7 +39,10 @@ class Reading:
             waited = await self._fresh(call, endpoint, key)
             if endpoint.tagged and (same := self._unchanged(call, endpoint)) is not None:
                 return same
-            response = await self._admitted(call, endpoint, waited and not call.strong)
+            if endpoint.urgent and not waited:
+                response = await self._read(call, endpoint)
+            else:
+                response = await self._admitted(call, endpoint, waited and not call.strong)
         except Told as told:
             return told.response
         if is_whole(response) and is_shared(call.request) and not is_large(response):

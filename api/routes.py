@@ -282,7 +282,13 @@ ROUTES: Final = (
         "/api/v1/cluster",
         {
             "GET": Endpoint(
-                operate.cluster, "read", topic=topic.anything, answers={200: answers.Cluster}, right="read", over="each"
+                operate.cluster,
+                "read",
+                topic=topic.anything,
+                urgent=True,
+                answers={200: answers.Cluster},
+                right="read",
+                over="each",
             )
         },
     ),

@@ -73,12 +73,13 @@ def client_of(address: str) -> str:
 class Connection(Kept):
     """One client connection."""
 
-    __slots__ = ("_last_body", "follower", "head_bytes", "in_transfer", "peer", "queued", "server", "stream")
+    __slots__ = ("_last_body", "follower", "head_bytes", "in_transfer", "local", "peer", "queued", "server", "stream")
 
     def __init__(self, server: Server, **settings: Any) -> None:
         super().__init__(server, **settings)
         self.server: Final = server
         self.peer = ""
+        self.local = ""  # the IP address that the client connected to; still known after it disconnects
         self.head_bytes = 0
         self.queued = False  # its request is a read that waits for the budget
         self.in_transfer = False  # its response is counted by discovery.api.transfers
@@ -91,6 +92,8 @@ class Connection(Kept):
         super().connection_made(transport)
         name = transport.get_extra_info("peername")
         self.peer = client_of(name[0]) if isinstance(name, tuple) else ""
+        name = transport.get_extra_info("sockname")
+        self.local = name[0] if isinstance(name, tuple) else ""
         self.server.admit(self)
 
     def data_received(self, data: bytes) -> None:

@@ -57,6 +57,8 @@ async def changed(call: Call, about: Sequence[Topic], index: int, wait_s: float,
     waiters: list[Waiter] = []
     connection = call.request.protocol
     assert isinstance(connection, Connection)
+    if connection.transport is None:  # it disconnected while queued, so nothing would end the wait
+        raise BadRequest("the client went away")
     try:
         for topic in about:
             waiter = waiting.enter(topic, index, future)

@@ -16,6 +16,7 @@ import discovery
 from discovery import topics
 from discovery.api.consul import names
 from discovery.api.consul.frame import DATACENTER, Ask, refuse
+from discovery.api.server import Connection
 from discovery.config_rules import split_address
 from discovery.raft.types import MemberStatus
 
@@ -38,8 +39,9 @@ def node_id(name: str) -> str:
 
 def own_address(ask: Ask) -> str:
     """The address of our node that was asked, as the client reached it."""
-    found: Any = ask.call.request.get_extra_info("sockname")
-    return str(found[0]) if isinstance(found, tuple) else "127.0.0.1"
+    connection = ask.call.request.protocol
+    assert isinstance(connection, Connection)
+    return connection.local or "127.0.0.1"
 
 
 def _leader(ask: Ask) -> str:

@@ -149,14 +149,17 @@ class Directory:
             return record
         return next((one for one in self.servers() if one.name == name), None)
 
-    def nodes(self) -> list[NodeRecord]:
-        """All nodes by name."""
-        found = {one.name: one for one in (self.agent(), *self.servers())}
-        for key, record in () if self._hidden("") else self._store.keys(names.NODES):
-            node = read(record, NodeRecord)
-            if node is not None and names.key(names.NODES, node.name) == key:
-                found[node.name] = node
-        return [found[name] for name in sorted(found)]
+    def nodes(self) -> Iterator[NodeRecord]:
+        """Yield the current nodes in name order, decoding each only when it is needed."""
+        own = {one.name: one for one in (self.agent(), *self.servers())}
+        stored = {} if self._hidden("") else dict(self._store.keys(names.NODES))
+        unstored = (key for name in own if (key := names.key(names.NODES, name)) not in stored)
+        for key in sorted([*stored, *unstored], key=names.unescape):
+            node = read(stored[key], NodeRecord) if key in stored else None
+            if node is None or names.key(names.NODES, node.name) != key:
+                node = own.get(key.removeprefix(names.NODES))
+            if node is not None:
+                yield node
 
     def _node_of(self, record: ServiceRecord | None) -> NodeRecord | None:
         name = record.node if record else names.NODE

@@ -192,13 +192,16 @@ class Ask:
         """``value`` as JSON with the headers of a reading of ``about``, or with an ``index`` of its own."""
         return self._headed(_encode(value), index or self.index(*about), JSON, status)
 
-    async def read_list(self, items: Iterable[object], *about: Topic, within: Within = None) -> web.Response:
+    async def read_list(
+        self, items: Iterable[object], *about: Topic, index: int = 0, within: Within = None
+    ) -> web.Response:
         """A list as JSON that may be long: made in slices, others have their turn in between.
 
         The index is that of now, so that what changes while the list is made wakes who asks with it. What is passed
-        over comes as ``None``: to look at it takes its time too.
+        over comes as ``None``: to look at it takes its time too. A caller that has paused since it read the state
+        passes the ``index`` of that time.
         """
-        index = self.index(*about)
+        index = index or self.index(*about)
         parts = [_encode(one) async for one in in_slices(items) if one is not None]
         return self._headed(_set(b"[%b]" % b",".join(parts), within), index)
 
@@ -216,9 +219,11 @@ class Ask:
         parts = [b"%b:%b" % (_encode(name), one) async for name, one in in_slices(found.items())]
         return self._headed(_set(b"{%b}" % b",".join(parts), within), index)
 
-    def read_bytes(self, body: bytes, content_type: str, *about: Topic, status: int = 200) -> web.Response:
-        """A body as it is, with the headers of a reading of ``about``."""
-        return self._headed(body, self.index(*about), content_type, status)
+    def read_bytes(
+        self, body: bytes, content_type: str, *about: Topic, status: int = 200, index: int = 0
+    ) -> web.Response:
+        """A body as it is, with the headers of a reading of ``about``, or with an ``index`` of its own."""
+        return self._headed(body, index or self.index(*about), content_type, status)
 
     def _headed(self, body: bytes, index: int, content_type: str = JSON, status: int = 200) -> web.Response:
         registry = self.call.registry

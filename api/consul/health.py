@@ -105,6 +105,7 @@ def _all(ask: Ask) -> Iterator[tuple[CheckRecord, list[str]] | None]:
     """Every check with the tags of its service, those of nodes first; ``None`` where the scan may pause."""
     directory = Directory.of(ask)
     for node in directory.nodes():
+        yield None
         if node_chosen(ask, node):
             yield from ((check, []) for check in directory.checks_of_node(node))
     for entry in directory.all_entries():

@@ -16,6 +16,7 @@ from discovery.api.consul.entry import Entry
 from discovery.api.consul.frame import TEXT, Ask, refuse
 from discovery.api.consul.keeper import carry_out
 from discovery.api.consul.script import Op, Verb
+from discovery.api.paging import in_slices
 from discovery.command import Command, Delete, Txn
 from discovery.errors import TooLarge
 from discovery.model import KeyRecord
@@ -83,11 +84,12 @@ async def get(ask: Ask) -> web.Response:
 async def _answer(ask: Ask, found: list[tuple[str, KeyRecord]], *about: Topic) -> web.Response:
     if not found:
         return ask.read_bytes(b"", TEXT, *about, status=404)
+    store, index = ask.call.store, ask.index(*about)
+    found = await in_order(found)
     if ask.present("raw"):
-        return ask.read_bytes(entry.read(found[0][1]).value, BYTES, *about)
-    store = ask.call.store
+        return ask.read_bytes(entry.read(found[0][1]).value, BYTES, index=index)
     items = (shown(store, names.kv_name(stored), entry.read(record)) for stored, record in found)
-    return await ask.read_list(items, *about)
+    return await ask.read_list(items, index=index)
 
 
 async def _tree(ask: Ask, prefix: str) -> web.Response:
@@ -100,9 +102,15 @@ async def _tree(ask: Ask, prefix: str) -> web.Response:
     size = sum(len(record.value) for _, record in found)
     if len(found) > limits.CONSUL_KEYS_MAX or size > limits.CONSUL_ANSWER_BYTES_MAX:
         _too_many()
-    if any("%" in stored for stored, _ in found):  # else they are in Consul's order already
-        found.sort(key=lambda one: names.kv_name(one[0]).encode())
     return await _answer(ask, found, *about)
+
+
+async def in_order(found: list[tuple[str, KeyRecord]]) -> list[tuple[str, KeyRecord]]:
+    """Sort stored keys by their Consul names, within the read budget. Only escapes make the two orders differ."""
+    if not any("%" in stored for stored, _ in found):
+        return found
+    name_of = {stored: names.kv_name(stored) async for stored, _ in in_slices(found)}
+    return sorted(found, key=lambda one: name_of[one[0]])
 
 
 def _short(prefix: str) -> str:
@@ -119,30 +127,31 @@ async def _keys(ask: Ask, prefix: str) -> web.Response:
     places = names.kv_prefixes(_short(prefix))
     about = [topics.prefix(place) for place in places]
     await fresh(ask, *about)
-    separator = ask.text("separator")
-    found: dict[str, None] = {}
-    for place in places:
-        _collect(ask.call.store, place, prefix, separator, found)
-    if prefix and not found:
+    separator, index = ask.text("separator"), ask.index(*about)
+    keys = [stored for place in places for stored in _collect(ask.call.store, place, folders=separator == "/")]
+    if len(keys) > limits.CONSUL_KEYS_MAX:
+        _too_many()
+    if prefix and not keys:
         return ask.read_bytes(b"", TEXT, *about, status=404)
-    return ask.read(sorted(found, key=str.encode), *about)
+    found: dict[str, None] = {}
+    async for name in in_slices(map(names.kv_name, keys)):
+        cut = name.find(separator, len(prefix)) if separator else -1
+        found[name if cut < 0 else name[: cut + len(separator)]] = None
+    return ask.read(sorted(found), index=index)
 
 
-def _collect(store: Store, place: str, prefix: str, separator: str, found: dict[str, None]) -> None:
-    """Add names up to the first separator after the prefix; whole groups are stepped over."""
-    after, looked = None, 0
-    while batch := store.keys(place, after, _BATCH):
-        after = batch[-1][0]
+def _collect(store: Store, place: str, *, folders: bool) -> list[str]:
+    """Return the stored keys below ``place``, or with ``folders`` one key per subfolder. Stop above the limit."""
+    found: list[str] = []
+    after, size = None, 1
+    while len(found) <= limits.CONSUL_KEYS_MAX and (batch := store.keys(place, after, size)):
+        after, size = batch[-1][0], min(2 * size, _BATCH)
         for stored, _ in batch:
-            name = names.kv_name(stored)
-            cut = name.find(separator, len(prefix)) if separator else -1
-            found[name if cut < 0 else name[: cut + len(separator)]] = None
-            looked += cut < 0 or separator != "/"
-            if cut >= 0 and separator == "/":
-                after = names.kv_key(name[: cut + 1]) + _END
+            found.append(stored)
+            if folders and (cut := stored.find("/", len(place))) >= 0:
+                after, size = max(stored, stored[: cut + 1] + _END), 1
                 break
-        if len(found) > limits.CONSUL_KEYS_MAX or looked > limits.CONSUL_KEYS_MAX:
-            _too_many()
+    return found
 
 
 # Writing

@@ -64,7 +64,7 @@ def escape(part: str) -> str:
 
 def unescape(segment: str) -> str:
     """What :func:`escape` was given."""
-    return _ESCAPE.sub(lambda found: chr(int(found[1], 16)), segment)
+    return _ESCAPE.sub(lambda found: chr(int(found[1], 16)), segment) if "%" in segment else segment
 
 
 def key(prefix: str, *parts: str) -> str:

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import base64
 import binascii
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
+import msgspec
 from aiohttp import web
 
 from discovery import limits
+from discovery.api import budget
+from discovery.api.consul import entry, names
 from discovery.api.consul.entry import Entry
 from discovery.api.consul.frame import Ask, decode, folded, refuse, text_of
-from discovery.api.consul.keeper import Done, carry_out
-from discovery.api.consul.kv import check_key, check_value, shown
-from discovery.api.consul.script import READS, VERBS, Op, Shown, Verb
+from discovery.api.consul.keeper import carry_out
+from discovery.api.consul.kv import check_key, check_value, in_order, shown
+from discovery.api.consul.script import READS, VERBS, Fault, Op, Run, Shown, Verb
+from discovery.api.paging import in_slices
 
 _TREES: Final = ("get-tree", "delete-tree")
 _U64: Final = 2**64
@@ -32,16 +36,39 @@ async def transact(ask: Ask) -> web.Response:
     if len(given) > limits.TXN_OPS_MAX:
         refuse(f"Transaction contains too many operations ({len(given)} > {limits.TXN_OPS_MAX})", 413)
     ops = [_op(one) for one in given]
-    return _answer(ask, await carry_out(ask, ops), all(op.verb in READS for op in ops))
+    if all(op.verb in READS for op in ops):
+        return await _read(ask, ops)
+    done = await carry_out(ask, ops)
+    return _answer(ask, ({"KV": _shown(ask, one)} for one in done.shown), done.faults)
 
 
-def _answer(ask: Ask, done: Done, reads: bool) -> web.Response:
-    faults = [{"OpIndex": fault.position, "What": fault.text} for fault in done.faults]
-    results = [{"KV": _shown(ask, one)} for one in done.shown] if not faults else None
-    answer: dict[str, Any] = {"Results": results, "Errors": faults or None}
-    if reads:
-        answer["Index"] = ask.call.store.revision
-    response = ask.told(answer)
+async def _read(ask: Ask, ops: Sequence[Op]) -> web.Response:
+    """Run a read-only transaction within the read budget. It collects all records before it first pauses."""
+    await ask.admit(consistent=True)
+    store = ask.call.store
+    index = store.revision
+    prefixes = {op.key for op in ops if op.verb == "get-tree"}
+    trees = {prefix: [one for place in names.kv_prefixes(prefix) for one in store.keys(place)] for prefix in prefixes}
+    runs = {position: Run([op], store) for position, op in enumerate(ops) if op.verb != "get-tree"}
+    if faults := [Fault(position, fault.text) for position, run in runs.items() for fault in run.faults]:
+        return _answer(ask, (), faults, Index=index)
+    singles = {position: [_shown(ask, one) for one in run.shown] for position, run in runs.items()}
+    results: list[msgspec.Raw] = []
+    for position, op in enumerate(ops):
+        items: Iterable[dict[str, Any]]
+        if position in singles:
+            items = singles[position]
+        else:
+            tree = await in_order(trees[op.key])
+            items = (shown(store, names.kv_name(stored), entry.read(record)) for stored, record in tree)
+        results += [msgspec.Raw(msgspec.json.encode({"KV": one})) async for one in in_slices(items)]
+        await budget.checkpoint()
+    return _answer(ask, results, (), Index=index)
+
+
+def _answer(ask: Ask, results: Iterable[object], faults: Sequence[Fault], **more: int) -> web.Response:
+    errors = [{"OpIndex": fault.position, "What": fault.text} for fault in faults]
+    response = ask.told({"Results": None if faults else list(results), "Errors": errors or None, **more})
     response.set_status(409 if faults else 200)
     return response
 

@@ -339,6 +339,65 @@ async def test_identical_invalid_reads_each_get_their_error(client: Any, connect
     assert [status for status, _ in await responses(readers)] == [400] * 5
 
 
+async def test_cluster_status_does_not_wait_for_reads(client: Any) -> None:
+    with saturated():
+        for path in ("/api/v1/cluster", "/api/v1/quotas", "/v1/status/leader"):
+            assert (await asyncio.wait_for(client.ask("GET", path), 20)).status == 200
+
+
+async def test_shared_response_is_correct_after_its_first_client_disconnects(client: Any) -> None:
+    with contextlib.closing(await asyncio.get_running_loop().create_server(client.server, "127.0.0.2", 0)) as listener:
+        first, second = [Reader(*await asyncio.open_connection(*listener.sockets[0].getsockname())) for _ in range(2)]
+        with saturated():
+            first.send("/v1/catalog/nodes")
+            await until(lambda: client.server.pages.reads.queued == 1)
+            second.send("/v1/catalog/nodes")
+            await until(lambda: client.server.pages.reads.queued == 2)
+            first.writer.transport.abort()
+            await until(lambda: client.server.connection_count == 1)
+        _, body = await second.response()
+        second.writer.transport.abort()
+    assert "127.0.0.2" in [node["Address"] for node in json.loads(body)]
+
+
+async def test_client_that_disconnects_while_queued_does_not_start_blocking(client: Any, connect: Any) -> None:
+    [reader] = await connect(client, 1)
+    with saturated():
+        reader.send("/v1/event/list?index=1")
+        await until(client.server.busy)
+        reader.writer.transport.abort()
+        await until(lambda: not client.server.connection_count)
+    assert (await client.ask("GET", "/v1/event/list")).status == 200  # runs after it in the same lane
+    assert client.server.pages.waiting_count == 0
+
+
+@pytest.mark.parametrize("path", ["/v1/catalog/nodes", "/v1/health/state/any?node-meta=a:b"])
+async def test_node_list_is_decoded_over_several_turns(client: Any, path: str) -> None:
+    for number in range(100):
+        await client.ask("PUT", "/v1/catalog/register", {"Node": f"host-{number}", "Address": "10.0.0.7"})
+    with calls_per_turn("consul.directory.read") as calls:
+        assert (await client.ask("GET", path)).status == 200
+    assert max(calls.values()) < 50
+
+
+@pytest.mark.parametrize("query", ["keys", "keys&separator=/", "keys&separator=-", "recurse", "txn"])
+async def test_key_list_is_built_over_several_turns_from_one_state(client: Any, registry: Any, query: str) -> None:
+    for number in range(300):
+        await registry.write(Put(f"consul/kv/{number}/a-%25", b""))
+    request = ("PUT", "/v1/txn", [{"KV": {"Verb": "get-tree"}}]) if query == "txn" else ("GET", f"/v1/kv/?{query}")
+    with calls_per_turn("consul.names.kv_name") as calls:
+        reading = asyncio.create_task(client.ask(*request))
+        while not (calls or reading.done()):
+            await asyncio.sleep(0)
+        await registry.write(Put("consul/kv/later", b""))
+        reply = await reading
+    assert max(calls.values()) < 100
+    if query == "txn":
+        assert (len(reply.json["Results"]), reply.json["Index"]) == (300, 300)
+    else:
+        assert (len(reply.json), reply.headers["X-Consul-Index"]) == (300, "300")
+
+
 LARGE = "/api/v1/kv/?prefix=true"
 
 
