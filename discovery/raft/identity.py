@@ -48,6 +48,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         level: the feature level in force, as this node applied it last.
         supersedes: ids of the clusters that this one replaced through ``discovery recover``.
         fenced_by: the node that reported that this node's cluster was replaced; empty if it was not.
+        copies: ids of clusters that were recovered from a copy of a running member; they cannot fence off this node.
         recovering: the path of the copy, while ``discovery recover`` rewrites the directory.
     """
 
@@ -63,6 +64,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     level: int = levels.BASE
     supersedes: tuple[str, ...] = ()
     fenced_by: str = ""
+    copies: tuple[str, ...] = ()
     recovering: str = ""
 
     @property
@@ -164,7 +166,7 @@ def check_level(path: Path, identity: Identity, known: int) -> None:
 
 def _oldest_format(identity: Identity) -> int:
     """Return the oldest format that can hold the identity, so that a downgrade stays possible where it is safe."""
-    if identity.supersedes or identity.fenced_by or identity.recovering:
+    if identity.supersedes or identity.fenced_by or identity.copies or identity.recovering:
         return FORMAT
     return _FORMAT_BEFORE_RECOVERY if identity.level > levels.BASE else _FORMAT_BEFORE_LEVELS
 

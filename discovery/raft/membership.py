@@ -21,6 +21,7 @@ from discovery.raft.identity import DataDirectory, Identity, Member, check_level
 
 _log: Final = logging.getLogger(__name__)
 _FOREVER: Final = 2**63 - 1  # a log index that no configuration reaches
+_COPIES_MAX: Final = 16
 _REMOVED: Final = (
     "was removed from the cluster: it neither votes nor takes writes, and its DNS answers grow old. Stop it. To use "
     "the machine again, empty its data directory, start it, and add it (discovery members add)"
@@ -110,7 +111,8 @@ class Membership:
             return _REMOVED
         return (
             f"is fenced off: `discovery recover` replaced its cluster with that of {self.identity.fenced_by}. "
-            f"It does not vote or accept writes, and its DNS answers are out of date. {REJOIN}"
+            f"It does not vote or accept writes, and its DNS answers are out of date. {REJOIN}. "
+            f"If the recovery was a mistake, keep the data and see `discovery recover --unfence` (docs/recovery.md)"
         )
 
     def _see(self, own: Member | None) -> None:
@@ -296,6 +298,23 @@ class Membership:
             f"that is connected: stop it, or give it another --id"
         )
 
+    def is_new_copy(self, newcomer: Announced) -> bool:
+        """Return whether the peer was recovered from a connected member's data directory and is not ignored yet."""
+        identity, original = self.identity, self.announced.get(newcomer.node)
+        return (
+            original is not None
+            and (original.cluster, original.incarnation) == (identity.cluster, newcomer.incarnation)
+            and identity.cluster in newcomer.supersedes
+            and newcomer.cluster not in identity.copies
+        )
+
+    def ignore_copy(self, copy: Announced) -> None:
+        """Keep a recovered copy from fencing off this node later, when its original is down."""
+        if self.is_new_copy(copy):
+            copies = (*self.identity.copies, copy.cluster)[-_COPIES_MAX:]
+            self.identity = msgspec.structs.replace(self.identity, copies=copies)
+            _log.warning("ignoring a recovered copy of %s at %s: the original is still running", copy.node, copy.raft)
+
     def check_levels(self) -> None:
         """Whether a cluster that this node belongs or would belong to is beyond it.
 
@@ -310,7 +329,8 @@ class Membership:
         """A node of this cluster that has applied a later configuration says whom to look for, and whether we count."""
         identity = self.identity
         if identity.founded and identity.cluster in announced.supersedes:
-            self._fence(announced)
+            if announced.cluster not in identity.copies:
+                self._fence(announced)
             return
         known = max(self.active.index, identity.index)  # who was added and catches up goes through what is long over
         if not identity.founded or announced.cluster != identity.cluster or announced.at <= known:
@@ -323,7 +343,7 @@ class Membership:
             _log.warning("this node %s (says %s)", self.removal, announced.node)
 
     def _fence(self, successor: Announced) -> None:
-        """Leave the superseded cluster permanently, and stop dialing once the new one has a member with this id."""
+        """Leave the superseded cluster, and stop dialing once the new one has a member with this id."""
         self.replaced = any(node == self.node and incarnation for node, incarnation, _ in successor.members)
         if not self.identity.fenced_by:
             self.identity = msgspec.structs.replace(self.identity, fenced_by=successor.node, told=_FOREVER)

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from discovery.errors import CorruptData, DiskFull
+from discovery.errors import CorruptData, DiskFull, NotFound
 from discovery.levels import Beyond
 from discovery.raft import codec
 from discovery.raft.certificate import Keeper
@@ -27,6 +27,8 @@ from discovery.raft.transport import Transport
 
 _log: Final = logging.getLogger(__name__)
 _ANNOUNCE: Final = "raft.announce"
+_PING: Final = "raft.ping"
+_PING_TIMEOUT_S: Final = 2.0
 _RETRY_S: Final = 1.0
 
 
@@ -57,6 +59,7 @@ class Peers:
         self._first_write, self._make = first_write, begin
         self.transport = Transport(members.node, self, members.announcement, members.addresses(), secret, keeper)
         self.rpc = Rpc(members.node, self._send)
+        self.rpc.on_request(_PING, lambda peer, payload: b"")
         self.running: tuple[Engine, Driver] | None = None
         self.counted: set[str] = set()
         """Connected nodes of this cluster: their messages reach engine and registry."""
@@ -89,7 +92,17 @@ class Peers:
 
     def peer_refused(self, announced: Announced) -> str:
         """Why a second node under the id of one that is connected is refused."""
+        if self._members.is_new_copy(announced):  # or a real survivor whose old connection has not timed out yet
+            ping = self.rpc.request(announced.node, _PING, b"", _PING_TIMEOUT_S)
+            ping.add_done_callback(lambda _: self._on_original_pinged(announced, ping))
         return self._members.refuse(announced)
+
+    def _on_original_pinged(self, copy: Announced, ping: asyncio.Future[bytes]) -> None:
+        """Ignore a recovered copy if its original still runs in a cluster with a leader."""
+        answered = isinstance(ping.exception(), NotFound | None)  # version 0.1.0 answers NotFound
+        if answered and self.running is not None and self.running[0].status().leader:
+            self._members.ignore_copy(copy)
+            self._consider()
 
     def peer_turned_away(self, announced: Announced) -> None:
         """Another node has this one's place there: who was replaced learns here that it was removed."""

@@ -100,9 +100,14 @@ class Survivor:
                 supersedes=(*identity.supersedes, identity.cluster)[-_SUPERSEDED_MAX:],
                 told=0,
                 fenced_by="",
+                copies=(),
                 recovering="",
             )
         )
+
+    def unfence(self) -> None:
+        """Return a fenced node to its old cluster. This is safe for Raft: fencing changes neither log nor votes."""
+        self._directory.store(replace(self.identity, fenced_by="", told=0))
 
     def _copy_to(self, copy: Path) -> None:
         """Make a durable copy. It gets its final name only when it is complete."""

@@ -20,8 +20,8 @@ COMMAND = [sys.executable, "-P", "-m", "discovery"]
 OLD_DATA = Path(__file__).parents[1] / "data/before-members"
 
 
-def recover(node: Node, code: int = 0) -> str:
-    line = [*COMMAND, "recover", "--data-dir", str(node.data)]
+def recover(node: Node, *options: str, code: int = 0) -> str:
+    line = [*COMMAND, "recover", "--data-dir", str(node.data), *options]
     done = subprocess.run(line, input="y\n", capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == code, done.stdout + done.stderr
     return done.stdout + done.stderr
@@ -122,6 +122,49 @@ def test_recover_fences_off_the_old_quorum_and_the_cluster_grows_again(cluster: 
     register(n1, "last", "10.0.0.4")
     wait_for_name(n3, "last", "10.0.0.4")
     assert n3.ask("db.default").addresses == ["10.0.0.1"]
+
+
+def recovered_copy(node: Node, folder: Path) -> Node:
+    """Stop a node and recover a copy of its data directory. Neither is started."""
+    copy = Node(node.id, folder / "copy")
+    node.kill()
+    shutil.copytree(node.data, copy.data, ignore=lambda path, names: [n for n in names if Path(path, n).is_socket()])
+    recover(copy)
+    return copy
+
+
+def test_recovered_copy_does_not_fence_a_working_cluster_during_restarts(cluster: Cluster, tmp_path: Path):
+    n1, n2, n3 = cluster
+    with contextlib.closing(recovered_copy(n1, tmp_path)) as copy:
+        n1.restart()
+        eventually(lambda: all("peer n1 is connected" in node.log().rpartition("n1 is dis")[2] for node in (n2, n3)))
+        copy.restart()
+        eventually(lambda: all("ignoring a recovered copy" in node.log() for node in (n2, n3)))
+        n1.kill()
+        n2.terminate()
+        n2.start()
+        for node in (n2, n3):
+            eventually(lambda node=node: "peer not counted: n1" in node.log(), what="contact with the copy")
+            assert "fenced off" not in node.log()
+        register(n2, "db", "10.0.0.1")
+        wait_for_name(n1.restart(), "db", "10.0.0.1")
+
+
+def test_unfence_brings_back_the_old_cluster_with_all_its_writes(cluster: Cluster, tmp_path: Path):
+    n1, n2, n3 = cluster
+    with contextlib.closing(recovered_copy(n1, tmp_path)) as copy:
+        register(n2, "db", "10.0.0.1")
+        history = view(n2)["history"]
+        copy.start()
+        wait_until_fenced(n2)
+        wait_until_fenced(n3)
+    for node in (n2, n3):
+        node.terminate()
+        recover(node, "--unfence")
+    assert "is not fenced off" in recover(n1, "--unfence", code=2)
+    register(cluster.start()["n3"], "new", "10.0.0.3")
+    wait_for_name(n1, "db", "10.0.0.1")
+    assert view(n1)["history"] == history
 
 
 @pytest.mark.long
