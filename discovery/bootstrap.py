@@ -3,6 +3,8 @@
 A node serves no data while its state has no history. Before the leader starts an empty history, it asks every member
 whether it was given a backup. If any was, the one with the lowest id restores it through the log, and the restore
 starts the first history. A cluster that has a history is never changed here.
+
+A member that does not answer is waited for, unless the handshakes showed that no member has a backup.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ import msgspec
 from discovery import backup_file, levels
 from discovery.command import Failure, Meta, Stage, Switch, encode
 from discovery.errors import ConfigError, CorruptData, NotApplied, NotFound, RegistryError
+from discovery.raft.raft import Raft
 from discovery.registry import Registry
 from discovery.store import Store, backup
 
@@ -94,16 +97,16 @@ class Bootstrap:
     """One node's part in the bootstrap. Create it before Raft starts.
 
     Args:
-        file: the value of ``--restore``, or empty.
-        is_new: whether the data directory belongs to no cluster yet. Otherwise the file is read only if the cluster
-            turns out to have no state.
+        file: the value of ``--restore``, or empty. If the data directory already belongs to a cluster, the file is
+            read only if that cluster turns out to have no state.
 
     Raises:
         ConfigError: the node is new and the backup cannot be restored.
     """
 
-    def __init__(self, registry: Registry, data_dir: Path, file: str, *, is_new: bool) -> None:
-        self._registry = registry
+    def __init__(self, registry: Registry, raft: Raft, data_dir: Path, file: str) -> None:
+        self._registry, self._raft = registry, raft
+        is_new = not raft.cluster
         self._marker = data_dir / PENDING_FILE
         self._header: backup.Header | None = None
         try:
@@ -116,7 +119,9 @@ class Bootstrap:
                 backup_file.write_atomically(self._marker, self._marker.with_suffix(".part"), [bytes(self._file)])
         except OSError as error:
             raise ConfigError(f"cannot access {self._marker}: {error.strerror}; check the data directory") from error
-        registry.consensus().on_request(REQUEST, self._offer)
+        if self._file is not None:
+            raft.announce_backup()
+        raft.on_request(REQUEST, self._offer)
         registry.before_founding = self._require_no_backup
 
     async def run(self) -> None:
@@ -171,12 +176,14 @@ class Bootstrap:
 
     async def _request_offer(self, node: str) -> Offer:
         try:
-            answer = await self._registry.consensus().request(node, REQUEST, b"", REQUEST_TIMEOUT_S)
+            answer = await self._raft.request(node, REQUEST, b"", REQUEST_TIMEOUT_S)
             return msgspec.msgpack.decode(answer, type=Offer)
         except NotFound:  # version 0.1.0 has neither this request nor --restore
             return Offer()
         except (RegistryError, msgspec.MsgspecError) as error:
-            raise NotApplied(f"{node} does not answer, and a new cluster needs all its members: start it") from error
+            if self._raft.starts_empty():
+                return Offer()
+            raise NotApplied(f"{node} does not answer, and it may have a backup to restore: start it") from error
 
     def _offer(self, peer: str, payload: bytes) -> bytes:
         return msgspec.msgpack.encode(Offer(self._file is not None, _describe(self._header) if self._header else ""))

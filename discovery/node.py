@@ -84,9 +84,7 @@ class Node:
         self._keeper = _keeper(settings.config)
         self._raft = self._member(_raft_config(settings, self._keeper))
         self._registry.attach(self._raft)
-        self._bootstrap = Bootstrap(
-            self._registry, Path(settings.config.data_dir), settings.config.restore, is_new=not self._raft.cluster
-        )
+        self._bootstrap = Bootstrap(self._registry, self._raft, Path(settings.config.data_dir), settings.config.restore)
         self._presence = _presence(settings, self._registry)
         self._front = Front(settings, self._registry)
         self._checks = Runner(self._registry, _allowed(settings.config), end_process)

@@ -31,6 +31,8 @@ class Announced(msgspec.Struct, frozen=True, array_like=True):
         level: the highest feature level that it knows; versions before levels do not say it.
         in_force: the one that its cluster has, as it has applied.
         supersedes: ids of the clusters that its cluster replaced through ``discovery recover``.
+        has_backup: whether it was started with a backup to restore.
+        starts_empty: whether it knows that no member of its cluster announced a backup.
     """
 
     node: str
@@ -47,6 +49,8 @@ class Announced(msgspec.Struct, frozen=True, array_like=True):
     level: int = levels.BASE
     in_force: int = levels.BASE
     supersedes: tuple[str, ...] = ()
+    has_backup: bool = False
+    starts_empty: bool = False
 
 
 REJOIN: Final = "Stop it, move its data directory aside, start it again and add it with `discovery members add`"

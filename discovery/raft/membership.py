@@ -65,6 +65,8 @@ class Membership:
         self.active = self.identity.configuration()
         self._later: tuple[tuple[str, str, str], ...] = ()
         self._later_at = 0
+        self.has_backup = self.starts_empty = False
+        """See :class:`Announced`."""
         self.replaced = False
         """Whether another data directory has this node's id: two of one id must not dial the same peers."""
 
@@ -148,6 +150,8 @@ class Membership:
             self.level,
             identity.level,
             identity.supersedes,
+            self.has_backup,
+            self.starts_empty,
         )
 
     def check_size(self) -> None:
@@ -268,6 +272,17 @@ class Membership:
                 if announced.http:
                     self._places[peer] = announced.http
             self._learn(announced)
+            self._note_backups()
+
+    def _note_backups(self) -> None:
+        """Set ``starts_empty`` if a peer of this cluster has set it, or no member's handshake announced a backup."""
+        identity = self.identity
+        if not identity.founded:
+            return
+        peers = self.announced.values()
+        without = {peer.incarnation for peer in (*peers, self.announcement()) if not peer.has_backup}
+        self.starts_empty |= all(member.incarnation in without for member in identity.members.values())
+        self.starts_empty |= any(peer.starts_empty and peer.cluster == identity.cluster for peer in peers)
 
     def turned_away(self, announced: Announced) -> None:
         """A peer did not take this node, but had proved who it is: what it said of the members holds."""
@@ -370,6 +385,7 @@ class Membership:
         self._directory.store(identity)
         self.identity = identity
         self.active = self.identity.configuration()
+        self._note_backups()
         _log.info("member of cluster %s: %s", identity.cluster, listed(identity.members))
         return True
 

@@ -264,6 +264,14 @@ class Raft:
         """Own id."""
         return self._config.node
 
+    def announce_backup(self) -> None:
+        """Tell peers in the handshake that this node has a backup to restore. Call it before :meth:`start`."""
+        self._members.has_backup = True
+
+    def starts_empty(self) -> bool:
+        """Return whether the handshakes showed that no member has a backup to restore."""
+        return self._members.starts_empty
+
     @property
     def cluster(self) -> str:
         """Id of the cluster, empty until founded."""

@@ -46,5 +46,5 @@ def test_inconsistent_backup_is_refused_despite_a_valid_checksum(tmp_path):
 async def test_members_that_predate_the_bootstrap_request_do_not_block_it(cluster, leader, until, tmp_path):
     registry = leader(await cluster(3)).registry
     await until(lambda: all(member.alive for member in registry.status().members))
-    Bootstrap(registry, tmp_path, "", is_new=True)
+    Bootstrap(registry, registry.consensus(), tmp_path, "")
     await registry.before_founding()
