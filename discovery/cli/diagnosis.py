@@ -203,6 +203,7 @@ def _strangers(view: View) -> Iterator[Finding]:
 
 
 def _addresses(view: View) -> Iterator[Finding]:
+    """Report mismatches as advice: the member is connected, and NAT or a host alias looks the same as a move."""
     for member in view.members:
         if advertised := member.get("raft_mismatch"):
             what = f"advertises the Raft address {advertised}, but the cluster has stored {member['raft']}"
@@ -210,7 +211,7 @@ def _addresses(view: View) -> Iterator[Finding]:
                 f"if it has moved: discovery members update {member['id']} --raft {advertised} (without a leader: "
                 f"docs/recovery.md, Addresses have changed); otherwise start it with --raft-advertise {member['raft']}"
             )
-            yield Finding("problem", str(member["id"]), what, remedy)
+            yield Finding("advice", str(member["id"]), what, remedy)
 
 
 def _disks(view: View) -> Iterator[Finding]:

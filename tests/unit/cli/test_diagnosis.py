@@ -59,6 +59,7 @@ STARTED = {"processes": [{"name": "node", "starts": 5, "held": 0}]}
 # what is seen | problems, by node and a word | advice likewise
 CASES: list[tuple[View, dict[str, str], dict[str, str]]] = [
     (seen(), {}, {}),
+    (seen(member("n2", raft="203.0.113.2:8300", raft_mismatch="10.0.0.2:8300")), {}, {"n2": "advertises"}),  # NAT
     (seen(member("n3", alive=False), n3=GONE), {"n3": "is away: Connection refused", "": "after one more loss"}, {}),
     (seen(n3=GONE), {}, {"n3": "in touch with the others, but not with us"}),
     (seen(n2=node("n2", missing=(("dns_workers", "worker 1 is behind"),))), {"n2": "worker 1 is behind"}, {}),
