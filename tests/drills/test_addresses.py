@@ -4,13 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner
 
 from discovery.cli.root import group
 from discovery.testing.cluster import Cluster, Node, eventually, free_port
+from discovery.testing.site import live_site
+
+
+@pytest.fixture
+def cluster(cluster: Cluster, tmp_path: Path) -> Iterator[Cluster]:
+    with live_site(tmp_path, cluster.nodes):
+        yield cluster
 
 
 def discovery(server: Node, *arguments: str) -> tuple[int, str]:
@@ -29,8 +37,11 @@ def wait_until_stored(nodes: Sequence[Node]) -> None:
 
 
 def move(node: Node) -> Node:
+    """Give a node new ports. n2 keeps its URL, so that the client and the edge still find the cluster."""
     node.kill()
-    node.raft_port, node.http_port = free_port(), free_port()
+    node.raft_port = free_port()
+    if node.id != "n2":
+        node.http_port = free_port()
     return node
 
 

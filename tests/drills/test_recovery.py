@@ -17,6 +17,7 @@ from urllib.request import urlopen
 
 import pytest
 
+from discovery.testing import certificates
 from discovery.testing.cluster import Cluster, Node, eventually, running_cluster
 from discovery.testing.site import CLIENT_PATH, live_site
 
@@ -149,6 +150,41 @@ def test_a_majority_lost_leaves_the_survivors_state_for_a_new_cluster(cluster: C
     eventually(lambda: set(survivor.ask("discovery.system").addresses) == {"127.0.0.1"}, what="the nodes in DNS")
 
 
+def test_majority_lost_recovers_from_the_survivor(cluster: Cluster) -> None:
+    survivor, *lost = cluster
+    fill(survivor)
+    for node in (*lost, survivor):
+        node.kill()
+    discovery("recover", "--data-dir", str(survivor.data), "--yes")
+    survivor.restart()
+    for node in lost:
+        wipe(node)
+        node.start()
+    for node in lost:
+        discovery("members", "add", node.id, "--raft", node.raft, server=survivor.url)
+        assert_filled(node.wait_ready())
+
+
+def test_expired_peer_certificates_are_renewed_without_a_restart(tmp_path: Path) -> None:
+    authority = certificates.Authority(tmp_path / "certs")
+    (authority.folder / "ca-key.pem").touch(mode=0o600)
+    (authority.folder / "ca-key.pem").write_bytes(authority.pair.key)
+    with contextlib.closing(Cluster(tmp_path)) as cluster:
+        for node in cluster:
+            node.options = authority.options(node.id)
+        with live_site(tmp_path, cluster.start().nodes):
+            for node in cluster:
+                node.kill()
+            for node in cluster:
+                authority.files(node.id, days=1, age_days=2)
+                node.start()
+            eventually(lambda: all("has expired on" in node.log() for node in cluster), 60, "the expiry in the logs")
+            for node in cluster:
+                discovery("certs", "renew", node.id, "--dir", str(authority.folder))
+            for node in cluster:
+                assert "is in use" in node.wait_ready().log()
+
+
 def test_all_lost_bootstraps_from_a_scheduled_backup(tmp_path: Path) -> None:
     directory = tmp_path / "backups"
     options = ["--backup-dir", str(directory), "--backup-interval", "1"]
@@ -241,11 +277,12 @@ def test_a_wrong_peer_list_is_mended_before_the_founding_and_harmless_after(tmp_
         for node in cluster:
             node.wait_ready()
         fill(cluster["n1"])
-        cluster["n3"].kill()
-        cluster["n3"].peers = {**right, "n2": "127.0.0.1:3"}
-        cluster["n3"].restart()
-        assert "--peer differs from the stored members" in cluster["n3"].log()
-        assert_filled(cluster["n3"])
+        with live_site(tmp_path, cluster.nodes):
+            cluster["n3"].kill()
+            cluster["n3"].peers = {**right, "n2": "127.0.0.1:3"}
+            cluster["n3"].restart()
+            assert "--peer differs from the stored members" in cluster["n3"].log()
+            assert_filled(cluster["n3"])
     finally:
         cluster.close()
 
