@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
 
@@ -10,6 +11,7 @@ def same_address(first: str, second: str) -> bool:
     return _parse(first) == _parse(second)
 
 
+@lru_cache(maxsize=256)  # each status() checks every member, and each Consul read calls it
 def is_mismatch(stored: str, advertised: str) -> bool:
     """Return whether the advertised address contradicts the stored one.
 
