@@ -28,7 +28,7 @@ class Arrivals:
 
     def __init__(self) -> None:
         self.held: Final[dict[Parser, bytes]] = {}
-        self._count = 0  # in this turn
+        self._count = 0  # reset only after it reaches the limit, which saves most reads a callback
 
     def feed(self, parser: Parser, data: bytes) -> None:
         """Pass ``data`` to ``parser``, now or in a later turn, after any bytes already held for it."""
@@ -40,9 +40,9 @@ class Arrivals:
             self._parse(parser, self.held.pop(parser))
 
     def _parse(self, parser: Parser, data: bytes) -> None:
-        if not self._count:
-            asyncio.get_running_loop().call_soon(self._next_turn)
         self._count += 1
+        if self._count == limits.READ_ARRIVALS_MAX:
+            asyncio.get_running_loop().call_soon(self._next_turn)
         parser(data)
 
     def _next_turn(self) -> None:

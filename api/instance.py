@@ -341,7 +341,8 @@ async def _shown(call: Call, records: Sequence[InstanceRecord]) -> list[view.Ins
     zone = call.app.zone
     shown: list[view.InstanceView] = []
     for start in range(0, len(records), SLICE):
-        await budget.checkpoint()
+        if len(records) > 1:  # the read of a single instance is urgent
+            await budget.checkpoint()
         shown += [
             view.instance(record, held.get(record.lease), remaining.get(record.lease), zone)
             for record in records[start : start + SLICE]

@@ -40,6 +40,7 @@ class Reading:
             if endpoint.tagged and (same := self._unchanged(call, endpoint)) is not None:
                 return same
             if endpoint.urgent and not waited:
+                call.brief = is_shared(call.request)
                 response = await self._read(call, endpoint)
             else:
                 response = await self._admitted(call, endpoint, waited and not call.strong)

@@ -47,7 +47,7 @@ class Endpoint(Guarded, frozen=True):
         topic: ``def topic(call) -> Topic`` of a read: what its index is of.
         tagged: its answers carry an ETag: they are alike as long as the index is.
         personal: its answers depend on the address of who asks, so that others do not get them.
-        urgent: a cheap read that operators need during an overload. It skips the read queue unless a change woke it.
+        urgent: a cheap read that must work during an overload. It skips the read queue unless a change woke it.
         body: the shape that the handler reads its JSON by, for the description; ``None``: bytes, or nothing.
         answers: the type of the body by status, ``None`` for an empty one, ``bytes`` for what is no JSON, or a type for
             each media type.

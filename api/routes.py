@@ -108,7 +108,13 @@ ROUTES: Final = (
         _INSTANCE,
         {
             "GET": Endpoint(
-                instance.get, "read", topic=topic.instance, tagged=True, answers={200: view.InstanceView}, right="read"
+                instance.get,
+                "read",
+                topic=topic.instance,
+                urgent=True,
+                tagged=True,
+                answers={200: view.InstanceView},
+                right="read",
             ),
             "PUT": Endpoint(
                 instance.put,

@@ -345,6 +345,13 @@ async def test_cluster_status_does_not_wait_for_reads(client: Any) -> None:
             assert (await asyncio.wait_for(client.ask("GET", path), 20)).status == 200
 
 
+async def test_read_before_a_status_change_does_not_queue(client: Any, registry: Any) -> None:
+    """``discovery run`` sends neither a new status nor a heartbeat until this read succeeds."""
+    await register(registry, 0)
+    with saturated():
+        assert (await asyncio.wait_for(client.ask("GET", f"{NATIVE}/web-0?consistency=strong"), 20)).status == 200
+
+
 async def test_shared_response_is_correct_after_its_first_client_disconnects(client: Any) -> None:
     with contextlib.closing(await asyncio.get_running_loop().create_server(client.server, "127.0.0.2", 0)) as listener:
         first, second = [Reader(*await asyncio.open_connection(*listener.sockets[0].getsockname())) for _ in range(2)]
