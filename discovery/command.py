@@ -276,6 +276,7 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, tag="batch"):
     Args:
         grants: leases for keys in ``puts``. Each ends when its last key is removed.
         instances: registrations must be permanent. Conditions belong in ``guards``.
+        use_reserve: the batch only changes health or releases locks, so it may use the quota reserve.
     """
 
     guards: Guards
@@ -283,6 +284,7 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, tag="batch"):
     puts: tuple[Put, ...] = ()
     deletes: tuple[str, ...] = ()
     instances: tuple[Register | SetStatus | Deregister, ...] = ()
+    use_reserve: bool = False
 
 
 _Catalogue = Register | Deregister | Guarded | Batch | SetStatus | Judge | SetService | DeleteService

@@ -63,6 +63,7 @@ KEYS_BYTES_MAX: Final = 256 * 1024 * 1024
 CATALOG_BYTES_MAX: Final = 256 * 1024 * 1024  # instances and service settings
 CONSUL_RECORDS_MAX: Final = 1_000_000  # keys under consul/, except consul/kv/
 CONSUL_RECORDS_BYTES_MAX: Final = 256 * 1024 * 1024
+CONSUL_RESERVE_PERCENT: Final = 25  # extra Consul records and leases for health changes and lock delays
 SHARED_VALUES_MAX: Final = 16_384  # equal lists of ports, tags, meta kept once; of each of two generations
 SHARED_ADDRESSES_MAX: Final = 4_096
 SHARED_VALUE_CHARS_MAX: Final = 2_048  # of what is worth to be kept once

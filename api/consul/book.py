@@ -43,12 +43,13 @@ class Book:
 
     Args:
         access: the client's permissions.
-        outputs: False discards new outputs of existing checks, so that a status fits into a full store.
+        outputs: False discards check outputs and maintenance reasons, so that a status fits into a full store.
 
     Attributes:
         renewals: leases to renew once the plan is committed.
         affected: (label, instance) whose status :meth:`finish` derives from checks; ("", node) for a node's services.
         remainder: the rest of a deregistration that is too large for one command.
+        changes_definitions: whether a node, service or check is added or redefined, rather than only its health.
     """
 
     def __init__(self, store: Store, access: Access = rights.FULL, *, outputs: bool = True) -> None:
@@ -56,6 +57,7 @@ class Book:
         self.renewals: set[int] = set()
         self.affected: set[tuple[str, str]] = set()
         self.remainder: Callable[[Book], None] | None = None
+        self.changes_definitions = False
         self._access = access
         self._outputs = outputs
         self._specs: dict[tuple[str, str], Instance] = {}
@@ -140,6 +142,7 @@ class Book:
         """Register a catalog node. Without ``update``, an existing node is left as it is."""
         key = names.key(names.NODES, node.name)
         changed = (update or self.plan.key(key) is None) and self.plan.ensure(key, encode(node))
+        self.changes_definitions |= changed
         if changed or not self._visible(""):
             self._authorize("")
 
@@ -172,7 +175,7 @@ class Book:
                 self._delete_check(check)
             self._remove_service(previous)
         self.plan.ensure(names.key(names.SERVICE_IDS, instance), record.label.encode())
-        self.plan.ensure(names.key(names.SERVICES, record.label, instance), encode(record))
+        self.changes_definitions |= self.plan.ensure(names.key(names.SERVICES, record.label, instance), encode(record))
         for check in form.checks:
             self.put_check(check, keep=keep)
         named = {check.id for check in form.checks}
@@ -226,6 +229,10 @@ class Book:
         if displaced is not None and key_of(displaced) != key_of(check):
             self.remove_check(displaced)
         old = self._check_at(key_of(check))
+        if check.kind != MAINTENANCE:
+            self.changes_definitions |= old is None or _definition(old) != _definition(check)
+        elif not self._outputs:
+            check = replace(check, notes="")
         if old is not None and keep:
             current = self._current(old)
             check = replace(check, status=current.status, output=current.output)
@@ -364,6 +371,10 @@ def _alive(check: CheckRecord) -> str:
 
 def _pointer(check: CheckRecord) -> str:
     return names.key(names.CHECK_IDS, check.node, check.id)
+
+
+def _definition(check: CheckRecord) -> bytes:
+    return _encoded(replace(check, status="critical", output="", lease=0))
 
 
 def _encoded(check: CheckRecord) -> bytes:

@@ -21,6 +21,7 @@ Remaining = Callable[[Sequence[int]], Awaitable[dict[int, int | None]]]
 
 def start(plan: Plan, key: str, delay_ms: int) -> None:
     """Add a lock delay for a stored key to the plan."""
+    plan.use_reserve = True  # a lock cannot be released without its delay
     lease = new_lease_id()
     plan.grant(lease, max(limits.LEASE_TTL_MS_MIN, delay_ms))
     plan.put(names.delay(key), b"%d" % delay_ms, lease)

@@ -25,6 +25,7 @@ class Plan:
 
     def __init__(self, store: Store) -> None:
         self.store = store
+        self.use_reserve = False
         self._key_guards: dict[str, int] = {}
         self._prefix_guards: dict[str, tuple[int, int]] = {}
         self._instance_guards: dict[tuple[str, str, str], int] = {}
@@ -108,7 +109,7 @@ class Plan:
         )
         puts = tuple(Put(key, record.value, record.lease) for key, record in self._keys.items() if record is not None)
         deletes = tuple(key for key, record in self._keys.items() if record is None)
-        return Batch(guards, tuple(self._grants), puts, deletes, tuple(self._instances.values()))
+        return Batch(guards, tuple(self._grants), puts, deletes, tuple(self._instances.values()), self.use_reserve)
 
 
 def separate_commands(batch: Batch) -> Iterator[Command]:

@@ -125,11 +125,12 @@ class Writer:
             await self._registry.barrier()
 
     def _plan(self, operation: Callable[[Book], T], *, outputs: bool = True) -> tuple[T, Book, Batch]:
-        """Plan and validate an operation. If the store is full, try again without check outputs."""
+        """Plan and validate an operation. If the store is full, try again without outputs and with the reserve."""
         book = Book(self._registry.store, self._access, outputs=outputs)
         book.affected |= self._recheck
         result = operation(book)
         book.finish()
+        book.plan.use_reserve = not outputs and not book.changes_definitions
         batch = book.plan.batch()
         try:
             if not book.plan.empty:

@@ -134,7 +134,7 @@ def _capacity_refusal(work: Work, batch: Batch) -> Failure | None:
             growth.put_instance(change.instance)
         elif isinstance(change, Deregister) and (record := work.tables.catalog.instance(*target(change))):
             growth.delete_instance(record)
-    return growth.refusal()
+    return growth.refusal(use_reserve=batch.use_reserve)
 
 
 def _former_capacity_refusal(work: Work, batch: Batch) -> Failure | None:

@@ -26,40 +26,53 @@ class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Args:
         reported: the holder's latest status during the drain. It applies when the operator sets ``ready``.
         lost_ms: log time at which the instance lost its lease; ``None`` while it is registered.
+        owner: the token that set the drain, or empty.
     """
 
     key: InstanceKey
     status: Literal["draining", "maintenance"]
     reported: Status = "ready"
     lost_ms: int | None = None
+    owner: str = ""
 
 
 class Drains:
     """The drains of leased instances. Empty below :data:`discovery.levels.RETENTION`."""
 
-    __slots__ = ("_absent", "_present")
+    __slots__ = ("_absent", "_absent_by_owner", "_present")
 
     def __init__(self) -> None:
         self._present: dict[InstanceKey, Drain] = {}
         self._absent: dict[InstanceKey, Drain] = {}  # oldest first
+        self._absent_by_owner: dict[str, dict[InstanceKey, None]] = {}
 
     def rows(self) -> list[Drain]:
         """Return all drains, in an order from which :meth:`put` rebuilds the same table."""
         return [*self._present.values(), *self._absent.values()]
 
     def put(self, drain: Drain) -> None:
-        """Add or replace a drain."""
+        """Add or replace a drain. If too many are retained, the owner with the most loses its oldest."""
         self.discard(drain.key)
-        (self._present if drain.lost_ms is None else self._absent)[drain.key] = drain
+        if drain.lost_ms is None:
+            self._present[drain.key] = drain
+            return
+        self._absent[drain.key] = drain
+        by_owner = self._absent_by_owner
+        by_owner.setdefault(drain.owner, {})[drain.key] = None
         if len(self._absent) > limits.DRAINS_RETAINED_MAX:
-            del self._absent[next(iter(self._absent))]
+            largest = max(by_owner, key=lambda owner: (len(by_owner[owner]), owner))
+            self.discard(next(iter(by_owner[largest])))
 
     def discard(self, key: InstanceKey) -> None:
         """End the drain of an instance, if it has one."""
         self._present.pop(key, None)
-        self._absent.pop(key, None)
+        if (drain := self._absent.pop(key, None)) is not None:
+            keys = self._absent_by_owner[drain.owner]
+            del keys[key]
+            if not keys:
+                del self._absent_by_owner[drain.owner]
 
-    def on_status(self, command: SetStatus) -> Status:
+    def on_status(self, command: SetStatus, owner: str) -> Status:
         """Record an accepted status request, and return the status that the instance gets."""
         key, status = (command.namespace, command.service, command.id), command.status
         drain = self._present.get(key)
@@ -71,7 +84,7 @@ class Drains:
         reported = drain.reported if drain else "ready"
         match status:
             case "draining" | "maintenance":
-                self.put(Drain(key, status, reported))
+                self.put(Drain(key, status, reported, owner=owner))
             case _:
                 self.discard(key)
         return reported if status == "ready" else status
@@ -88,7 +101,7 @@ class Drains:
         if drain.lost_ms is not None and now_ms - drain.lost_ms >= limits.DRAIN_RETENTION_MS:
             return None
         reports = command.status_given or not command.holder
-        return Drain(key, drain.status, spec.status if reports else drain.reported)
+        return replace(drain, reported=spec.status if reports else drain.reported, lost_ms=None)
 
     def on_removal(self, key: InstanceKey, reason: EventKind, now_ms: int) -> None:
         """Retain the drain of an instance that lost its lease. Any other removal ends it."""

@@ -44,6 +44,7 @@ _RESOURCES: Final[Mapping[str, _Resource]] = {
         "bytes of Consul records", lambda tables: (tables.keys.consul_bytes, limits.CONSUL_RECORDS_BYTES_MAX)
     ),
 }
+_WITH_RESERVE: Final = frozenset({"leases", "consul_records", "consul_record_bytes"})
 
 
 def fits_any_registration(tables: Tables) -> bool:
@@ -102,13 +103,22 @@ class Growth:
         """Count leases that are granted or, if negative, removed."""
         self._add("leases", count, 0)
 
-    def refusal(self) -> Failure | None:
+    def refusal(self, *, use_reserve: bool = False) -> Failure | None:
         """Return the failure if a resource would grow beyond its limit or the token's share; never below level 7."""
         if self._work.level >= levels.QUOTAS:
             for resource, amount in self._amounts.items():
-                if amount > 0 and (failure := self._check(resource, amount)):
+                failure = self._check(resource, amount) if amount > 0 else None
+                if failure and not (use_reserve and self._fits_reserve(resource, amount)):
                     return failure
         return None
+
+    def _fits_reserve(self, resource: str, amount: int) -> bool:
+        """Check against the limit plus the reserve. A token gets a fixed half, which other clients cannot shrink."""
+        used, limit = _RESOURCES[resource].measure(self._tables)
+        limit += limit * limits.CONSUL_RESERVE_PERCENT // 100
+        owner = self._work.owner
+        within_share = not owner or self._tables.ledger.owned(resource, owner) + amount <= limit // 2
+        return resource in _WITH_RESERVE and used + amount <= limit and within_share
 
     def _check(self, resource: str, amount: int) -> Failure | None:
         description, measure = _RESOURCES[resource]

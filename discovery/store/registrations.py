@@ -279,7 +279,7 @@ def set_status(work: Work, command: SetStatus) -> Result:
     before = record.spec.status
     # The nodes' own instances are exempt: a restore replaces them.
     retains = record.lease and work.level >= levels.RETENTION and names[:2] != OWN_SERVICE
-    status = work.tables.drains.on_status(command) if retains else command.status
+    status = work.tables.drains.on_status(command, work.owner) if retains else command.status
     if before != status:
         spec = _with_status(record.spec, status)
         record = InstanceRecord(spec, record.lease, record.create_revision, work.revision, record.version + 1)

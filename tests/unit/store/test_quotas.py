@@ -340,18 +340,45 @@ def test_largest_state_within_the_limits_fits_a_restore():
     largest_row = size((key, KeyRecord(value, big, big, big, big)))
     key_row = largest_row - len(key) - len(value)
     rules = ("\U0001f600" * limits.TOKEN_RULE_CHARS_MAX,) * limits.TOKEN_RULES_MAX
-    drain = Drain((label, label, "x" * limits.INSTANCE_ID_CHARS_MAX), "maintenance", "maintenance", big)
+    drain = Drain((label, label, "x" * limits.INSTANCE_ID_CHARS_MAX), "maintenance", "maintenance", big, label)
+    reserve = 1 + limits.CONSUL_RESERVE_PERCENT / 100
     sections = {
         "namespaces": limits.SERVICES_MAX * size((label, big)),
         "services": limits.SERVICES_MAX * service_row,
-        "leases": limits.LEASES_MAX * size((big, big, big, big, True)),
+        "leases": reserve * limits.LEASES_MAX * size((big, big, big, big, True)),
         "instances": limits.INSTANCES_MAX * instance_row + limits.CATALOG_BYTES_MAX,
-        "keys": (limits.KEYS_MAX + limits.CONSUL_RECORDS_MAX) * key_row
+        "keys": (limits.KEYS_MAX + reserve * limits.CONSUL_RECORDS_MAX) * key_row
         + limits.KEYS_BYTES_MAX
-        + limits.CONSUL_RECORDS_BYTES_MAX,
+        + reserve * limits.CONSUL_RECORDS_BYTES_MAX,
         "tokens": limits.TOKENS_MAX * size(Token(label, bytes(32), rules, big, big)),
         "drains": (limits.INSTANCES_MAX + limits.DRAINS_RETAINED_MAX) * size(drain),
     }
     assert set(sections) == set(CONTENT)
     framing = 1.01  # less than 32 bytes per 64 KiB
-    assert sum(sections.values()) * framing < 3 * 2**30 <= limits.RESTORE_BYTES_MAX
+    assert sum(sections.values()) * framing < 4 * 2**30 <= limits.RESTORE_BYTES_MAX
+
+
+@pytest.mark.parametrize("operator", ["", "b"])
+def test_token_cannot_displace_the_retained_drains_of_others(monkeypatch, operator):
+    monkeypatch.setattr(limits, "DRAINS_RETAINED_MAX", 4)
+    machine = Machine()
+    for id, token in [("drained", operator), *((f"a{number}", "a") for number in range(8))]:
+        lease = machine.apply(register(id, ttl_ms=5_000), "a").lease.id
+        machine.apply(SetStatus("default", "web", id, "maintenance"), token)
+        machine.apply(Revoke(lease), "a")
+        machine.apply(Revoke(machine.apply(register(id, ttl_ms=5_000), "a").lease.id), "a")
+        machine.reload()
+    statuses = [machine.apply(register(id, ttl_ms=5_000)).instance.spec.status for id in ("drained", "a4", "a5")]
+    assert statuses == ["maintenance", "ready", "maintenance"]
+
+
+def test_consul_reserve_is_bounded_for_each_token_and_in_total(monkeypatch):
+    monkeypatch.setattr(limits, "CONSUL_RECORDS_MAX", 80)
+    machine = Machine()
+
+    def fill(token, reserve):
+        return machine.fill(
+            lambda name: Batch(Guards(), puts=(put(f"consul/{reserve}/{name}"),), use_reserve=reserve), token
+        )
+
+    assert [fill("a", False), fill("b", False), fill("a", True), fill("", True)] == [40, 20, 10, 30]

@@ -1,0 +1,91 @@
+"""Health changes and lock releases use a reserve when a limit or a token's share is full."""
+
+from __future__ import annotations
+
+import pytest
+
+from discovery import levels, limits, tokens
+from discovery.api.consul import names
+from discovery.api.consul.ending import Ending
+from discovery.command import PutToken
+
+pytestmark = [pytest.mark.usefixtures("level"), pytest.mark.parametrize("level", [levels.QUOTAS], indirect=True)]
+
+REGISTER = "agent/service/register"
+EXTERNAL = {"Node": "host", "Address": "10.0.0.9", "Service": {"Service": "db"}}
+CHECK = {"Name": "probe", "ServiceID": "db"}
+LIMITS = {
+    "leases": "LEASES_MAX",
+    "consul_records": "CONSUL_RECORDS_MAX",
+    "consul_record_bytes": "CONSUL_RECORDS_BYTES_MAX",
+}
+
+
+@pytest.fixture
+async def put(registry, node):
+    """Register some services with one token; return a function that sends a PUT with that token."""
+    secret, token = tokens.mint("team", ("operate",))
+    await registry.write(PutToken(token))
+    async with node(registry, "none", tokens.mint("operator@n1", ("operate",))[1]) as client:
+
+        async def put(path, body=None, status=200):
+            answer = await client.ask("PUT", f"/v1/{path}", body, {"Authorization": f"Bearer {secret}"})
+            assert answer.status == status, answer.body
+            return answer
+
+        for number in range(8):
+            await put(REGISTER, {"Name": "web", "ID": f"w{number}", "Check": {"TTL": "30s", "Status": "passing"}})
+        await put(REGISTER, {"Name": "api", "Check": {"TTL": "30s"}})
+        await put("catalog/register", {**EXTERNAL, "Check": CHECK})
+        yield put
+
+
+@pytest.fixture
+def fill(registry, monkeypatch):
+    """Return a function that sets the limits to a multiple of the usage. At 2, the token's share is full."""
+
+    def fill(factor=2):
+        for usage in registry.store.usage(0, registry.status().level):
+            if usage.resource in LIMITS:
+                monkeypatch.setattr(limits, LIMITS[usage.resource], factor * usage.used)
+
+    return fill
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "service", "ready"),
+    [
+        ("agent/service/maintenance/w0?enable=true&reason=" + "x" * 4000, None, "web", 7),
+        ("agent/check/pass/service:api", None, "api", 1),
+        ("catalog/register", {**EXTERNAL, "Check": {**CHECK, "Status": "passing"}}, "db", 1),
+    ],
+    ids=["maintenance", "pass", "catalog"],
+)
+async def test_health_change_succeeds_at_a_full_share(registry, put, fill, path, body, service, ready):
+    fill()
+    await put(path, body)
+    assert registry.store.counts("default", service)[1] == ready
+
+
+async def test_new_data_cannot_use_the_reserve(put, fill):
+    fill()
+    await put(REGISTER, {"Name": "new"}, 500)
+    await put("agent/check/register", {"Name": "new"}, 500)
+    await put("catalog/register", {"Node": "new", "Address": "10.0.0.8"}, 500)
+    await put("catalog/register", {**EXTERNAL, "Check": {**CHECK, "Status": "passing", "Notes": "more"}}, 500)
+    await put("session/create", {}, 500)
+
+
+@pytest.mark.parametrize("by_leader", [False, True])
+async def test_lock_is_released_with_its_delay_when_leases_are_full(registry, put, fill, by_leader):
+    session = (await put("session/create", {})).json["ID"]
+    await put(f"kv/lock?acquire={session}", b"v")
+    if by_leader:
+        fill(1)
+        ending = Ending(lambda: registry.store, registry.write, lambda: registry.status().level)
+        await ending.end(session)
+        await ending.let_go(session)
+    else:
+        fill()
+        await put(f"session/destroy/{session}")
+    assert (len(registry.store.keys(names.LOCKS)), len(registry.store.keys(names.DELAYS))) == (0, 1)
