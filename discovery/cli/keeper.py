@@ -79,6 +79,7 @@ class Registration:
         self._told: str | None = None
         self.lease: str | None = None
         self._lost_lease: str | None = None
+        self._conflict: Answer | None = None  # the last response, if it said that the id is taken
 
     @property
     def interval_s(self) -> float:
@@ -113,6 +114,10 @@ class Registration:
     def _register(self, status: str | None) -> float:
         if status == DRAINING:  # lost while leaving: nothing to come back for
             return self.interval_s
+        # Wait with reads: the cluster stores the result of every attempt under its Idempotency-Key.
+        if self._conflict is not None and self._read().ok:
+            return self._registered(self._conflict)
+        self._conflict = None
         body = json.dumps(self._body if status is None else {**self._body, "status": status}).encode()
         self._attempt = self._attempt or uuid.uuid4().hex
         patience_s = min(max(self.interval_s, 2.0), REGISTER_S_MAX)
@@ -121,15 +126,19 @@ class Registration:
         path = with_lease(with_query(self.path, self._condition), self._lost_lease)
         answer = self._client.send("PUT", path, body, headers, timeout_s=patience_s)
         self._told = status
+        if answer.status == 412:
+            self._conflict = answer
         return self._registered(answer)
+
+    def _read(self) -> Answer:
+        return self._client.send("GET", with_query(self.path, {"consistency": "strong"}), timeout_s=self._patience_s)
 
     def _show(self, status: str | None) -> float | None:
         """Say a new status, unless somebody else has taken the instance out: that is not ours to undo.
 
         ``None``: it stays to be said; a heartbeat is due meanwhile.
         """
-        path = with_query(self.path, {"consistency": "strong"})
-        found = self._client.send("GET", path, timeout_s=self._patience_s)
+        found = self._read()
         if found.ok and found.json()["status"] not in OURS:
             self._tell(f"the status is {found.json()['status']}, set by somebody else: left as it is")
             return None

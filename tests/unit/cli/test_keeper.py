@@ -275,3 +275,14 @@ def test_an_answer_that_is_none_of_a_registry_ends_nothing(page: object) -> None
     assert [ours.step() for _ in range(3)] == [0.1, TTL_S / 3, TTL_S / 3]
     assert "an answer that is none of a registry" in said[0]
     assert ours.lease == "00aa"
+
+
+def test_registration_waits_for_a_taken_id_with_reads() -> None:
+    """Each refused attempt would occupy the token's share of the idempotency table for over ten minutes."""
+    cluster = Cluster((412, {"detail": "it exists"}), (200, {}), (200, {}), GONE, CREATED)
+    messages: list[str] = []
+    ours = Registration(cluster, PATH, {}, TTL_S, messages.append, only_new=True)
+    for _ in range(4):
+        ours.step()
+    assert [method for method, _ in cluster.asked] == ["PUT", "GET", "GET", "GET", "PUT"]
+    assert (ours.lease, len(messages)) == ("00aa", 2)
