@@ -122,7 +122,7 @@ class Registration:
         self._attempt = self._attempt or uuid.uuid4().hex
         patience_s = min(max(self.interval_s, 2.0), REGISTER_S_MAX)
         headers = {"Idempotency-Key": f"{self._attempt}-{status}"} if self._condition else {}
-        # Naming the lost lease marks the request as the holder's, so that a retry cannot end an operator's drain.
+        # Naming the lost lease marks the request as the holder's, so that an operator's drain stays in force.
         path = with_lease(with_query(self.path, self._condition), self._lost_lease)
         answer = self._client.send("PUT", path, body, headers, timeout_s=patience_s)
         self._told = status

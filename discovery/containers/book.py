@@ -86,6 +86,7 @@ class Book:
         self._keys: dict[str, frozenset[Key]] = {}
         self._causes: dict[str, Cause] = {}
         self._underway: dict[Key, str] = {}  # the container that is being registered
+        self._lost_leases: dict[tuple[Key, str], str | None] = {}  # by id and container, while it claims the id
 
     def claim(self, container: str, claims: Sequence[Claim], cause: Cause = NO_CAUSE) -> set[Key]:
         """What a container claims from now on, instead of what it claimed before.
@@ -115,6 +116,7 @@ class Book:
     def _withdraw(self, key: Key, container: str) -> None:
         claims = self._claims.get(key, {})
         claims.pop(container, None)
+        self._lost_leases.pop((key, container), None)
         if not claims:
             self._claims.pop(key, None)
 
@@ -141,6 +143,10 @@ class Book:
     def claims_of(self, container: str) -> frozenset[Key]:
         """The ids that a container claims."""
         return self._keys.get(container, frozenset())
+
+    def lost_lease(self, claim: Claim) -> str | None:
+        """Return the lease that the container last lost for this id since it started, if any."""
+        return self._lost_leases.get((claim.key, claim.container))
 
     def claimed(self) -> Iterable[Key]:
         """Every id that a living container claims."""
@@ -181,5 +187,7 @@ class Book:
         if held is None or held.lease != lease:
             return False
         del self.held[key]
+        if key in self.claims_of(held.container):
+            self._lost_leases[key, held.container] = lease
         self._forget_cause(held.container)
         return True

@@ -107,9 +107,8 @@ class Desk:
 
     async def _register(self, key: Key, action: Register) -> float:
         claim = action.claim
-        answer = await self._registrar.send(
-            "PUT", instance_path(key), {"if_revision": 0}, {**claim.body, "status": claim.status}
-        )
+        query = {"if_revision": 0, "lease": self.book.lost_lease(claim)}  # naming it keeps an operator's drain
+        answer = await self._registrar.send("PUT", instance_path(key), query, {**claim.body, "status": claim.status})
         if answer.ok:
             return self._holds(key, claim, answer, "registered")
         return await self._contended(key, claim) if answer.status == 412 else self._not_accepted(claim, answer)

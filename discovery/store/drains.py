@@ -2,7 +2,7 @@
 
 A client that lost its lease registers again without knowing that an operator took it out of service, so the store
 has to remember. A status request without a lease comes from an operator; one that names the lease comes from the
-instance's own client, the holder.
+instance's own client, the holder. A retained drain applies only to a holder that registers again.
 """
 
 from __future__ import annotations
@@ -98,6 +98,8 @@ class Drains:
             return None
         if drain.lost_ms is None and command.status_given and not command.holder:
             return None  # a deliberate replacement of the instance and its status
+        if drain.lost_ms is not None and not command.holder:
+            return None  # a new process; any lease counts, because a client may have missed the reply with its last one
         if drain.lost_ms is not None and now_ms - drain.lost_ms >= limits.DRAIN_RETENTION_MS:
             return None
         reports = command.status_given or not command.holder

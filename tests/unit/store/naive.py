@@ -99,7 +99,7 @@ class Naive:
         else:
             lease = command.new_lease
         drain = self.drains.pop(key, None)
-        if drain and lease and not (old and command.status_given and not command.holder):
+        if drain and lease and (command.holder or (old and not command.status_given)):
             silent = command.holder and not command.status_given
             self.drains[key] = drain if silent else (drain[0], command.instance.status)
             spec = msgspec.structs.replace(spec, status=drain[0])

@@ -22,6 +22,7 @@ def register(log, id="web-0", **fields):
 def expire(log, id="web-0"):
     lease = log.store.lease(log.store.instance("default", "web", id).lease)
     assert log(Evict(term=1, leases=((lease.id, lease.version, None),))).deleted == 1
+    return lease.id
 
 
 def drained(log, id="web-0"):
@@ -32,12 +33,20 @@ def drained(log, id="web-0"):
 
 @pytest.mark.parametrize("fields", [{}, {"status": "ready"}, {"status": "not_ready", "if_revision": 0}])
 def test_drain_survives_repeated_lease_loss(log, fields):
-    log(Revoke(drained(log)))
-    assert register(log, **fields) == "maintenance"
-    expire(log)
-    assert register(log, **fields) == "maintenance"
+    lease = drained(log)
+    log(Revoke(lease))
+    assert register(log, holder=lease, **fields) == "maintenance"
+    assert register(log, holder=expire(log), **fields) == "maintenance"
     assert "operator" in list(log.store.events(since=0))[-1].detail
     assert set_status(log, "ready") == fields.get("status", "ready")
+
+
+@pytest.mark.parametrize("fields", [{}, {"status": "ready"}])
+def test_new_process_does_not_inherit_a_retained_drain(log, fields):
+    drained(log)
+    expire(log)
+    assert register(log, **fields) == "ready"
+    assert register(log, holder=expire(log), **fields) == "ready"
 
 
 def test_drain_survives_a_retried_registration(log):
@@ -56,8 +65,7 @@ def test_status_reported_by_the_holder_applies_when_the_drain_ends(log):
 
 def test_drain_by_the_holder_ends_with_the_lease(log):
     set_status(log, "draining", holder=log.register().lease.id)
-    expire(log)
-    assert register(log) == "ready"
+    assert register(log, holder=expire(log)) == "ready"
 
 
 @pytest.mark.parametrize(
@@ -71,9 +79,9 @@ def test_drain_by_the_holder_ends_with_the_lease(log):
     ids=["status", "replacement", "deregistration", "deregistration after expiry"],
 )
 def test_drain_can_be_ended(log, end):
-    drained(log)
+    lease = drained(log)
     end(log)
-    assert register(log) == "ready"
+    assert register(log, holder=lease) == "ready"
 
 
 def test_refused_registration_keeps_the_drain(log, refused):
@@ -83,15 +91,15 @@ def test_refused_registration_keeps_the_drain(log, refused):
 
 def test_drains_of_absent_instances_are_bounded_in_number_and_time(log, monkeypatch):
     monkeypatch.setattr(limits, "DRAINS_RETAINED_MAX", 2)
-    drained(log, "present")
+    leases = {"present": drained(log, "present")}
     for id in "cba":
-        drained(log, id)
+        leases[id] = drained(log, id)
         expire(log, id)
         log.store = Store(load(log.store.snapshot().chunks()))
-    assert [register(log, id) for id in "cb"] == ["ready", "maintenance"]
+    assert [register(log, id, holder=leases[id]) for id in "cb"] == ["ready", "maintenance"]
     log.time_ms += limits.DRAIN_RETENTION_MS
     expire(log, "present")
-    assert [register(log, id) for id in ("a", "present")] == ["ready", "maintenance"]
+    assert [register(log, id, holder=leases[id]) for id in ("a", "present")] == ["ready", "maintenance"]
 
 
 def test_drains_are_in_backups_but_not_sent_to_edges(log, new_log):
@@ -102,13 +110,13 @@ def test_drains_are_in_backups_but_not_sent_to_edges(log, new_log):
     restored = new_log()
     restored(Stage(1, 0, b"".join(snapshot.content())))
     assert restored(Switch(id=1, parts=1, history="restored", revision=10, serial=10)).changed
-    expire(restored)
-    assert register(restored) == "maintenance"
+    assert register(restored, holder=expire(restored)) == "maintenance"
 
 
 def test_drain_is_not_retained_below_its_feature_level(log):
     first = log.registration()
-    commands = [first, SetStatus("default", "web", "web-0", "draining"), Revoke(first.new_lease), log.registration()]
+    commands = [first, SetStatus("default", "web", "web-0", "draining"), Revoke(first.new_lease)]
+    commands.append(log.registration(holder=first.new_lease))
     for index, command in enumerate(commands, 1):
         log.store.apply(encode(command), Meta(index, 1, 0, level=levels.RETENTION - 1))
     assert log.store.instance("default", "web", "web-0").spec.status == "ready"

@@ -362,13 +362,20 @@ def test_largest_state_within_the_limits_fits_a_restore():
 def test_token_cannot_displace_the_retained_drains_of_others(monkeypatch, operator):
     monkeypatch.setattr(limits, "DRAINS_RETAINED_MAX", 4)
     machine = Machine()
+    leases = {}
+
+    def resume(id):
+        result = machine.apply(msgspec.structs.replace(register(id, ttl_ms=5_000), holder=leases.get(id, 0)), "a")
+        leases[id] = result.lease.id
+        return result
+
     for id, token in [("drained", operator), *((f"a{number}", "a") for number in range(8))]:
-        lease = machine.apply(register(id, ttl_ms=5_000), "a").lease.id
+        lease = resume(id).lease.id
         machine.apply(SetStatus("default", "web", id, "maintenance"), token)
         machine.apply(Revoke(lease), "a")
-        machine.apply(Revoke(machine.apply(register(id, ttl_ms=5_000), "a").lease.id), "a")
+        machine.apply(Revoke(resume(id).lease.id), "a")
         machine.reload()
-    statuses = [machine.apply(register(id, ttl_ms=5_000)).instance.spec.status for id in ("drained", "a4", "a5")]
+    statuses = [resume(id).instance.spec.status for id in ("drained", "a4", "a5")]
     assert statuses == ["maintenance", "ready", "maintenance"]
 
 
