@@ -127,20 +127,24 @@ class HeartbeatService:
         """
         if not items:
             return []
+        term = self._lead.term
         try:
             return await self._attempt(items, records)
         except NotApplied as error:
-            return await self._retry(items, error)
+            return await self._retry(items, error, term)
 
     def _attempt(self, items: Sequence[Beat], records: Records | None = None) -> Awaitable[list[int]]:
         if self._lead.ready:
             return self._settle(self._note(items, records), len(items))
         return self._forward(items)
 
-    async def _retry(self, items: Sequence[Beat], error: NotApplied) -> list[int]:
+    async def _retry(self, items: Sequence[Beat], error: NotApplied, term: int) -> list[int]:
         """Retry while a new leader takes over. It may continue the old TTLs, so a lost heartbeat could cost the lease.
 
         A node that is cut off sees no new term and fails after one pause, so that its clients can try another node.
+
+        Args:
+            term: in which the first attempt started.
         """
         deadline = self._loop.time() + limits.HEARTBEAT_TIMEOUT_S
         while self._loop.time() < deadline and self._waiting + len(items) <= limits.HEARTBEATS_WAITING_MAX:
@@ -149,7 +153,7 @@ class HeartbeatService:
                 await asyncio.sleep(RETRY_S)  # the old leader's refusal may arrive before the news of the election
             finally:
                 self._waiting -= len(items)
-            if self._lead.term_age_s() > limits.HEARTBEAT_TIMEOUT_S:
+            if self._lead.term == term and self._lead.term_age_s() > limits.HEARTBEAT_TIMEOUT_S:
                 break
             try:
                 return await self._attempt(items)

@@ -194,3 +194,19 @@ async def test_a_caller_that_gave_up_leaves_the_others_their_answer(cluster, reg
     await asyncio.sleep(0)
     gone.cancel()
     assert (await stays).renewed == 1
+
+
+async def test_heartbeat_that_times_out_at_the_previous_leader_is_retried(node, register, monkeypatch):
+    await node.registry.write(register("a"))
+    service, lead = node.registry._beats, node.registry.lead
+    attempt, term = service._attempt, lead.term
+
+    async def time_out(*_):
+        lead.term = term
+        monkeypatch.setattr(service, "_attempt", attempt)
+        raise NotApplied("the previous leader did not answer")
+
+    lead.term = term - 1
+    monkeypatch.setattr(service, "_attempt", time_out)
+    monkeypatch.setattr(lead, "term_age_s", lambda: limits.HEARTBEAT_TIMEOUT_S + 0.05)
+    assert (await node.registry.heartbeat([beat("a")])).renewed == 1
