@@ -101,7 +101,14 @@ class Recorder:
         guards = c.Guards(keys=((key, self.pick(0, found.mod_revision if found else 0)),))
         permanent = c.Register(self.register().instance, True, None, True, 0, 0, 0)
         change = self.pick(permanent, permanent, c.SetStatus(*self.name(), "not_ready"), c.Deregister(*self.name()))
-        return c.Batch(guards, (c.Grant(lease, 3_000),), (c.Put(key, b"", lease),), (self.key(),), (change,))
+        return c.Batch(
+            guards,
+            (c.Grant(lease, 3_000),),
+            (c.Put(key, b"", lease),),
+            (self.key(),),
+            (change,),
+            use_reserve=self.pick(False, True),
+        )
 
     def command(self):
         if self.level >= levels.ATOMIC and self.random.random() < 0.15:
