@@ -166,7 +166,7 @@ def test_a_registration_that_was_lost_is_made_again_and_its_lease_noted(
     attend()
     tell.tell(folder, "oci-a", record(server, container))
     eventually(lambda: folder.leases("oci-a") == {PATH: "00dd"}, PATIENCE_S)
-    keys = [one.headers.get("Idempotency-Key") for one in server.asked if one.path.endswith("if_revision=0")]
+    keys = [one.headers.get("Idempotency-Key") for one in server.asked if "if_revision=0" in one.path]
     assert len(set(keys)) == 2
 
 

@@ -49,7 +49,8 @@ def shown(
         hub=SimpleNamespace(killed=1, stats=lambda: {0: WORKER, 1: WORKER[:1]}, children=[("dns-0", 4, 0.8)]),
         **changed,
     )
-    following = SimpleNamespace(waiting_count=4, watch_count=3, watches_ended={"slow_reader": 2})
+    reads = SimpleNamespace(queued=1, shared=2, rejected=3)
+    following = SimpleNamespace(reads=reads, waiting_count=4, watch_count=3, watches_ended={"slow_reader": 2})
     text = (
         Exposition(
             registry, http, SimpleNamespace(connection_count=5, refused=2, certificate=lambda: served), following
@@ -83,6 +84,7 @@ def test_the_nodes_numbers_are_shown() -> None:
     assert values["discovery_lease_clock_stalls"] == 4
     assert values["discovery_lease_braked"] == 2
     assert [values[f"discovery_quota_{what}"] for what in ("used", "limit", "token_usage_ratio")] == [30, 100, 0.25]
+    assert [values[f"discovery_http_reads_{what}"] for what in ("queued", "shared", "rejected")] == [1, 2, 3]
     [tried] = families["discovery_checks_tried"]
     assert (tried.labels, tried.value) == ({"type": "tcp"}, 8)
     assert values["discovery_raft_leader_known"] == 0
