@@ -25,7 +25,7 @@ export PYTHONSAFEPATH := 1
 # Tests start processes by hundreds: half of the start of each would go into compiling what never changes.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run check lint types imports unit unit-1 unit-2 unit-3 test test-1 test-2 test-3 test-4 test-long coverage fmt man bench simulate clients wheels pictures lock clean
+.PHONY: help run check lint types imports unit unit-1 unit-2 unit-3 simulation-1 simulation-2 test test-1 test-2 test-3 test-4 test-long coverage fmt man bench simulate clients wheels pictures lock clean
 
 help:
 	@echo 'make run        three nodes and a sample service in the foreground; Ctrl-C ends them; data in .run/'
@@ -107,15 +107,22 @@ unit-2: $(STAMP)
 unit-3: $(STAMP)
 	$(PYTEST) -q -m "not long" tests/unit $(PART_1:%=--ignore=%) $(PART_2:%=--ignore=%)
 
-# All of it in four lanes side by side: what starts processes mostly waits, and the simulation, which never does, lets the
-# others go first. CHECKED=1: without the unit tests, which `make check` has just run.
+SIMULATION_1 := $(addprefix tests/simulation/test_,members.py bad_disks.py)
+simulation-1: $(STAMP)
+	$(PYTEST) -q -m "not long" $(SIMULATION_1)
+simulation-2: $(STAMP)
+	$(PYTEST) -q -m "not long" tests/simulation $(SIMULATION_1:%=--ignore=%)
+
+# The CPU-bound tests run first, so that they do not compete with the tests that start processes and have deadlines.
+# Those mostly wait, and run in four parallel lanes. CHECKED=1 skips the unit tests, which `make check` has just run.
 LANE_3 := $(addprefix tests/integration/test_,upgrade.py mtls.py raft_processes.py raft_transport.py openapi.py edge.py kubernetes.py)
 LANE_4 := $(addprefix tests/drills/test_,recovery.py failover.py disk.py disk_faults.py drill.py drill_partition.py membership.py linearizable.py) \
 	$(addprefix tests/integration/test_,ui.py single_node.py)
 LANE_1 := tests/drills tests/integration/test_cluster.py $(LANE_4:%=--ignore=%)
-LANE_2 := tests $(addprefix --ignore=,tests/simulation tests/drills tests/integration/test_cluster.py $(LANE_3) $(LANE_4))
+LANE_2 := tests $(addprefix --ignore=,tests/unit tests/simulation tests/drills tests/integration/test_cluster.py $(LANE_3) $(LANE_4))
 test: $(STAMP)
 ifeq ($(T),tests)
+	@$(MAKE) --no-print-directory -j3 -k --output-sync=target $(if $(CHECKED),,unit-3 unit-1 unit-2) simulation-1 simulation-2
 	@$(MAKE) --no-print-directory -j4 -k test-1 test-2 test-3 test-4
 else
 	$(PYTEST) -m "not long" $(T)
@@ -123,9 +130,8 @@ endif
 test-1: $(STAMP)
 	$(PYTEST) -m "not long" $(LANE_1)
 test-2: $(STAMP)
-	$(PYTEST) -m "not long" $(LANE_2) $(if $(CHECKED),--ignore=tests/unit)
+	$(PYTEST) -m "not long" $(LANE_2)
 test-3: $(STAMP)
-	nice -n 19 $(PYTEST) -m "not long" tests/simulation
 	$(PYTEST) -m "not long" $(LANE_3)
 test-4: $(STAMP)
 	$(PYTEST) -m "not long" $(LANE_4)
