@@ -20,14 +20,15 @@ import aiohttp
 
 from discovery import __version__
 from discovery.drill.actor import Actor, CannotAct, CommandActor
+from discovery.drill.brake import remove_exemptions
 from discovery.drill.judge import Limits, is_answer, judge
 from discovery.drill.load import session
 from discovery.drill.local import LocalActor
 from discovery.drill.plan import BadPlan, Plan
 from discovery.drill.report import Report, Result, timeline
 from discovery.drill.scenarios import ALL, Scenario
-from discovery.drill.stage import WRITTEN, Scale, Stage
-from discovery.drill.target import Target, Unfit, find
+from discovery.drill.stage import NAMESPACE, WRITTEN, Scale, Stage
+from discovery.drill.target import Denied, Target, Unfit, find
 from discovery.limits import DELETIONS_PER_COMMAND_MAX
 
 LOCK: Final = "drill/lock"
@@ -147,7 +148,7 @@ async def _perform(order: Order, chosen: Chosen, stage: Stage, stop: asyncio.Eve
             for scenario in chosen.scenarios:
                 if stop.is_set():
                     break
-                results.append(await _play(scenario, stage, order.limits, stop))
+                results.append(await _play(scenario, stage, order, stop))
                 if results[-1].failure:
                     break
     finally:
@@ -169,7 +170,7 @@ async def _perform(order: Order, chosen: Chosen, stage: Stage, stop: asyncio.Eve
     )
 
 
-async def _play(scenario: Scenario, stage: Stage, limits: Limits, stop: asyncio.Event) -> Result:
+async def _play(scenario: Scenario, stage: Stage, order: Order, stop: asyncio.Event) -> Result:
     """One scenario from a healthy cluster to a healthy cluster."""
     stage.say(f"{scenario.name}: {scenario.title.lower()}")
     await stage.begin()
@@ -179,6 +180,9 @@ async def _play(scenario: Scenario, stage: Stage, limits: Limits, stop: asyncio.
         await stage.target.wait_healthy(CLEAN_S_MAX)
     except (CalledOff, CannotAct, Unfit, RuntimeError, aiohttp.ClientError, OSError, TimeoutError) as problem:
         failure = f"{problem or type(problem).__name__}"
+        if isinstance(problem, Denied) and scenario.floods and scenario.name not in order.names:
+            stage.say(f"  skipped: {failure}")
+            return Result(scenario.name, scenario.title, "", skipped=failure)
         stage.say(f"  it did not come to its end: {failure}")
         await stage.restore(CLEAN_S_MAX)
     try:
@@ -189,7 +193,7 @@ async def _play(scenario: Scenario, stage: Stage, limits: Limits, stop: asyncio.
         scenario.name,
         scenario.title,
         "" if failure else scenario.story,
-        judge(scenario.name, evidence, limits),
+        judge(scenario.name, evidence, order.limits),
         timeline(evidence, stage.notes.marks, stage.reigns),
         failure=failure,
     )
@@ -250,6 +254,7 @@ async def _keep(target: Target, path: str) -> None:
 async def _unlock(target: Target, path: str, say: Callable[[str], None]) -> None:
     with contextlib.suppress(Unfit):
         await _remove_writes(target, say)
+        await remove_exemptions(target, NAMESPACE)
         await _send(target, "DELETE", path)
 
 

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from discovery.drill import brake
 from discovery.drill.actor import Actor, CannotAct
 from discovery.drill.doomed import Fleet, watch
 from discovery.drill.faults import Fault, confirm
@@ -236,8 +237,9 @@ class Stage:
     async def fleet(self, count: int, ttl_s: float) -> Fleet:
         """Registered instances of their own services."""
         self._fleets += 1
-        prefix = f"dead-{self.run}-{self._fleets}-"
+        prefix = f"{brake.PREFIX}{self.run}-{self._fleets}-"
         fleet = Fleet(self.target.urls, count, ttl_s, NAMESPACE, prefix, self.target.zone)
+        await brake.exempt(self.target, NAMESPACE, [name.partition(".")[0] for name in fleet.names()])
         await fleet.register(self.target.http)
         await fleet.look({node: place.dns for node, place in self.target.places.items()})
         return fleet

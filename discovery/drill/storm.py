@@ -33,7 +33,7 @@ class LargeService:
     @contextlib.asynccontextmanager
     async def registered(self) -> AsyncIterator[None]:
         """Keep the instances registered for the duration of the block. Raises :class:`Unfit`."""
-        self._lease = str((await self._write("POST", "/api/v1/leases", {"ttl": LEASE_TTL_S}))["id"])
+        self._lease = str((await self._target.write("POST", "/api/v1/leases", {"ttl": LEASE_TTL_S}))["id"])
         try:
             for first in range(0, self._size, REGISTRATION_BATCH):
                 await asyncio.gather(*map(self._register, range(first, min(first + REGISTRATION_BATCH, self._size))))
@@ -41,7 +41,7 @@ class LargeService:
                 yield
         finally:
             with contextlib.suppress(Unfit):  # the lease expires instead
-                await self._write("DELETE", f"/api/v1/leases/{self._lease}?visible=cluster")
+                await self._target.write("DELETE", f"/api/v1/leases/{self._lease}?visible=cluster")
 
     @contextlib.asynccontextmanager
     async def storm(self, node: str, clients: int) -> AsyncIterator[dict[str, ReadCounts]]:
@@ -85,10 +85,4 @@ class LargeService:
 
     async def _register(self, number: int, weight: int = 1) -> None:
         body = {"address": str(FIRST_ADDRESS + number), "lease": self._lease, "weight": weight}
-        await self._write("PUT", f"{self._native_path}/s{number}", body)
-
-    async def _write(self, method: str, path: str, body: object = None) -> dict[str, object]:
-        status, response = await self._target.request(method, path, body)
-        if status >= 300:
-            raise Unfit(f"{method} {path} failed with status {status}: {response.get('detail')}")
-        return response
+        await self._target.write("PUT", f"{self._native_path}/s{number}", body)

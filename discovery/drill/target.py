@@ -20,6 +20,7 @@ from discovery.drill.record import NO_ANSWER, SERVFAIL
 LOOK: Final = aiohttp.ClientTimeout(total=2.0, connect=1.0)
 READ: Final = aiohttp.ClientTimeout(total=30.0, connect=1.0)
 POLL_S: Final = 0.05
+RATE_WINDOW_S: Final = 1.0
 NAMESPACE: Final = "system"  # where the nodes themselves are registered
 SERVICE: Final = "discovery"
 PAGE: Final = 10_000
@@ -29,6 +30,10 @@ _API_ERRORS: Final = (aiohttp.ClientError, OSError, ValueError, KeyError, TypeEr
 
 class Unfit(Exception):
     """The cluster cannot be rehearsed on; the text says why."""
+
+
+class Denied(Unfit):
+    """The drill's token or the cluster's rate limit does not allow a request."""
 
 
 @dataclass(frozen=True)
@@ -80,13 +85,23 @@ class Target:
                 async with self.http.request(method, url + path, json=json, data=data) as response:
                     body = await response.json(content_type=None) if response.status != 204 else {}
                     if response.status in (401, 403):
-                        raise Unfit(str(body.get("detail")))
+                        raise Denied(str(body.get("detail")))
                     if response.status < 500:
                         return response.status, dict(body)
                     reason = str(body.get("detail"))
             except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as problem:
                 reason = f"{url}: {problem or type(problem).__name__}"
         raise Unfit(reason)
+
+    async def write(self, method: str, path: str, body: object = None) -> dict[str, object]:
+        """Send a request that must succeed, and return its response. Raises :class:`Denied`, :class:`Unfit`."""
+        status, response = await self.request(method, path, body)
+        if status == 429:
+            await asyncio.sleep(RATE_WINDOW_S)  # or the requests that clean up would be refused too
+            raise Denied(f"the cluster's --http-rate-limit is too low: {response.get('detail')}")
+        if status >= 300:
+            raise Unfit(f"{method} {path} failed with status {status}: {response.get('detail')}")
+        return response
 
     async def cluster(self, node: str, limit: aiohttp.ClientTimeout = LOOK) -> Any | None:
         """The cluster as one node sees it, or ``None``."""

@@ -1,0 +1,72 @@
+"""A drill on a healthy cluster that has a default brake, a rate limit or a restricted token."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from discovery.drill.plan import Plan
+from discovery.drill.rehearsal import Order, rehearse
+from discovery.drill.report import Result
+from discovery.drill.stage import SHORT
+from discovery.testing.cluster import Node, eventually, running_cluster
+
+SCALE = replace(SHORT, ttl_s=10.0, mass=30, writes_per_second=10.0)
+DRILL_RIGHTS = ["read:system", "register:drill", "register:key:drill/*"]
+
+
+@contextlib.contextmanager
+def single_node(folder: Path, *options: str) -> Iterator[Node]:
+    with running_cluster(folder, 1, options=options) as cluster:
+        node = cluster.nodes[0]
+        eventually(lambda: node.request("GET", "namespaces/system/services/discovery/instances").json()["instances"])
+        yield node
+
+
+def drill(node: Node, scenario: str, token: str = "") -> dict[str, Result]:
+    order = Order([scenario], [node.url], token, Plan(), scale=SCALE)
+    return {
+        result.name: result for result in asyncio.run(rehearse(order, lambda _: None, print, asyncio.Event())).results
+    }
+
+
+def services(node: Node, namespace: str) -> list[str]:
+    return [service["name"] for service in node.request("GET", f"namespaces/{namespace}/services").json()["services"]]
+
+
+def new_token(node: Node, rules: list[str]) -> str:
+    operator = {"Authorization": f"Bearer {(node.data / 'operator-token').read_text().strip()}"}
+    return str(node.request("POST", "tokens", {"name": "drill", "allow": rules}, headers=operator).json()["token"])
+
+
+def test_default_brake_does_not_hold_back_the_dead_instances(tmp_path: Path) -> None:
+    with single_node(tmp_path) as node:
+        assert node.request("PUT", "namespaces/system/services/defaults", {"min_healthy": 0.5}).status == 201
+        result = drill(node, "mass-expiry")["mass-expiry"]
+        assert result.failure == ""
+        assert [measure.label for measure in result.measures if measure.value is None] == []
+        assert services(node, "drill") == []
+
+
+@pytest.mark.timeout(180)
+def test_all_skips_the_read_storm_if_the_token_does_not_allow_it(tmp_path: Path) -> None:
+    with single_node(tmp_path, "--http-anonymous", "read") as node:
+        token = new_token(node, DRILL_RIGHTS)
+        results = drill(node, "all", token)
+        assert {result.failure for result in results.values()} == {""}
+        assert "lacks the right to register" in results["read-storm"].skipped
+        assert "lacks the right to register" in drill(node, "read-storm", token)["read-storm"].failure
+
+
+@pytest.mark.timeout(180)
+def test_all_skips_the_read_storm_under_a_rate_limit(tmp_path: Path) -> None:
+    with single_node(tmp_path, "--http-rate-limit", "120") as node:
+        results = drill(node, "all")
+        assert {result.failure for result in results.values()} == {""}
+        assert "at most 120 requests a second" in results["read-storm"].skipped
+        assert services(node, "default") == []
