@@ -6,6 +6,7 @@ client that registers every few seconds moves no index. :mod:`discovery.api.cons
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
@@ -36,6 +37,7 @@ from discovery.rights import Access, What
 from discovery.store import Store
 
 EXPIRED: Final = "TTL expired"
+NODE_SERVICES_PER_PLAN: Final = 256  # planning does not pause; removing this many takes about 0.1 s
 
 
 class Book:
@@ -50,6 +52,7 @@ class Book:
         affected: (label, instance) whose status :meth:`finish` derives from checks; ("", node) for a node's services.
         remainder: the rest of a deregistration that is too large for one command.
         changes_definitions: whether a node, service or check is added or redefined, rather than only its health.
+        resume_after: by node, the service ID key at which the previous plan stopped. It only affects the order.
     """
 
     def __init__(self, store: Store, access: Access = rights.FULL, *, outputs: bool = True) -> None:
@@ -58,6 +61,7 @@ class Book:
         self.affected: set[tuple[str, str]] = set()
         self.remainder: Callable[[Book], None] | None = None
         self.changes_definitions = False
+        self.resume_after: dict[str, str] = {}
         self._access = access
         self._outputs = outputs
         self._specs: dict[tuple[str, str], Instance] = {}
@@ -105,10 +109,16 @@ class Book:
     def _services_of(self, node: str) -> Iterator[ServiceRecord]:
         """Yield the stored services of a catalog node, without adding guards."""
         scratch = Book(self.plan.store)
-        for key, _ in self.plan.store.keys(names.service_ids(node)):
+        keys = [key for key, _ in self.plan.store.keys(names.service_ids(node))]
+        start = bisect_right(keys, self.resume_after.get(node, ""))
+        for key in keys[start:] + keys[:start]:
             record = scratch._service(key.removeprefix(names.SERVICE_IDS))
             if record is not None and record.node == node:
                 yield record
+
+    def _has_room(self) -> bool:
+        """Return whether the plan can take another service of a node."""
+        return not self.plan.full and self.plan.instance_changes < NODE_SERVICES_PER_PLAN
 
     def check(self, node: str, id: str) -> CheckRecord | None:
         """Find a check that the client may read."""
@@ -150,7 +160,7 @@ class Book:
         """Remove a node with its services and checks."""
         self._authorize("")
         self.plan.keys(names.service_ids(name))  # guards against a concurrent registration on this node
-        removed = all(not self.plan.full and self._remove_service(record) for record in self._services_of(name))
+        removed = all(self._has_room() and self._remove_service(record) for record in self._services_of(name))
         if not (removed and self._delete_checks("", name)):
             self.remainder = lambda book: book.remove_node(name)
         elif self.plan.key(key := names.key(names.NODES, name)) is not None:
@@ -329,10 +339,12 @@ class Book:
         node_checks = self._node_checks(node)
         scratch = Book(self.plan.store)  # instances that stay as they are must not fill the plan with guards
         for record in self._services_of(node):
-            if self.plan.full and not self.plan.empty:
+            if not self._has_room() and not self.plan.empty:
                 return
             if scratch._instance_change(record, node_checks) is not None:
-                self._reconcile(record.label, names.instance_id(node, record.id))
+                instance = names.instance_id(node, record.id)
+                self._reconcile(record.label, instance)
+                self.resume_after[node] = names.key(names.SERVICE_IDS, instance)
 
     def _reconcile(self, label: str, instance: str) -> None:
         record = self._service_at(label, instance)

@@ -44,6 +44,11 @@ class Plan:
         """Whether work of unbounded size should continue in another plan."""
         return self._bytes > limits.COMMAND_BYTES_MAX // 2
 
+    @property
+    def instance_changes(self) -> int:
+        """The number of instances that the plan changes."""
+        return len(self._instances)
+
     def _count(self, name: str, value: bytes = b"") -> None:
         self._bytes += _ENTRY_BYTES + len(name.encode()) + len(value)
 

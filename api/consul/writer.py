@@ -67,6 +67,7 @@ class Writer:
         self._access = access
         self._renewed: set[int] = set()
         self._recheck: set[tuple[str, str]] = set()
+        self._resume_after: dict[str, str] = {}
         self._has_effect = False
         self._dns_revision = 0
 
@@ -117,6 +118,7 @@ class Writer:
                 if not error.errors:  # only a quota names a field; the next plan takes it into account
                     raise
             else:
+                self._resume_after = book.resume_after
                 return result, book
             if clock() > deadline:
                 raise OutcomeUnknown("timed out waiting for concurrent writes to the same service: try again")
@@ -128,6 +130,7 @@ class Writer:
         """Plan and validate an operation. If the store is full, try again without outputs and with the reserve."""
         book = Book(self._registry.store, self._access, outputs=outputs)
         book.affected |= self._recheck
+        book.resume_after |= self._resume_after
         result = operation(book)
         book.finish()
         book.plan.use_reserve = not outputs and not book.changes_definitions

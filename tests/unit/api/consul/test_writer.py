@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from discovery import errors, levels, limits, tokens
+from discovery.api.consul.book import Book
 from discovery.command import Batch, PutToken, Revoke
 from discovery.store import Store
 
@@ -237,6 +238,30 @@ async def test_work_larger_than_a_command_is_completed(registry, put, monkeypatc
     await put("agent/service/deregister/p1")
     assert [(one.spec.service, one.spec.status) for one in registry.store.all_instances()] == [("neighbor", "ready")]
     assert [key for key, _ in registry.store.keys("") if "host.a" not in key] == []
+
+
+@atomic_only
+async def test_large_node_is_changed_in_short_steps(registry, put):
+    """Planning does not pause, so one command for thousands of services would delay Raft's heartbeats."""
+    for number in range(600):
+        await put("catalog/register", {**HOST, "Service": {"Service": "big", "ID": f"b{number}"}})
+    commands = record_calls(registry, "write")
+    await put("catalog/register", {**HOST, "Check": {"Name": "disk"}})
+    assert registry.store.counts("default", "big") == (600, 0)
+    await put("catalog/deregister", {"Node": "host"})
+    assert registry.store.counts("default", "big") == (0, 0)
+    assert [len(batch.instances) for batch in commands] == [256, 256, 89] * 2
+
+
+async def test_each_step_of_a_node_check_continues_after_the_previous_one(registry, put, monkeypatch):
+    for number in range(100):
+        await put("catalog/register", {**HOST, "Service": {"Service": "big", "ID": f"b{number}"}})
+    examined, original = [], Book._instance_change
+    monkeypatch.setattr(Book, "_instance_change", lambda *args: examined.append(args) or original(*args))
+    monkeypatch.setattr(limits, "COMMAND_BYTES_MAX", 4_000)
+    await put("catalog/register", {**HOST, "Check": {"Name": "disk"}})
+    assert registry.store.counts("default", "big") == (100, 0)
+    assert len(examined) < 500
 
 
 @pytest.mark.parametrize("fills_during_request", [False, True])
