@@ -249,6 +249,7 @@ class Book:
         elif old is not None and not self._outputs:
             check = replace(check, output="")
         self._write_check(self._leased(check, old))
+        self._enforce(check)
 
     def remove_check(self, check: CheckRecord) -> None:
         """Remove a check if it exists."""
@@ -266,6 +267,7 @@ class Book:
         if reported != check:
             self._write_check(replace(reported, output=output if self._outputs else ""))
             return
+        self._enforce(check)
         key = key_of(check)
         latest = check_at(key, self.plan.key(key), self.plan.store.key(names.output(key)))
         if self._outputs and latest is not None and latest.output != output:
@@ -289,6 +291,12 @@ class Book:
         self.plan.put(key_of(check), _encoded(check))
         self.plan.delete(_pointer(check))
         return True
+
+    def _enforce(self, check: CheckRecord) -> None:
+        """Apply a critical check even if it is unchanged: an interrupted request may have left its instances ready."""
+        instance = self.plan.store.instance(names.NAMESPACE, check.label, check.instance)
+        if check.status == "critical" and (not check.label or (instance and instance.spec.status == "ready")):
+            self.affected.add((check.label, check.instance))
 
     def _leased(self, check: CheckRecord, old: CheckRecord | None) -> CheckRecord:
         """Return the check with the lease it needs, and plan that lease's renewal or grant."""

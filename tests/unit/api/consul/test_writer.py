@@ -264,6 +264,31 @@ async def test_each_step_of_a_node_check_continues_after_the_previous_one(regist
     assert len(examined) < 500
 
 
+@pytest.mark.parametrize("level", [levels.ATOMIC - 1], indirect=True)
+@pytest.mark.parametrize(
+    ("path", "body", "service"),
+    [
+        ("agent/check/fail/c", None, "payments"),
+        ("agent/service/maintenance/p1?enable=true", None, "payments"),
+        ("agent/check/register", {"Name": "x", "ServiceID": "p1"}, "payments"),
+        ("catalog/register", {**HOST, "Check": {"Name": "disk"}}, "ledger"),
+    ],
+)
+async def test_repeating_an_interrupted_request_takes_the_instance_out(registry, put, path, body, service):
+    write = registry.write
+
+    async def write_once(command, **options):
+        result = await write(command, **options)
+        registry.failure = errors.Unavailable("no quorum")
+        return result
+
+    registry.write = write_once
+    await put(path, body, 500)
+    registry.write, registry.failure = write, None
+    await put(path, body)
+    assert registry.store.counts("default", service) == (1, 0)
+
+
 @pytest.mark.parametrize("fills_during_request", [False, True])
 @pytest.mark.parametrize(
     ("path", "body", "service"),
