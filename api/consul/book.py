@@ -87,6 +87,12 @@ class Book:
         if not self._access.may("read", What(names.NAMESPACE)):
             raise refusal(self._access, "register", f"{subject}, or that ID does not exist")
 
+    def refuse_native(self, service_id: str) -> None:
+        """Refuse the ID ``SERVICE:INSTANCE`` of a readable instance that was not registered through this API."""
+        label, _, instance = service_id.partition(":")
+        if self._visible(label) and self.plan.instance(label, instance) and self._service_at(label, instance) is None:
+            refuse(f'Service ID "{service_id}" was not registered through this API: deregister it through /api/v1')
+
     def _visible(self, label: str) -> bool:
         if label:
             return self._access.may("read", What(names.NAMESPACE, label))

@@ -191,13 +191,19 @@ async def deregister(ask: Ask) -> web.Response:
                 book.remove_service(record)
             else:
                 book.confirm_absent(f'service ID "{service}"')
+                if node == names.NODE:
+                    book.refuse_native(service)
         elif check:
             if found := book.check(node, check):
                 book.remove_check(found)
             else:
                 book.confirm_absent(f'check ID "{check}"')
+                if node == names.NODE and check.startswith("service:"):
+                    book.refuse_native(check.removeprefix("service:"))
         else:
             book.remove_node(node)
+            if book.plan.empty and any(server.name == node for server in Directory.of(ask).servers()):
+                refuse(f"Node {node} is a member of the cluster: remove it with `discovery members remove`")
 
     await writer(ask).request(operation)
     return ask.told(True)

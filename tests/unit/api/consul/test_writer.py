@@ -289,6 +289,19 @@ async def test_repeating_an_interrupted_request_takes_the_instance_out(registry,
     assert registry.store.counts("default", service) == (1, 0)
 
 
+@pytest.mark.parametrize(
+    "body",
+    [{"Node": "discovery", "ServiceID": "db:i:1"}, {"Node": "discovery", "CheckID": "service:db:i:1"}, {"Node": "n1"}],
+)
+async def test_catalog_deregister_refuses_native_instances_and_members(client, registry, put, body):
+    instance = "/api/v1/namespaces/default/services/db/instances/i:1"
+    assert (await client.ask("PUT", instance, {"address": "10.0.0.1"})).status == 201
+    before = state(registry)
+    await put("catalog/deregister", body, 400)
+    await put("catalog/deregister", body, 403, ("register:default/web",))
+    assert state(registry) == before
+
+
 @pytest.mark.parametrize("fills_during_request", [False, True])
 @pytest.mark.parametrize(
     ("path", "body", "service"),
