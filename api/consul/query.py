@@ -131,6 +131,8 @@ async def _put(ask: Ask, query: QueryRecord, *, must_exist: bool = False) -> Non
         store, plan = registry.store, Plan(registry.store)
         if must_exist and plan.key(_key(query.id)) is None:
             refuse("Query not found", 404)
+        if not must_exist and plan.key(_key(query.id)) is not None:
+            return  # a repeated creation must not undo a later update
         known = _queries(store)
         if query.name and any(one.name == query.name and one.id != query.id for one in known):
             refuse(f"Query name {query.name!r} is taken already", 500)

@@ -56,6 +56,14 @@ async def test_repeated_query_creation_returns_an_id_that_exists(client) -> None
         assert [query["ID"] for query in (await client.ask("GET", "/v1/query")).json] == [answer.json["ID"]]
 
 
+async def test_repeated_query_creation_does_not_undo_an_update(client) -> None:
+    create = ("POST", "/v1/query", QUERY, {"Idempotency-Key": "k"})
+    id = (await client.ask(*create)).json["ID"]
+    await client.ask("PUT", f"/v1/query/{id}", {**QUERY, "Name": "renamed"})
+    assert (await client.ask(*create)).json["ID"] == id
+    assert [query["Name"] for query in (await client.ask("GET", "/v1/query")).json] == ["renamed"]
+
+
 async def test_alias_loop_is_checked_on_current_state(client, registry) -> None:
     services = "/api/v1/namespaces/default/services"
 
