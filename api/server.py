@@ -30,6 +30,7 @@ from discovery import limits
 from discovery.api.arrivals import READ_PREFIXES, Arrivals
 from discovery.api.kept import Handler, Kept
 from discovery.api.problem import BadRequest, HeadersTooLarge, RequestTimeout, unexpected
+from discovery.api.whole import Whole
 from discovery.errors import Overloaded, RegistryError
 from discovery.raft.status import CertificateStatus
 
@@ -222,7 +223,7 @@ class Connection(Kept):
         if request.writer.output_size > 0:
             raise ConnectionError("an answer was begun already, it can only be cut off")
         self.refuse(_error_of(status, exc, message))
-        raise ConnectionError("the connection was closed after an error response")
+        return Whole()  # already written; aiohttp would report an exception raised here as a second error
 
 
 def _error_of(status: int, exc: BaseException | None, message: str | None) -> RegistryError:

@@ -103,3 +103,15 @@ async def test_rejected_connection_does_not_stay_open(
     peer.sendall(b"GET\r\n\r\n")
     await until(lambda: not client.server.connections)
     assert not client.server.lingering
+
+
+@pytest.mark.parametrize("data", [b"GET\r\n\r\n", b"\x16\x03\x01\x02\x00", CHUNKED + b"zz\r\n"])
+async def test_malformed_request_is_not_logged_as_an_internal_error(
+    client: Any, peer: socket.socket, caplog: pytest.LogCaptureFixture, data: bytes
+) -> None:
+    await connect(peer, client)
+    peer.sendall(data)
+    assert (await response(peer)).split()[1] == b"400"
+    peer.close()
+    await until(lambda: not client.server.connections)
+    assert not caplog.records
