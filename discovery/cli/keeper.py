@@ -141,6 +141,7 @@ class Registration:
         found = self._read()
         if found.ok and found.json()["status"] not in OURS:
             self._tell(f"the status is {found.json()['status']}, set by somebody else: left as it is")
+            self._told = None  # our last report was overwritten, so report again after the drain
             return None
         if found.ok:
             found = self._send("PUT", "/status", json.dumps({"status": status}).encode(), timeout_s=self._patience_s)

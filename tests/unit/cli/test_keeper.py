@@ -220,6 +220,15 @@ def test_a_status_that_somebody_else_set_is_left_until_he_takes_it_back() -> Non
     assert "the status is maintenance, set by somebody else: left as it is" in said
 
 
+def test_check_that_passes_and_fails_again_during_a_drain_is_reported_afterwards() -> None:
+    cluster = Cluster(CREATED, MAINTENANCE, RENEWED, READY, NOT_READY)
+    ours = registration(cluster)
+    for status in ("not_ready", "ready", "not_ready"):
+        ours.want(status)
+        ours.step()
+    assert (cluster.asked[-1], cluster.bodies[-1]) == (("PUT", "/status?lease=00aa"), b'{"status": "not_ready"}')
+
+
 @pytest.mark.parametrize("lost", [(GONE,), (READY, GONE)])
 def test_whoever_lost_the_registration_comes_back_with_the_status_wanted_now(lost: tuple[Any, ...]) -> None:
     cluster = Cluster(CREATED, *lost, CREATED)
