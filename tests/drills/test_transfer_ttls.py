@@ -49,10 +49,10 @@ def test_a_planned_transfer_keeps_the_remaining_ttls(cluster: Cluster, transfer:
     sent = time.monotonic()
     assert old.request("PUT", f"leases/{renewed}").status == 200
     transfer(old, other)
-    assert other.request("GET", "cluster").json()["leader"] != old.id
-    left_s = remaining_s(other, renewed)
-    assert left_s >= TTL_S - (time.monotonic() - sent) - 0.001
-    assert remaining_s(other, silent) < left_s - 1.9, old.log()
+    eventually(lambda: other.request("GET", "cluster").json()["leader"] not in (None, old.id), what="a new leader")
+    # The silent lease is read first, so that a pause between the two reads cannot create the difference.
+    eventually(lambda: remaining_s(other, silent) < remaining_s(other, renewed) - 1.9, 20, "the carry-over")
+    assert remaining_s(other, renewed) >= TTL_S - (time.monotonic() - sent) - 0.001
 
 
 @pytest.mark.long

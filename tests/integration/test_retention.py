@@ -44,6 +44,7 @@ def test_checked_instance_without_ttl_returns_after_an_outage(node: Node) -> Non
     port = free_port()
     body = {"address": "127.0.0.1", "checks": [{"type": "tcp", "port": port, "interval": 1, "failure_threshold": 1}]}
     assert node.request("PUT", path("db"), body).status == 201
+    eventually(lambda: status(node, "db") == "not_ready" and not in_dns(node, "db"), what="the failure of the check")
     assert node.request("PUT", path("with-ttl"), {**body, "ttl": 3}).status == 201
     eventually(lambda: status(node, "with-ttl") is None, what="the expiry of an explicit TTL")
     assert status(node, "db") == "not_ready"
