@@ -21,7 +21,10 @@ def put(node: Node, path: str, body: object = None) -> int:
 
 
 def put_until_accepted(node: Node, path: str, body: object = None) -> None:
-    eventually(lambda: put(node, path, body) == 200, what=path)
+    """Repeat after a 500. That attempt may have been applied, so a deregistration may then find nothing."""
+    if (status := put(node, path, body)) != 200:
+        assert status == 500
+        eventually(lambda: put(node, path, body) in (200, 404), what=path)
 
 
 def test_stale_node_fails_writes_until_it_has_a_quorum(tmp_path: Path) -> None:

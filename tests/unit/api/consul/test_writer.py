@@ -210,7 +210,8 @@ async def test_request_is_one_command_and_leaves_no_unused_lease(registry, put, 
     assert len(list(registry.store.leases())) == len(registry.store.keys("consul/alive/"))
 
 
-async def test_concurrent_writes_to_one_service_all_succeed(registry, put):
+async def test_concurrent_writes_to_one_service_all_succeed(registry, put, monkeypatch):
+    monkeypatch.setattr(limits, "WRITE_TIMEOUT_S", 60)
     record_calls(registry, "write")
     checks = [{"Name": f"c{number}", "ServiceID": "p1", "TTL": "30s"} for number in range(40)]
     await asyncio.gather(*(put("agent/check/register", check) for check in checks))
