@@ -231,6 +231,7 @@ _CODES: Final = {"passing": 200, "warning": 429, "critical": 503}
 
 async def health_by_id(ask: Ask) -> web.Response:
     """``GET /v1/agent/health/service/id/{id}``."""
+    await ask.admit()
     directory = Directory.of(ask)
     record = directory.find(names.NODE, ask.call.parameters["id"])
     entry = None if record is None else directory.entry(record)

@@ -470,3 +470,11 @@ async def test_stalled_reader_is_disconnected_when_its_space_is_needed(
     assert status == 200
     with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
         await stalled.response()
+
+
+async def test_agent_health_by_id_waits_for_the_budget(client: Any, connect: Any) -> None:
+    [reader] = await connect(client, 1)
+    with saturated():
+        reader.send("/v1/agent/health/service/id/web")
+        await until(lambda: client.server.pages.reads.queued)
+    assert (await reader.response())[0] == 404
