@@ -1,8 +1,8 @@
 """How an edge follows the nodes over HTTP: one at a time, another when that one is silent, behind or without a leader.
 
 Within one history it never takes an older state than it has. It takes another history only if that comes from a restore
-or the operator named it: a newly bootstrapped cluster would empty DNS. The node must also know a leader, so that one
-which missed the restore cannot bring back the previous state.
+or the operator named it: a newly bootstrapped cluster would empty DNS. A strong read must also confirm that history, so
+that a node which missed the restore cannot bring back the previous state.
 """
 
 from __future__ import annotations
@@ -203,6 +203,7 @@ class Follower:
         async with self._get({}, STATE_SILENT_S) as response:
             await _check(response)
             self._judge(response)
+            await self._confirm_history(response.headers["X-Registry-History"])
             token_required = await self._requires_token(response)
             pieces = [data async for data in response.content.iter_any()]
         store = await asyncio.to_thread(stream.unpack, pieces)
@@ -230,6 +231,18 @@ class Follower:
             self._refuse_history(history, "its cluster has been replaced; stop that node")
         if revision < staging.STEP:  # a new cluster counts from 0
             self._refuse_history(history, "its cluster is new; restore a backup there (docs/recovery.md)")
+
+    async def _confirm_history(self, history: str) -> None:
+        """Before changing to another history, raise Left unless a strong read at the node still shows it.
+
+        A node that is catching up knows a leader while it serves the history from before a restore.
+        """
+        if self._replica.store.history in ("", history):
+            return
+        async with self._get({"consistency": "strong"}, limits.BARRIER_TIMEOUT_S, CLUSTER_PATH) as response:
+            await _check(response)
+            if response.headers["X-Registry-History"] != history:
+                raise Left("it served a history that a restore has replaced")
 
     def _refuse_history(self, history: str, advice: str) -> NoReturn:
         """Raise Left with the remedy, and log it at once the first time."""

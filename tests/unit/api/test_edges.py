@@ -24,6 +24,7 @@ from discovery.hub import Hub
 from discovery.model import Token
 from discovery.replica import Replica
 from discovery.store import Store
+from discovery.store.recovery import with_new_history
 
 INSTANCE = "/api/v1/namespaces/default/services/web/instances/web-0"
 
@@ -117,6 +118,20 @@ async def test_another_history_counts_only_where_a_leader_is_known(registry, nod
         else:
             await until(lambda: edge.knows("restored"))
         assert edge.replica.store.history == ("h1" if stale else "h2")
+
+
+async def test_edge_does_not_take_the_previous_history_of_a_node_that_is_catching_up(registry, node) -> None:
+    """Taking it would mark the cluster's current history as replaced, and the edge would refuse that for good."""
+    lagging = type(registry)()
+    lagging.store = with_new_history(copy(registry), "h0", 0)  # as after an earlier restore
+
+    async def catch_up() -> None:
+        lagging.store = copy(registry)
+
+    lagging.barrier = catch_up
+    async with node(lagging) as client, following(client, store=copy(registry)) as edge:
+        await until(lambda: edge.follower.following)
+        assert (edge.replica.store.history, edge.follower.states) == ("h1", 0)
 
 
 @pytest.mark.parametrize("closed", [False, True])
