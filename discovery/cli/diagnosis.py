@@ -67,6 +67,11 @@ class Seen(msgspec.Struct, frozen=True):
         """Values of a metric; none when the node does not have it."""
         return [value for _, value in self.metrics.get(f"discovery_{name}", ())]
 
+    @property
+    def removed(self) -> bool:
+        """Whether the node was removed from its cluster or fenced off by a recovery."""
+        return any(name == "member" for name, _ in self.missing)
+
 
 class Finding(msgspec.Struct, frozen=True):
     """One thing that was found: how bad, at which node (empty: the cluster), what, and the way out."""
@@ -146,7 +151,10 @@ def _leader(view: View) -> Iterator[Finding]:
     if not view.writes:
         away = ", ".join(node.id for node in view.nodes if node.error)
         way = f"start {away}" if away else "look at what the nodes lack, below, and at the network between them"
-        if view.most_answer:
+        if any(node.removed for node in view.answering):  # a recovery on this side could bring back an old state
+            remedy = "see the removed or fenced nodes below; the cluster may be running on other nodes"
+            yield Finding("problem", "", "has no leader that is known here", remedy)
+        elif view.most_answer:
             yield Finding("problem", "", "has no leader", f"{way}; docs/recovery.md, A majority is lost")
         else:
             seen = "has no leader that is known here"
@@ -175,7 +183,9 @@ def _away(view: View) -> Iterator[Finding]:
 def _not_ready(view: View) -> Iterator[Finding]:
     for node in view.answering:
         for name, detail in node.missing:
-            if name != "leader" or view.writes:  # else it is said of the cluster
+            if name == "member":
+                yield Finding("problem", node.id, "was removed from the cluster, or fenced off", WAYS[name])
+            elif name != "leader" or view.writes:  # else it is said of the cluster
                 what = f"cannot write: {detail}" if name == "disk" else f"is not ready ({name}): {detail}"
                 yield Finding("problem", node.id, what, WAYS.get(name, WAYS[""]))
 
@@ -187,7 +197,10 @@ WAYS: Final = {
     "disk": "make room, not in the data directory, or look at the disk (dmesg); docs/recovery.md, The disk is full",
     "applied": "it catches up by itself; if it does not, its host lacks CPU",
     "dns_workers": "a worker that does not follow is replaced by itself; often: its host lacks CPU or memory",
-    "member": "stop it, or empty its data directory and add it again",
+    "member": (
+        "stop it; to use it again, move its data directory aside, start it and run `discovery members add`. "
+        "If a mistaken recovery fenced it off: docs/recovery.md, Undo a recovery"
+    ),
 }
 
 

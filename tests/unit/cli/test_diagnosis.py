@@ -125,6 +125,17 @@ def test_without_a_leader_that_is_said_once_and_first() -> None:
     assert verdict(view, found).startswith("BROKEN: no writes and no expiry; DNS answers what it knew last")
 
 
+def test_fenced_nodes_are_not_told_to_recover_or_to_delete_their_data() -> None:
+    """They hold an outdated state after a real recovery, and the only current one after a mistaken recovery."""
+    missing = (("member", "this node was removed: empty its data directory"), ("leader", "no leader is known"))
+    fenced = {id: node(id, {"leader": None}, missing=missing) for id in ("n1", "n2")}
+    found = findings(seen(member("n3", alive=False), cluster={"leader": None}, n3=GONE, **fenced))
+    text = " ".join(f"{one.what} {one.remedy}" for one in found)
+    assert "A majority is lost" not in text
+    assert "empty its data directory" not in text
+    assert [one.node for one in found if "Undo a recovery" in one.remedy] == ["n1", "n2"]
+
+
 @pytest.mark.parametrize(
     ("https_days", "expected"), [(3, ["3 days (HTTPS and Raft)"]), (1, ["1 day (HTTPS)", "3 days (Raft)"])]
 )
