@@ -129,6 +129,11 @@ def judge(identity: Identity, peer: Announced) -> tuple[Verdict, str]:
         return "stranger", f"{peer.node} is ignored because this node is fenced off"
     if peer.cluster in identity.supersedes:
         return "stranger", f"{peer.node} at {peer.raft} is fenced off: its data predates the recovery. {REJOIN}"
+    if is_foreign(identity, peer) and identity.supersedes and identity.supersedes[-1:] == peer.supersedes[-1:]:
+        return "stranger", (
+            f"{peer.node} at {peer.raft} was recovered separately from the same cluster, and both accept writes. "
+            f"Keep one of the two clusters and stop the other (docs/recovery.md, A majority is lost)"
+        )
     if is_foreign(identity, peer):
         return "stranger", f"{peer.node} belongs to cluster {peer.cluster}, this node to {identity.cluster}"
     if peer.level < identity.level:

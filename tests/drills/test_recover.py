@@ -15,6 +15,7 @@ from click.testing import CliRunner
 from discovery.cli.root import group
 from discovery.testing.cluster import Cluster, Node, eventually
 from discovery.testing.edges import running_edge
+from discovery.testing.site import probing
 
 COMMAND = [sys.executable, "-P", "-m", "discovery"]
 OLD_DATA = Path(__file__).parents[1] / "data/before-members"
@@ -43,7 +44,8 @@ def wait_until_fenced(node: Node) -> None:
     eventually(lambda: "is fenced off: `discovery recover`" in node.log(), 60, f"the fencing of {node.id}")
     assert "discovery members add" in node.log()
     eventually(lambda: view(node)["leader"] is None)
-    assert b"removed from the cluster" in node.request("GET", "/readyz").body
+    eventually(lambda: b"removed from the cluster" in node.request("GET", "/readyz").body)
+    eventually(lambda: "fenced_by" in (node.data / "identity.json").read_text(), what="the fence on disk")
 
 
 def add(member: Node, node: Node) -> None:
@@ -165,6 +167,44 @@ def test_unfence_brings_back_the_old_cluster_with_all_its_writes(cluster: Cluste
     register(cluster.start()["n3"], "new", "10.0.0.3")
     wait_for_name(n1, "db", "10.0.0.1")
     assert view(n1)["history"] == history
+
+
+def test_undo_returns_nodes_edge_and_client_to_the_old_cluster(cluster: Cluster, tmp_path: Path):
+    survivor, *others = cluster
+    register(survivor, "db", "10.0.0.1")
+    with running_edge(tmp_path, cluster.urls) as edge, running_client(cluster):
+        wait_for_name(edge, "db", "10.0.0.1")
+        wait_for_name(edge, "web", "10.0.0.7")
+        history = view(survivor)["history"]
+
+        def never_denied() -> None:
+            assert edge.ask("db.default").rcode != "NXDOMAIN"
+
+        with probing(never_denied):
+            survivor.kill()
+            register(others[0], "kept", "10.0.0.2")
+            recover(survivor)
+            register(survivor.restart(), "discarded", "10.0.0.3")
+            for node in others:
+                wait_until_fenced(node)
+            wait_for_name(edge, "discarded", "10.0.0.3")
+            survivor.kill()
+            status = CliRunner().invoke(group, ["status", "--server", others[0].url]).output
+            assert "Undo a recovery" in status
+            assert "A majority is lost" not in status
+
+            [copy] = survivor.data.rename(tmp_path / "recovered").glob("before-recovery-*")
+            copy.rename(survivor.data)
+            for node in others:
+                node.terminate()
+                recover(node, "--unfence")
+            cluster.start()
+            eventually(lambda: f"--accept-history {history}" in edge.log(), 60, "the edge's refusal")
+            edge.terminate()
+            edge.options = ["--accept-history", history]
+            wait_for_name(edge.restart(), "kept", "10.0.0.2")
+            assert edge.ask("discarded.default").addresses == []
+            wait_for_name(edge, "web", "10.0.0.7")
 
 
 @pytest.mark.long

@@ -99,6 +99,18 @@ def test_a_wiped_node_adopts_nothing_and_is_refused(founded):
     assert "must add this node first" in judge(wiped, announced(founded["n1"]))[1]
 
 
+def test_separately_recovered_survivors_report_the_split(founded):
+    first, second = (
+        msgspec.structs.replace(founded[node], cluster=f"of-{node}", supersedes=(founded[node].cluster,))
+        for node in ("n1", "n2")
+    )
+    verdict, why = judge(first, msgspec.structs.replace(announced(second), supersedes=second.supersedes))
+    assert verdict == "stranger"
+    assert "n2 at 10.0.0.2:8300 was recovered separately" in why
+    sibling = msgspec.structs.replace(announced(second), cluster=first.cluster, supersedes=first.supersedes)
+    assert judge(first, sibling) == ("member", "")
+
+
 def test_a_list_told_by_one_who_is_not_in_it_is_not_adopted(founded):
     liar = msgspec.structs.replace(announced(founded["n1"]), incarnation="other")
     assert adopt(empty("n3"), liar) is None
