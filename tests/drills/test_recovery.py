@@ -9,6 +9,7 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -32,6 +33,20 @@ def discovery(*arguments: str, server: str = "", code: int = 0) -> str:
     done = subprocess.run(line, env=env, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == code, done.stdout + done.stderr
     return done.stdout + done.stderr
+
+
+def wait_for_status(node: Node, verdict: str, code: int = 0) -> str:
+    """Repeat ``status`` until it gives a verdict. Nodes and their workers notice a change at different times."""
+    deadline = time.monotonic() + 60
+    while True:
+        try:
+            output = discovery("status", server=node.url, code=code)
+            assert output.splitlines()[-1].startswith(verdict), output
+        except AssertionError:
+            if time.monotonic() > deadline:
+                raise
+        else:
+            return output
 
 
 def fill(node: Node) -> None:
@@ -87,13 +102,12 @@ def test_a_minority_lost_comes_back_by_itself(cluster: Cluster) -> None:
     cluster.leader()
     fill(living)
     eventually(lambda: not members(living)["n3"], what="the others' notice")
-    said = discovery("status", server=living.url, code=1)
-    assert "problem  n3 is away" in said
-    assert "works, but needs a hand: 2 problems" in said
+    assert "problem  n3 is away" in wait_for_status(living, "works, but needs a hand: 2 problems", code=1)
     lost.restart()
     assert_filled(lost)
     eventually(lambda: all(members(living).values()), what="all of them back")
-    assert discovery("status", server=living.url).endswith("healthy\n")
+    advice = re.findall(r"(?m)^advice .*", wait_for_status(living, "healthy"))
+    assert all("for a write to its disk" in line for line in advice)  # a loaded host may have slow syncs
 
 
 def test_a_minority_lost_with_its_disk_is_refused_and_does_no_harm(cluster: Cluster) -> None:
@@ -192,7 +206,7 @@ def test_all_lost_bootstraps_from_a_scheduled_backup(tmp_path: Path) -> None:
         fill(cluster["n1"])
         earlier = set(directory.iterdir())
         eventually(lambda: len(set(directory.glob("*-n1-*.snapshot")) - earlier) >= 2, what="a backup of all data")
-        assert re.search(r"backup +0:00:\d\d ago on n", discovery("status", server=cluster["n1"].url))
+        assert re.search(r"backup +0:00:\d\d ago on n", wait_for_status(cluster["n1"], "healthy"))
         for node in cluster:
             node.kill()
             wipe(node)
