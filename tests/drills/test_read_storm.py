@@ -1,5 +1,6 @@
 """1,000 clients at the leader and 1,000 at a follower read a service of 1,000 instances without pause.
 
+Half of the instances are registered through the Consul API.
 Meanwhile instances of that service with a TTL of 3 s live and die. ``STORM_SECONDS`` shortens each storm.
 """
 
@@ -58,10 +59,14 @@ def populated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
         def register(number: int) -> int:
             address = f"10.1.{number // 250}.{number % 250 + 1}"
-            return leader.register("big", f"big-{number}", address, ttl=3_600, ports={"http": 80}).status
+            if number % 2:
+                return leader.register("big", f"big-{number}", address, ttl=3_600, ports={"http": 80}).status
+            check = {"TTL": "1h", "Status": "passing"}
+            service = {"Name": "big", "ID": f"big-{number}", "Address": address, "Port": 80, "Check": check}
+            return leader.request("PUT", "/v1/agent/service/register", service).status
 
         with ThreadPoolExecutor(16) as pool:
-            assert set(pool.map(register, range(INSTANCES))) == {201}
+            assert set(pool.map(register, range(INSTANCES))) == {200, 201}
         assert leader.request("POST", "/v1/query", {"Name": "big", "Service": {"Service": "big"}}).status == 200
         yield cluster
 
@@ -85,6 +90,15 @@ async def poll_envoy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter,
         await reader.readexactly(int(re.findall(rb"Content-Length: (\d+)", head)[0]))
         counts.answered += 1
         writer.write(request.encode())
+
+
+async def block_on_consul(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, counts: ReadCounts) -> None:
+    request = b"GET /v1/health/service/big?passing&index=%d HTTP/1.1\r\nHost: localhost\r\n\r\n"
+    writer.write(request % 0)
+    while head := await accepted_head(reader, counts):
+        await reader.readexactly(int(re.findall(rb"Content-Length: (\d+)", head)[0]))
+        counts.answered += 1
+        writer.write(request % int(re.findall(rb"X-Consul-Index: (\d+)", head)[0]))
 
 
 async def start_watch(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, counts: ReadCounts) -> None:
@@ -116,7 +130,7 @@ async def subscribe_xds(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
     counts.answered += 1
 
 
-READS: dict[str, Read] = {"envoy": poll_envoy, "watch": start_watch, "xds": subscribe_xds}
+READS: dict[str, Read] = {"blocking": block_on_consul, "envoy": poll_envoy, "watch": start_watch, "xds": subscribe_xds}
 
 
 @contextlib.asynccontextmanager
