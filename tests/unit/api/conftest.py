@@ -315,9 +315,11 @@ async def serving(
         settings=Settings("cluster.local", frozenset({"n1.example.org"}), anonymous, own, rate_limit, **more),
     )
     runner = await serve(server, [bound], shutdown_timeout_s=0.2)
-    async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:
-        yield Client(session, bound.getsockname()[1], server)
-    await runner.cleanup()
+    try:
+        async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:
+            yield Client(session, bound.getsockname()[1], server)
+    finally:
+        await runner.cleanup()
 
 
 @pytest.fixture
