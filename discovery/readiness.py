@@ -32,7 +32,7 @@ def problems(status: RaftStatus, founded: bool, workers_behind: Sequence[str], b
     """Everything that keeps a node from being ready (CONTRACT section 2, Operating)."""
     found = []
     if status.standing == "removed":
-        how = "stop it; to use it again, empty its data directory, start it and add it (discovery members add)"
+        how = "stop it; to use it again, move its data directory aside, start it and add it (discovery members add)"
         found.append(Problem("member", f"this node was removed from the cluster: {how}", ALL))
     if status.disk.stalled:
         found.append(Problem("disk", status.disk.stalled, frozenset({"reads", "writes"})))

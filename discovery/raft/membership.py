@@ -24,7 +24,7 @@ _FOREVER: Final = 2**63 - 1  # a log index that no configuration reaches
 _COPIES_MAX: Final = 16
 _REMOVED: Final = (
     "was removed from the cluster: it neither votes nor takes writes, and its DNS answers grow old. Stop it. To use "
-    "the machine again, empty its data directory, start it, and add it (discovery members add)"
+    "the machine again, move its data directory aside, start it, and add it (discovery members add)"
 )
 
 
