@@ -91,14 +91,15 @@ def patroni(node: Node) -> Iterator[None]:
 
 
 def sql(node: Node, statement: str) -> object:
-    """Run a statement on the node's host; return its first value, or ``None`` if it failed."""
+    """Run a statement on the node's host; return its first value, or ``None`` if it failed or found no row."""
     psycopg = require_package("psycopg2")
     try:
         with contextlib.closing(psycopg.connect(host=node.host, port=5432, user="postgres", connect_timeout=5)) as db:
             db.autocommit = True
             cursor = db.cursor()
             cursor.execute(statement)
-            return cursor.fetchone()[0]
+            row = cursor.fetchone()
+            return row[0] if row else None
     except psycopg.Error:
         return None
 
@@ -141,7 +142,7 @@ def test_old_primary_stops_before_the_new_one_commits(
     with contextlib.ExitStack() as stack:
         stack.enter_context(patroni(old))
         eventually(lambda: old.request("GET", "/v1/kv/service/pg/leader").status == 200, WAIT_S, "the first primary")
-        assert sql(old, "CREATE TABLE writes (id serial); SELECT true")
+        eventually(lambda: sql(old, "CREATE TABLE IF NOT EXISTS writes (id serial); SELECT true"), WAIT_S, "the table")
         stack.enter_context(patroni(new))
         old_commits, new_commits = stack.enter_context(inserting(old)), stack.enter_context(inserting(new))
         eventually(lambda: sql(new, "SELECT status = 'streaming' FROM pg_stat_wal_receiver"), WAIT_S, "replication")
