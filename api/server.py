@@ -97,6 +97,11 @@ class Connection(Kept):
         self.local = name[0] if isinstance(name, tuple) else ""
         self.server.admit(self)
 
+    def connection_lost(self, exc: BaseException | None) -> None:
+        """Release the last request body, which refers back to this connection."""
+        super().connection_lost(exc)
+        self._last_body = None
+
     def data_received(self, data: bytes) -> None:
         """Parse ``data``, unless it belongs to a read that has to wait for a later turn."""
         if self.is_held() or (data.startswith(READ_PREFIXES) and self.transport is not None and self.waits()):
@@ -223,6 +228,8 @@ class Connection(Kept):
         if request.writer.output_size > 0:
             raise ConnectionError("an answer was begun already, it can only be cut off")
         self.refuse(_error_of(status, exc, message))
+        if exc is not None:
+            exc.__traceback__ = None  # the parser's frame refers to this error and to the connection
         return Whole()  # already written; aiohttp would report an exception raised here as a second error
 
 

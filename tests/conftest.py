@@ -5,9 +5,11 @@ Without it the test is skipped. In CI, where everything is installed, that is a 
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 
 import hypothesis
 import pytest
@@ -29,6 +31,26 @@ def _require_root() -> Callable[[], None]:
 @pytest.fixture(name="require_tool")
 def _require_tool() -> Callable[[str, str], str]:
     return needs.require_tool
+
+
+@pytest.fixture
+def freed() -> Iterator[Callable[[Callable[[object], bool]], Awaitable[None]]]:
+    """Disable the garbage collector, and return a function that waits until no matching new object is left.
+
+    The daemon collects old objects rarely. Reference cycles in closed connections would pile up, and collecting them
+    would then pause the event loop for seconds.
+    """
+
+    async def wait(matches: Callable[[object], bool]) -> None:
+        deadline = asyncio.get_running_loop().time() + 20
+        while left := [type(one) for one in gc.get_objects(0) if matches(one)]:
+            assert asyncio.get_running_loop().time() < deadline, f"not freed: {left}"
+            await asyncio.sleep(0.01)
+
+    gc.disable()
+    gc.collect()
+    yield wait
+    gc.enable()
 
 
 @pytest.hookimpl(wrapper=True)

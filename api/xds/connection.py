@@ -152,10 +152,11 @@ class Exchange:
         server = self._connection.server
         server.unread_bytes -= len(self._inbox)
         self._connection.drop(self._id)
-        if self.task is not None:
+        task, self.task, self.woken = self.task, None, lambda: None  # both would form reference cycles
+        if task is not None:
             server.ended(self, reason)
-            if self.task is not asyncio.current_task():
-                self.task.cancel()
+            if task is not asyncio.current_task():
+                task.cancel()
 
 
 class Connection(asyncio.Protocol):
@@ -197,6 +198,7 @@ class Connection(asyncio.Protocol):
         self.server.forget(self)
         for call in list(self.calls.values()):
             call.gone()
+        vars(self._h2).clear()  # H2Connection refers to itself; many uncollected ones would cause a long GC pause
 
     def pause_writing(self) -> None:
         """The client takes no more for now: until then it has nothing to say that would make us answer."""

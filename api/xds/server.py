@@ -196,17 +196,16 @@ class Server:
     async def _run(self, call: Exchange, stream: Stream) -> None:
         try:
             await stream.run()
-            ended = Ended(Code.OK, "", "gone")
+            call.end(Ended(Code.OK, "", "gone"))
         except Ended as problem:
-            ended = problem
+            call.end(problem)
         except RegistryError as problem:
-            ended = Ended(CODES.get(type(problem), Code.UNAVAILABLE), problem.detail)
+            call.end(Ended(CODES.get(type(problem), Code.UNAVAILABLE), problem.detail))
         except H2Error as problem:  # the client has ended it, and h2 knew it first
-            ended = Ended(Code.UNAVAILABLE, str(problem), "gone")
+            call.end(Ended(Code.UNAVAILABLE, str(problem), "gone"))
         except Exception as defect:
             log.exception("defect in a stream of xDS: report it")
-            ended = Ended(Code.INTERNAL, f"the node failed ({type(defect).__name__}); its log says more")
-        call.end(ended)
+            call.end(Ended(Code.INTERNAL, f"the node failed ({type(defect).__name__}); its log says more"))
 
     def ended(self, call: Exchange, reason: str) -> None:
         """A stream ended."""

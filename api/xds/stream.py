@@ -102,6 +102,7 @@ class Stream:
         finally:
             for talk in self._talks.values():
                 talk.subscription.close()
+            self._talks.clear()  # subscriptions refer back to this stream
 
     async def _take(self, request: Request) -> None:
         self._node = request.node or self._node

@@ -53,18 +53,19 @@ async def ask(address: str, port: int, service: str) -> str:
         ValueError: the answer is none of HTTP/2 or gRPC.
     """
     reader, writer = await asyncio.open_connection(address, port)
+    connection = H2Connection(H2Configuration(client_side=True, header_encoding=None))
     try:
-        return _judged(await _exchange(reader, writer, join_address(address, port), service))
+        return _judged(await _exchange(connection, reader, writer, join_address(address, port), service))
     except ProtocolError as error:
         raise ValueError("no HTTP/2") from error
     finally:
         writer.close()
+        vars(connection).clear()  # H2Connection refers to itself, so only the garbage collector would free it
 
 
 async def _exchange(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, authority: str, service: str
+    connection: H2Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, authority: str, service: str
 ) -> _Answer:
-    connection = H2Connection(H2Configuration(client_side=True, header_encoding=None))
     connection.initiate_connection()
     stream = connection.get_next_available_stream_id()
     connection.send_headers(

@@ -115,3 +115,16 @@ async def test_malformed_request_is_not_logged_as_an_internal_error(
     peer.close()
     await until(lambda: not client.server.connections)
     assert not caplog.records
+
+
+@pytest.mark.parametrize("last_request", [PUT + b"ab", b"junk\r\n\r\n"], ids=["body", "malformed"])
+async def test_closed_connection_leaves_no_reference_cycle(
+    client: Any, peer: socket.socket, freed: Any, last_request: bytes
+) -> None:
+    await connect(peer, client)
+    peer.sendall(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
+    assert (await asyncio.to_thread(peer.recv, 65_536)).startswith(b"HTTP/1.1 200")
+    peer.sendall(last_request)
+    await response(peer)
+    peer.close()
+    await freed(lambda one: isinstance(one, server_module.Connection))

@@ -254,6 +254,12 @@ async def test_a_grpc_check_asks_the_health_service(prober):
     assert seen[0][b":path"] == b"/grpc.health.v1.Health/Check"
 
 
+async def test_grpc_check_leaves_no_reference_cycle(prober, freed):
+    async with server(grpc({"": 1}, [])) as port:
+        assert await attempt(prober, Check("grpc", 0), port) == ""
+    await freed(lambda one: isinstance(one, H2Connection) and one.config.client_side)
+
+
 async def test_a_grpc_check_of_an_http_server_fails(prober):
     async with server(says(OK)) as port:
         assert "not what the protocol allows" in await attempt(prober, Check("grpc", 0, timeout_ms=500), port)

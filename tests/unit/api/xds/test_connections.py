@@ -7,6 +7,7 @@ import socket
 from typing import Any
 
 import pytest
+from h2.connection import H2Connection
 
 from discovery import limits
 from discovery.api.xds.connection import PREFACE
@@ -230,3 +231,17 @@ async def test_who_floods_has_his_turn_and_no_more(xds: Any) -> None:
     assert any(connection._said for connection in xds.server._every())
     await until(lambda: not any(connection._said for connection in xds.server._every()))
     assert xds.server.stream_count == 1
+
+
+@pytest.mark.parametrize("last_request", [None, b"\0\0\0\0\1\xff"], ids=["disconnected", "refused"])
+async def test_closed_connection_leaves_no_reference_cycle(xds: Any, freed: Any, last_request: bytes | None) -> None:
+    envoy = await xds.envoy()
+    for type_url, names in ((CLUSTER, []), (ENDPOINTS, ["web.default"])):
+        envoy.say(type_url, *names)
+        await envoy.hear()
+    if last_request:
+        envoy.raw(last_request)
+        assert (await envoy.end())["grpc-status"] == "3"
+    envoy.writer.close()
+    await freed(lambda one: type(one).__name__ in ("Connection", "Exchange", "Stream", "Endpoints"))
+    await freed(lambda one: isinstance(one, H2Connection) and one is not envoy.http)
