@@ -6,6 +6,7 @@ No socket: a client is a buffer that is full when a little was written and that 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import random
 from typing import Any
@@ -13,7 +14,7 @@ from typing import Any
 import pytest
 
 from discovery import limits, topics
-from discovery.api import lines, state, watcher, watching
+from discovery.api import budget, lines, state, watcher, watching
 from discovery.api.lines import Style
 from discovery.api.watching import Watching
 from discovery.command import Command, Delete, Deregister, Found, Meta, Put, Register, Txn, encode
@@ -48,7 +49,7 @@ def _small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lines, "SORTED", 3)
     monkeypatch.setattr(watcher, "GROUPS", 5)
     monkeypatch.setattr(watching, "STEPS", 1)
-    monkeypatch.setattr(watching, "TICK_S", 0.005)
+    monkeypatch.setattr(watching, "TICK_S", 3_600)  # Node.tick replaces the timer
     monkeypatch.setattr(state, "LARGE", 2)
     monkeypatch.setattr(state, "SHARED", 6)
 
@@ -61,8 +62,14 @@ class Node:
         self.at = 0
         self.store = Store()
         self.waiting = Waiting(lambda: self.store)
-        self.watching = Watching(self, "cluster.local")
+        self.now = 0.0
+        self.watching = Watching(self, "cluster.local", lambda: self.now)
         self.advance()
+
+    def tick(self) -> None:
+        """Advance virtual time, so that a seed gives the same run on every machine."""
+        self.now += 0.001
+        self.watching._tick()
 
     def advance(self) -> None:
         if self.at < len(self.log):
@@ -188,6 +195,8 @@ def present(store: Store, topic: Topic) -> dict[Thing, int]:
 
 async def story(seed: int) -> tuple[list[Client], list[Node]]:
     chance = random.Random(seed)
+    ticks = itertools.count()  # the read budget must run out after a fixed number of steps on any machine
+    budget.current().now = lambda: next(ticks) * limits.READ_TURN_S_MAX / 2.5
     log: list[bytes] = [encode(Found("h"))]
     nodes = [Node(log), Node(log)]
     clients = [Client(topic, chance) for topic in TOPICS * 3]
@@ -195,6 +204,7 @@ async def story(seed: int) -> tuple[list[Client], list[Node]]:
         if chance.random() < 0.9:
             log.append(encode(command(chance)))
         for node in nodes:
+            node.tick()
             for _ in range(chance.choice([0, 1, 1, 3])):
                 node.advance()
         if chance.random() < 0.01:
@@ -214,6 +224,8 @@ async def settle(clients: list[Client], nodes: list[Node], log: list[bytes]) -> 
     revision = nodes[0].store.revision
     async with asyncio.timeout(30):
         while not all(client.judge.since == revision and client.judge.whole for client in clients):
+            for node in nodes:
+                node.tick()
             for client in clients:
                 if client.task is None:
                     client.connect(nodes[0])
