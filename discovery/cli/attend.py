@@ -163,7 +163,9 @@ class Attendant:
 
     def _look_at(self, key: str) -> None:
         try:
-            record = self._folder.read(key)
+            record, parted = self._folder.read(key), self._folder.parted(key)
+            if record != self._folder.read(key):  # deleted or replaced meanwhile, so `parted` may be wrong
+                return None
         except BadRecord as problem:
             self._say(str(problem))
             return self._folder.forget(key)
@@ -172,7 +174,7 @@ class Attendant:
         known = self._attended.get(key)
         if known is None or known.record != record:
             known = self._met(key, record)
-        if known is not None and self._folder.parted(key) and not known.finished:
+        if known is not None and parted and not known.finished:
             self._finish(known)
         return None
 

@@ -29,7 +29,8 @@ _ODD: Final = re.compile(r"[^A-Za-z0-9_.:-]")
 _KINDS: Final = {"id": str, "labels": dict, "servers": list, "token_file": str, "addresses": list, "pid": int,
                  "began": int, "netns": str, "space": list}  # fmt: skip
 _BEGAN: Final = "began"  # beside the leases, whose names are paths
-_ENDINGS: Final = (".json", ".gone", ".lease", ".said")
+# In order of deletion. A record without its ".gone" marker would be registered again.
+_ENDINGS: Final = (".lease", ".said", ".json", ".gone")
 
 
 class Record(NamedTuple):
@@ -206,7 +207,7 @@ class Folder:
 
     def forget(self, key: str) -> None:
         """Remove all about it."""
-        for ending in _ENDINGS[1:] + _ENDINGS[:1]:  # the record last: as long as it is there, it is not done
+        for ending in _ENDINGS:
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(self.file(key + ending))
 
