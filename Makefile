@@ -79,7 +79,7 @@ $(WHEELS_STAMP): $(STAMP)
 	@touch $@
 
 run: $(STAMP)
-	@PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m discovery.testing.playground $(PROCFILE)
+	@PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m harness.dev.playground $(PROCFILE)
 
 check: $(STAMP)
 	@$(MAKE) --no-print-directory -j3 -k --output-sync=target unit-3 unit-1 unit-2 types lint imports
@@ -146,8 +146,8 @@ coverage: $(STAMP)
 	$(BIN)/coverage report --skip-covered
 
 simulate: $(STAMP)
-	$(BIN)/python -m discovery.testing.simulation --nodes 3 --seeds $(SEEDS)
-	$(BIN)/python -m discovery.testing.simulation --nodes 5 --seeds $(SEEDS)
+	$(BIN)/python -m harness.sim.runner --nodes 3 --seeds $(SEEDS)
+	$(BIN)/python -m harness.sim.runner --nodes 5 --seeds $(SEEDS)
 
 bench: $(STAMP)
 	$(BIN)/python tests/bench/bench_http.py
@@ -159,7 +159,7 @@ fmt: $(STAMP)
 	$(BIN)/ruff format .
 
 pictures: $(STAMP) $(CLIENTS_STAMP)
-	$(BIN)/python -m discovery.testing.pictures docs/pictures
+	$(BIN)/python -m harness.dev.screenshots docs/pictures
 
 man: $(STAMP)
 	$(BIN)/discovery manual >docs/discovery.1

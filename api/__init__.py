@@ -1,4 +1,4 @@
-"""HTTP API: registration, heartbeats, lookups, keys, operating (``docs/api.md``)."""
+"""HTTP API: registration, heartbeats, lookups, keys, operating (``docs/reference/api.md``)."""
 
 from __future__ import annotations
 

@@ -22,32 +22,33 @@ from aiohttp import HttpVersion10, HttpVersion11, hdrs, web
 from multidict import istr
 
 from discovery import limits
-from discovery.api import blocking, budget, problem
-from discovery.api.accepting import listeners
-from discovery.api.access import audited, gate
-from discovery.api.body import Bodies, read_body
-from discovery.api.call import JSON, REVISION, Call, Registry, Resolver
-from discovery.api.codec import parse_query, refuse
+from discovery.api.auth import audited, gate
 from discovery.api.consul import routes as consul
-from discovery.api.consul.frame import TEXT, problem_text
-from discovery.api.elsewhere import Where, passed_on
-from discovery.api.guard import Guard, Rate
-from discovery.api.listed import Lists
-from discovery.api.problem import BadRequest, ReadRejected
-from discovery.api.reading import Reading
-from discovery.api.route import Endpoint, Route, Router
+from discovery.api.consul.protocol.request import TEXT, problem_text
+from discovery.api.edge_redirect import Where, passed_on
+from discovery.api.http import problem, read_budget
+from discovery.api.http.accepting import listeners
+from discovery.api.http.body import Bodies, read_body
+from discovery.api.http.chunked import Transfers, is_large
+from discovery.api.http.compression import Zipper
+from discovery.api.http.problem import BadRequest, ReadRejected
+from discovery.api.http.raw_response import Heads, is_plain
+from discovery.api.http.request_guard import Guard, Rate
+from discovery.api.http.server import Connection, Server
+from discovery.api.request import blocking
+from discovery.api.request.coalescing import Sharing
+from discovery.api.request.context import JSON, REVISION, Call, Registry, Resolver
+from discovery.api.request.list_cache import Lists
+from discovery.api.request.reads import Reading
+from discovery.api.request.router import Endpoint, Route, Router
 from discovery.api.routes import ROUTES
-from discovery.api.server import Connection, Server
-from discovery.api.sharing import Sharing
+from discovery.api.schema.codec import parse_query, refuse
 from discovery.api.startup import require_state
-from discovery.api.transfers import Transfers, is_large
-from discovery.api.watching import Watching
-from discovery.api.whole import Heads, is_plain
-from discovery.api.zipped import Zipper
-from discovery.checks.allowed import Allowed
+from discovery.api.watch.manager import Watching
+from discovery.checks.allowlist import Allowed
 from discovery.errors import Forbidden, MethodNotAllowed, NotFound, RegistryError, Unauthorized
-from discovery.metrics import Exposition, HttpCounters, ReadCounts, Streams
 from discovery.model import Token
+from discovery.registry.metrics import Exposition, HttpCounters, ReadCounts, Streams
 
 log: Final = logging.getLogger(__name__)
 
@@ -200,7 +201,7 @@ class App:
                 if endpoint.kind == "write":
                     await self._body(call, endpoint)
                 elif route.name == "metrics":
-                    await budget.turn(route.name)
+                    await read_budget.turn(route.name)
                 response = await endpoint.handler(call)
         except (Unauthorized, Forbidden) as error:
             if self._gate is not None:
@@ -354,7 +355,7 @@ def make_app(
     """The HTTP server of a node, for :func:`serve` or ``aiohttp.web.ServerRunner``; call it in the running loop.
 
     ``streams`` is the node's server of xDS, if it has one: ``/metrics`` shows it.
-    It is aiohttp's low-level server, not an ``Application``: see :mod:`discovery.api.server`.
+    It is aiohttp's low-level server, not an ``Application``: see :mod:`discovery.api.http.server`.
     """
     app = App(registry, resolver, settings, now)
     server = Server(app.handle, app)

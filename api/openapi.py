@@ -9,10 +9,10 @@ from typing import Any, Final
 import msgspec
 
 import discovery
-from discovery.api import problem
-from discovery.api.answers import ProblemView
-from discovery.api.parameters import PATH, QUERY
-from discovery.api.route import Endpoint, Route
+from discovery.api.http import problem
+from discovery.api.request.router import Endpoint, Route
+from discovery.api.schema.parameters import PATH, QUERY
+from discovery.api.schema.responses import ProblemView
 
 Document = dict[str, Any]
 JSON: Final = "application/json"

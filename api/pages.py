@@ -15,9 +15,9 @@ from typing import Any, Final
 import msgspec
 from aiohttp import hdrs, web
 
-from discovery.api import codec
-from discovery.api.call import JSON, Call
-from discovery.api.route import Endpoint, Route
+from discovery.api.request.context import JSON, Call
+from discovery.api.request.router import Endpoint, Route
+from discovery.api.schema import codec
 from discovery.errors import NotFound
 
 FOLDER: Final = Path(__file__).parent

@@ -5,28 +5,26 @@ from __future__ import annotations
 from typing import Final
 
 from discovery import limits
-from discovery.api import (
-    answers,
+from discovery.api import pages
+from discovery.api.handlers import (
     envoy,
     feed,
-    instance,
+    instances,
     kv,
-    lease,
+    leases,
     members,
-    operate,
-    pages,
+    operator,
     prometheus,
-    service,
+    services,
     snapshot,
-    spec,
     tokens,
-    topic,
-    view,
+    topics,
     watch,
 )
-from discovery.api.call import BYTES, JSON
-from discovery.api.paging import PAGE_QUERY
-from discovery.api.route import Endpoint, Route
+from discovery.api.request.context import BYTES, JSON
+from discovery.api.request.pagination import PAGE_QUERY
+from discovery.api.request.router import Endpoint, Route
+from discovery.api.schema import requests, responses, views
 
 _JSON: Final = limits.HTTP_BODY_BYTES_MAX
 _HOLDER: Final = frozenset({"lease"})
@@ -34,7 +32,7 @@ _IF_REVISION: Final = frozenset({"if_revision"})
 _SERVICE: Final = "/api/v1/namespaces/{namespace}/services/{service}"
 _INSTANCE: Final = _SERVICE + "/instances/{id}"
 
-_PAGE: Final = PAGE_QUERY | instance.LIST_QUERY
+_PAGE: Final = PAGE_QUERY | instances.LIST_QUERY
 
 ROUTES: Final = (
     Route(
@@ -42,12 +40,12 @@ ROUTES: Final = (
         "/api/v1/namespaces",
         {
             "GET": Endpoint(
-                service.list_namespaces,
+                services.list_namespaces,
                 "read",
                 PAGE_QUERY,
-                topic=topic.namespaces,
+                topic=topics.namespaces,
                 tagged=True,
-                answers={200: answers.Namespaces},
+                answers={200: responses.Namespaces},
                 right="read",
                 over="each",
             )
@@ -58,12 +56,12 @@ ROUTES: Final = (
         "/api/v1/namespaces/{namespace}/services",
         {
             "GET": Endpoint(
-                service.list_services,
+                services.list_services,
                 "read",
                 PAGE_QUERY,
-                topic=topic.services,
+                topic=topics.services,
                 tagged=True,
-                answers={200: answers.Services},
+                answers={200: responses.Services},
                 right="read",
                 over="each",
             )
@@ -74,18 +72,18 @@ ROUTES: Final = (
         _SERVICE,
         {
             "GET": Endpoint(
-                service.get, "read", topic=topic.service, tagged=True, answers={200: view.ServiceView}, right="read"
+                services.get, "read", topic=topics.service, tagged=True, answers={200: views.ServiceView}, right="read"
             ),
             "PUT": Endpoint(
-                service.put,
+                services.put,
                 "write",
                 _IF_REVISION,
                 _JSON,
-                body=spec.SERVICE,
-                answers={200: view.ServiceView, 201: view.ServiceView},
+                body=requests.SERVICE,
+                answers={200: views.ServiceView, 201: views.ServiceView},
                 right="operate",
             ),
-            "DELETE": Endpoint(service.delete, "write", answers={204: None}, right="operate"),
+            "DELETE": Endpoint(services.delete, "write", answers={204: None}, right="operate"),
         },
     ),
     Route(
@@ -93,12 +91,12 @@ ROUTES: Final = (
         _SERVICE + "/instances",
         {
             "GET": Endpoint(
-                instance.list_of_service,
+                instances.list_of_service,
                 "read",
                 _PAGE,
-                topic=topic.instances,
+                topic=topics.instances,
                 tagged=True,
-                answers={200: answers.Instances},
+                answers={200: responses.Instances},
                 right="read",
             )
         },
@@ -108,42 +106,44 @@ ROUTES: Final = (
         _INSTANCE,
         {
             "GET": Endpoint(
-                instance.get,
+                instances.get,
                 "read",
-                topic=topic.instance,
+                topic=topics.instance,
                 urgent=True,
                 tagged=True,
-                answers={200: view.InstanceView},
+                answers={200: views.InstanceView},
                 right="read",
             ),
             "PUT": Endpoint(
-                instance.put,
+                instances.put,
                 "write",
                 _HOLDER | _IF_REVISION,
                 _JSON,
-                body=spec.INSTANCE,
-                answers={200: view.InstanceView, 201: view.InstanceView},
+                body=requests.INSTANCE,
+                answers={200: views.InstanceView, 201: views.InstanceView},
                 right="register",
             ),
-            "DELETE": Endpoint(instance.delete, "write", instance.DELETE_QUERY, answers={204: None}, right="register"),
+            "DELETE": Endpoint(
+                instances.delete, "write", instances.DELETE_QUERY, answers={204: None}, right="register"
+            ),
         },
     ),
     Route(
         "heartbeat",
         _INSTANCE + "/heartbeat",
-        {"PUT": Endpoint(instance.heartbeat, "write", _HOLDER, answers={200: answers.Heartbeat}, right="register")},
+        {"PUT": Endpoint(instances.heartbeat, "write", _HOLDER, answers={200: responses.Heartbeat}, right="register")},
     ),
     Route(
         "status",
         _INSTANCE + "/status",
         {
             "PUT": Endpoint(
-                instance.put_status,
+                instances.put_status,
                 "write",
                 _HOLDER,
                 _JSON,
-                body=spec.SET_STATUS,
-                answers={200: view.InstanceView},
+                body=requests.SET_STATUS,
+                answers={200: views.InstanceView},
                 right="register",
             )
         },
@@ -153,11 +153,11 @@ ROUTES: Final = (
         "/api/v1/heartbeats",
         {
             "POST": Endpoint(
-                instance.heartbeats,
+                instances.heartbeats,
                 "write",
                 body_max=limits.HTTP_BATCH_BYTES_MAX,
-                body=instance.BATCH,
-                answers={200: answers.Heartbeats},
+                body=instances.BATCH,
+                answers={200: responses.Heartbeats},
                 right="register",
                 over="each",
             )
@@ -168,12 +168,12 @@ ROUTES: Final = (
         "/api/v1/instances",
         {
             "GET": Endpoint(
-                instance.list_all,
+                instances.list_all,
                 "read",
                 _PAGE,
-                topic=topic.all_instances,
+                topic=topics.all_instances,
                 tagged=True,
-                answers={200: answers.Instances},
+                answers={200: responses.Instances},
                 right="read",
                 over="each",
             )
@@ -184,11 +184,11 @@ ROUTES: Final = (
         "/api/v1/namespaces/{namespace}/leases",
         {
             "GET": Endpoint(
-                lease.of,
+                leases.of,
                 "read",
-                lease.OF,
-                topic=topic.anything,
-                answers={200: answers.Remaining},
+                leases.OF,
+                topic=topics.anything,
+                answers={200: responses.Remaining},
                 right="read",
                 over="each",
             )
@@ -199,11 +199,11 @@ ROUTES: Final = (
         "/api/v1/leases",
         {
             "POST": Endpoint(
-                lease.grant,
+                leases.grant,
                 "write",
                 body_max=_JSON,
-                body=lease.GRANT,
-                answers={201: answers.Granted},
+                body=leases.GRANT,
+                answers={201: responses.Granted},
                 right="register",
                 over="each",
             )
@@ -214,10 +214,10 @@ ROUTES: Final = (
         "/api/v1/leases/{lease}",
         {
             "GET": Endpoint(
-                lease.get, "read", topic=topic.lease, answers={200: answers.LeaseState}, right="read", over="each"
+                leases.get, "read", topic=topics.lease, answers={200: responses.LeaseState}, right="read", over="each"
             ),
-            "PUT": Endpoint(lease.renew, "write", answers={200: view.LeaseView}, right="register", over="each"),
-            "DELETE": Endpoint(lease.revoke, "write", answers={204: None}, right="register", over="each"),
+            "PUT": Endpoint(leases.renew, "write", answers={200: views.LeaseView}, right="register", over="each"),
+            "DELETE": Endpoint(leases.revoke, "write", answers={204: None}, right="register", over="each"),
         },
     ),
     Route(
@@ -228,15 +228,20 @@ ROUTES: Final = (
                 kv.get,
                 "read",
                 kv.GET_QUERY,
-                topic=topic.key,
+                topic=topics.key,
                 tagged=True,
-                answers={200: {BYTES: bytes, JSON: answers.Keys}},
+                answers={200: {BYTES: bytes, JSON: responses.Keys}},
                 right="read",
             ),
             "PUT": Endpoint(
-                kv.put, "write", kv.PUT_QUERY, limits.VALUE_BYTES_MAX, answers={200: answers.Revision}, right="register"
+                kv.put,
+                "write",
+                kv.PUT_QUERY,
+                limits.VALUE_BYTES_MAX,
+                answers={200: responses.Revision},
+                right="register",
             ),
-            "DELETE": Endpoint(kv.delete, "write", kv.DELETE_QUERY, answers={200: answers.Deleted}, right="register"),
+            "DELETE": Endpoint(kv.delete, "write", kv.DELETE_QUERY, answers={200: responses.Deleted}, right="register"),
         },
     ),
     Route(
@@ -248,7 +253,7 @@ ROUTES: Final = (
                 "write",
                 body_max=limits.HTTP_BATCH_BYTES_MAX,
                 body=kv.TXN,
-                answers={200: answers.Transacted},
+                answers={200: responses.Transacted},
                 right="register",
                 over="each",
             )
@@ -273,11 +278,11 @@ ROUTES: Final = (
         "/api/v1/events",
         {
             "GET": Endpoint(
-                operate.events,
+                operator.events,
                 "read",
-                operate.EVENTS_QUERY,
-                topic=topic.events,
-                answers={200: answers.Events},
+                operator.EVENTS_QUERY,
+                topic=topics.events,
+                answers={200: responses.Events},
                 right="read",
                 over="each",
             )
@@ -288,11 +293,11 @@ ROUTES: Final = (
         "/api/v1/cluster",
         {
             "GET": Endpoint(
-                operate.cluster,
+                operator.cluster,
                 "read",
-                topic=topic.anything,
+                topic=topics.anything,
                 urgent=True,
-                answers={200: answers.Cluster},
+                answers={200: responses.Cluster},
                 right="read",
                 over="each",
             )
@@ -301,7 +306,7 @@ ROUTES: Final = (
     Route(
         "quotas",
         "/api/v1/quotas",
-        {"GET": Endpoint(operate.quotas, "plain", answers={200: answers.Quotas}, right="read", over="each")},
+        {"GET": Endpoint(operator.quotas, "plain", answers={200: responses.Quotas}, right="read", over="each")},
     ),
     Route(
         "members",
@@ -312,7 +317,7 @@ ROUTES: Final = (
                 "write",
                 body_max=_JSON,
                 body=members.ADD,
-                answers={200: answers.Cluster},
+                answers={200: responses.Cluster},
                 right="operate",
                 over="all",
             )
@@ -327,7 +332,7 @@ ROUTES: Final = (
                 "write",
                 body_max=_JSON,
                 body=members.UPDATE,
-                answers={200: answers.Cluster},
+                answers={200: responses.Cluster},
                 right="operate",
                 over="all",
             ),
@@ -343,7 +348,7 @@ ROUTES: Final = (
                 "write",
                 body_max=_JSON,
                 body=members.LEAD,
-                answers={200: answers.Cluster},
+                answers={200: responses.Cluster},
                 right="operate",
                 over="all",
             )
@@ -356,7 +361,7 @@ ROUTES: Final = (
             "GET": Endpoint(
                 snapshot.get,
                 "read",
-                topic=topic.anything,
+                topic=topics.anything,
                 answers={200: bytes},
                 media=BYTES,
                 right="operate",
@@ -367,7 +372,7 @@ ROUTES: Final = (
                 "write",
                 frozenset({"force"}),
                 streams=True,
-                answers={200: answers.Restored},
+                answers={200: responses.Restored},
                 right="operate",
                 over="all",
             ),
@@ -378,12 +383,12 @@ ROUTES: Final = (
         "/api/v1/resolve",
         {
             "GET": Endpoint(
-                operate.resolve,
+                operator.resolve,
                 "read",
-                operate.RESOLVE_QUERY,
-                topic=topic.catalog,
+                operator.RESOLVE_QUERY,
+                topic=topics.catalog,
                 personal=True,
-                answers={200: answers.Resolved},
+                answers={200: responses.Resolved},
                 right="read",
                 over="each",
             )
@@ -397,8 +402,8 @@ ROUTES: Final = (
                 prometheus.targets,
                 "read",
                 prometheus.QUERY,
-                topic=topic.targets,
-                answers={200: {JSON: list[answers.Targets]}},
+                topic=topics.targets,
+                answers={200: {JSON: list[responses.Targets]}},
                 right="read",
                 over="each",
             )
@@ -413,7 +418,7 @@ ROUTES: Final = (
                 "write",
                 body_max=_JSON,
                 body=envoy.REQUEST,
-                answers={200: answers.Endpoints, 304: None},
+                answers={200: responses.Endpoints, 304: None},
                 right="read",
                 over="each",
             )
@@ -421,6 +426,6 @@ ROUTES: Final = (
     ),
     *feed.ROUTES,
     *tokens.ROUTES,
-    *operate.HEALTH,
+    *operator.HEALTH,
     *pages.ROUTES,
 )

@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from discovery.api.call import Registry
-from discovery.api.route import Endpoint, Route
+from discovery.api.request.context import Registry
+from discovery.api.request.router import Endpoint, Route
 from discovery.errors import NotApplied
 
 WAIT_S: Final = 1.0  # a new cluster gets its state just after the election

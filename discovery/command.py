@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from discovery import levels
+from discovery.core import feature_levels
 from discovery.model import Instance, InstanceRecord, KeyRecord, Lease, Service, ServiceRecord, Token, Verdict
 
 COMMAND_VERSION: Final = 1
@@ -193,7 +193,7 @@ class Stage(msgspec.Struct, frozen=True, array_like=True, tag="stage"):
     Args:
         id: random 63-bit number of the restore. Position 0 begins it and drops what another one left behind.
         position: how many parts came before this one.
-        frames: whole frames of a backup (``store/backup.py``).
+        frames: whole frames of a backup (``store/snapshot/backup.py``).
         level: the feature level that the backup needs; 0: none.
         force: accept a cluster that is not empty.
     """
@@ -213,7 +213,7 @@ class Switch(msgspec.Struct, frozen=True, array_like=True, tag="switch"):
         parts: how many were staged.
         history: random id of the new history.
         revision: of the state that the backup holds.
-        serial: of the zone, not below that of the backup (``store/backup.py``).
+        serial: of the zone, not below that of the backup (``store/snapshot/backup.py``).
         force: replace a state that is not empty.
     """
 
@@ -294,19 +294,19 @@ Command = _Catalogue | _Leases | _Others
 
 
 SINCE: Final[dict[type, int]] = {
-    PutToken: levels.TOKENS,
-    DropToken: levels.TOKENS,
-    Judge: levels.CHECKS,
-    Guarded: levels.EXACT,
-    Batch: levels.ATOMIC,
+    PutToken: feature_levels.TOKENS,
+    DropToken: feature_levels.TOKENS,
+    Judge: feature_levels.CHECKS,
+    Guarded: feature_levels.EXACT,
+    Batch: feature_levels.ATOMIC,
 }
-"""The feature level that a kind of command needs, unless it is :data:`discovery.levels.BASE`."""
+"""The feature level that a kind of command needs, unless it is :data:`discovery.core.feature_levels.BASE`."""
 
 SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
-    Delete: (("limit", levels.BOUNDED),),
-    Stage: (("force", levels.RECOVERY),),
-    Switch: (("force", levels.RECOVERY),),
-    Register: (("instance.networks", levels.NETWORKS), ("instance.checks", levels.CHECKS)),
+    Delete: (("limit", feature_levels.BOUNDED),),
+    Stage: (("force", feature_levels.RECOVERY),),
+    Switch: (("force", feature_levels.RECOVERY),),
+    Register: (("instance.networks", feature_levels.NETWORKS), ("instance.checks", feature_levels.CHECKS)),
 }
 """Younger fields of an old kind, and the level that a command needs in which they are not 0 or empty."""
 _YOUNGER: Final = {
@@ -317,7 +317,7 @@ _YOUNGER: Final = {
 def level_of(command: Command) -> int:
     """The feature level that must be in force before this command may be in the log."""
     kind = type(command)
-    needed = SINCE.get(kind, levels.BASE)
+    needed = SINCE.get(kind, feature_levels.BASE)
     for value_of, level in _YOUNGER.get(kind, ()):
         if value_of(command):
             needed = max(needed, level)
@@ -352,7 +352,7 @@ class Meta(msgspec.Struct, frozen=True):
     index: int
     term: int
     time_ms: int
-    level: int = levels.LEVEL
+    level: int = feature_levels.LEVEL
 
 
 class Written(msgspec.Struct, frozen=True, array_like=True, tag="written"):

@@ -1,4 +1,4 @@
-"""Every limit of the daemon, named, with its unit in the name (listed for people in ``docs/limits.md``).
+"""Every limit of the daemon, named, with its unit in the name (listed for people in ``docs/reference/limits.md``).
 
 A queue, cache, name, body, connection count or answer without a line here is a defect.
 """

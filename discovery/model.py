@@ -50,7 +50,7 @@ class Port(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Check(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """How the nodes find out whether an instance works (docs/checks.md).
+    """How the nodes find out whether an instance works (docs/guides/checks.md).
 
     Args:
         place: of the address that is tried among those of the instance.
@@ -86,7 +86,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     Args:
         addresses: IPv4 and IPv6 literals in their canonical text form (:mod:`ipaddress`), in the order given.
-        hostname: the instance's own DNS label if one was given, else ``None`` (see ``dns/name.py`` for the
+        hostname: the instance's own DNS label if one was given, else ``None`` (see ``dns/protocol/name.py`` for the
             name that is derived then).
         dns_ttl: seconds, or ``None`` for the service's or the zone's default.
         meta: sorted (key, value) pairs.
@@ -209,7 +209,7 @@ class Token(msgspec.Struct, frozen=True, gc=False, array_like=True):
     Args:
         name: a label; the token itself is ``NAME.SECRET``.
         digest: SHA-256 of the secret, which has 256 random bits: no salt and no slow hash could add to that.
-        rules: what it may do, as :func:`discovery.rights.rule` reads it.
+        rules: what it may do, as :func:`discovery.core.acl.rule` reads it.
         created_ms: log time, Unix ms; 0 in a command.
         expires_ms: Unix ms; 0: never.
     """

@@ -21,26 +21,27 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 import discovery
-from discovery import feed, process, pulse
-from discovery import log as logs
-from discovery.dns import codes
-from discovery.dns.askers import responder
-from discovery.dns.cookies import Cookies
-from discovery.dns.forward import Forwarding, Front
-from discovery.dns.journal import Recorded
-from discovery.dns.keys import KeyFiles
-from discovery.dns.limiter import Limited, Limiter
-from discovery.dns.loop import READ, Loop
-from discovery.dns.notifier import Notifier
-from discovery.dns.settings import Settings
-from discovery.dns.signed import Signed
-from discovery.dns.tcp import TcpServer
-from discovery.dns.udp import Server, UdpSocket
-from discovery.dns.view import View
-from discovery.dns.zone import Origin, Zone
+from discovery.dns.forward.handler import Forwarding, Front
+from discovery.dns.primary.handler import Signed
+from discovery.dns.primary.journal import Recorded
+from discovery.dns.primary.keyring import KeyFiles
+from discovery.dns.primary.notify import Notifier
+from discovery.dns.protocol import codes
+from discovery.dns.protocol.cookies import Cookies
+from discovery.dns.server.feed_client import View
+from discovery.dns.server.network_responder import responder
+from discovery.dns.server.rate_limit import Limited, Limiter
+from discovery.dns.transport.loop import READ, Loop
+from discovery.dns.transport.tcp import TcpServer
+from discovery.dns.transport.udp import Server, UdpSocket
+from discovery.dns.zone.catalog import Origin, Zone
+from discovery.dns.zone.settings import Settings
+from discovery.feed import frames
+from discovery.system import liveness, process
+from discovery.system import log as logs
 
 if TYPE_CHECKING:
-    from discovery.dns.encrypted import Encrypted
+    from discovery.dns.transport.encrypted import Encrypted
 
 log: Final = logging.getLogger("discovery.dns.worker")  # not __main__
 
@@ -64,7 +65,7 @@ class Worker:
         self.loop = Loop()
         self.options = options
         self._parent = os.getppid()
-        self._pulse = pulse.Pulse(options.pulse)
+        self._pulse = liveness.Pulse(options.pulse)
         settings = msgspec.json.decode(options.settings, type=Settings)
         logs.setup(settings.log_format, settings.log_level, process=f"dns-{options.index}")
         self.responder = responder(settings, discovery.__version__, Cookies(_cookie_secret(settings.cookie_fd)))
@@ -92,7 +93,9 @@ class Worker:
             self.notifier = Notifier(self.loop, origin, settings.notify, self.keys.keys, *clocks, random)
         self.encrypted: Encrypted | None = None
         if options.tls_fd or options.https_fd:
-            from discovery.dns.encrypted import Encrypted  # not at the head: only who has a listener pays for OpenSSL
+            from discovery.dns.transport.encrypted import (
+                Encrypted,  # not at the head: only who has a listener pays for OpenSSL
+            )
 
             self.encrypted = Encrypted(self.loop, time.monotonic, settings, options.tls_fd, options.https_fd)
         self.udp: list[UdpSocket] = []
@@ -201,11 +204,11 @@ class Worker:
             sock.close()
         self.tcp.close()
 
-    def _samples(self) -> tuple[feed.Sample, ...]:
+    def _samples(self) -> tuple[frames.Sample, ...]:
         """What ``/metrics`` shows of this worker, counted since its start."""
         responder = self.responder
         counted = [
-            feed.Sample("dns_responses_total", (("rcode", codes.RCODE_TEXT.get(rcode, str(rcode))),), count)
+            frames.Sample("dns_responses_total", (("rcode", codes.RCODE_TEXT.get(rcode, str(rcode))),), count)
             for rcode, count in sorted(responder.answered().items())
         ]
         plain = {
@@ -226,7 +229,7 @@ class Worker:
         }
         forwarded = self.forwarding.samples() if self.forwarding is not None else ()
         encrypted = self.encrypted.samples() if self.encrypted is not None else ()
-        return (*counted, *forwarded, *encrypted, *(feed.Sample(name, (), value) for name, value in plain.items()))
+        return (*counted, *forwarded, *encrypted, *(frames.Sample(name, (), value) for name, value in plain.items()))
 
 
 def _cookie_secret(fd: int | None) -> bytes:
@@ -253,7 +256,7 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
         text = f"inherited listener for DNS over {protocol.upper()} (repeat)"
         parser.add_argument(f"--{protocol}-fd", type=int, action="append", default=[], help=text)
     parser.add_argument("--zone", required=True)
-    parser.add_argument("--settings", default="{}", help="JSON, see dns/settings.py")
+    parser.add_argument("--settings", default="{}", help="JSON, see dns/zone/settings.py")
     parser.add_argument("--pulse", default="", help="inherited page of memory and slot for signs of life, FD:SLOT")
     parser.add_argument("--join", choices=("first", "synced"), default="first")
     return parser.parse_args(arguments)

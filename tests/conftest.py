@@ -15,7 +15,7 @@ import hypothesis
 import pytest
 
 import discovery.raft  # noqa: F401 - before any test has PySyncObj imported as it is: it would patch socket
-from discovery.testing import needs
+from harness.cluster import requirements
 
 CI = os.environ.get("DISCOVERY_CI") == "1"  # set by .ci/run
 
@@ -25,12 +25,12 @@ hypothesis.settings.load_profile("house")
 
 @pytest.fixture(name="require_root")
 def _require_root() -> Callable[[], None]:
-    return needs.require_root
+    return requirements.require_root
 
 
 @pytest.fixture(name="require_tool")
 def _require_tool() -> Callable[[str, str], str]:
-    return needs.require_tool
+    return requirements.require_tool
 
 
 @pytest.fixture

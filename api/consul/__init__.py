@@ -1,1 +1,1 @@
-"""Consul's HTTP API, as far as its clients need it, over the same registry: see ``docs/consul.md``."""
+"""Consul's HTTP API, as far as its clients need it, over the same registry: see ``docs/guides/consul.md``."""

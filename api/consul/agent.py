@@ -8,10 +8,8 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from discovery.api.consul import forms, names
-from discovery.api.consul.book import Book
-from discovery.api.consul.cluster import own_address
-from discovery.api.consul.directory import (
+from discovery.api.consul.backend.catalog_plan import Book
+from discovery.api.consul.backend.catalog_reader import (
     ABOUT_CHECKS,
     ABOUT_SERVICES,
     Directory,
@@ -20,12 +18,14 @@ from discovery.api.consul.directory import (
     shown_check,
     shown_service,
 )
-from discovery.api.consul.fields import CHECK, SERVICE
-from discovery.api.consul.filter import parse
-from discovery.api.consul.frame import DATACENTER, Ask, fields_of, refuse, text_of
-from discovery.api.consul.records import MAINTENANCE, CheckRecord, Status, encode, worst
-from discovery.api.consul.writer import Writer
-from discovery.api.paging import in_slices
+from discovery.api.consul.backend.catalog_writer import Writer
+from discovery.api.consul.protocol import names, parsing
+from discovery.api.consul.protocol.filter import parse
+from discovery.api.consul.protocol.filter_fields import CHECK, SERVICE
+from discovery.api.consul.protocol.records import MAINTENANCE, CheckRecord, Status, encode, worst
+from discovery.api.consul.protocol.request import DATACENTER, Ask, fields_of, refuse, text_of
+from discovery.api.consul.status import own_address
+from discovery.api.request.pagination import in_slices
 
 OUTPUT_CHARS_MAX: Final = 4096  # Consul's own for the output of a check
 
@@ -89,7 +89,7 @@ def _service(ask: Ask) -> Entry:
 async def register_service(ask: Ask) -> web.Response:
     """``PUT /v1/agent/service/register``; ``?replace-existing-checks``: those that it does not name go."""
     alone = ask.flag("replace-existing-checks")
-    form = forms.service(names.NODE, await ask.body(), requester(ask))
+    form = parsing.service(names.NODE, await ask.body(), requester(ask))
     await writer(ask).request(lambda book: book.put_service(form, replace_checks=alone))
     return ask.done()
 
@@ -167,7 +167,7 @@ async def register_check(ask: Ask) -> web.Response:
         record = book.service(names.NODE, id) if isinstance(id, str) and id else None
         if id and record is None:
             refuse(f'ServiceID "{id}" does not exist', 404)
-        book.put_check(forms.check(names.NODE, fields, record))
+        book.put_check(parsing.check(names.NODE, fields, record))
 
     await writer(ask).request(operation)
     return ask.done()
@@ -221,7 +221,7 @@ async def update_check(ask: Ask) -> web.Response:
     output = fields.get("output") or ""
     if not isinstance(output, str):
         refuse("Request decode failed: Output must be a string")
-    return await _report(ask, forms.status(text_of(fields, "Status")), output)
+    return await _report(ask, parsing.status(text_of(fields, "Status")), output)
 
 
 # Health of the agent's services, for load balancers: the status code says it

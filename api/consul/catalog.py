@@ -9,11 +9,9 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from discovery import topics
-from discovery.api.consul import forms, names
 from discovery.api.consul.agent import writer
-from discovery.api.consul.book import Book
-from discovery.api.consul.directory import (
+from discovery.api.consul.backend.catalog_plan import Book
+from discovery.api.consul.backend.catalog_reader import (
     ABOUT_NODES,
     ABOUT_SERVICES,
     SERVER_PORT,
@@ -25,13 +23,15 @@ from discovery.api.consul.directory import (
     shown_node,
     shown_service,
 )
-from discovery.api.consul.fields import CATALOG, NODE, SERVICE
-from discovery.api.consul.filter import parse
-from discovery.api.consul.frame import Ask, only, refuse, text_of
-from discovery.api.consul.records import NodeRecord, ServiceRecord
-from discovery.api.paging import in_slices
+from discovery.api.consul.protocol import names, parsing
+from discovery.api.consul.protocol.filter import parse
+from discovery.api.consul.protocol.filter_fields import CATALOG, NODE, SERVICE
+from discovery.api.consul.protocol.records import NodeRecord, ServiceRecord
+from discovery.api.consul.protocol.request import Ask, only, refuse, text_of
+from discovery.api.request.pagination import in_slices
 from discovery.model import Instance, InstanceRecord, Port
-from discovery.topics import Topic
+from discovery.registry import topics
+from discovery.registry.topics import Topic
 
 
 def servers(directory: Directory) -> list[Entry]:
@@ -131,17 +131,17 @@ async def _node(ask: Ask, by_id: bool) -> web.Response:
 async def register(ask: Ask) -> web.Response:
     """``PUT /v1/catalog/register``: a node, and a service and checks on it."""
     fields = await ask.body()
-    node = forms.node(fields)
+    node = parsing.node(fields)
     if node.name == names.NODE or node.name in {one.name for one in Directory.of(ask).servers()}:
         refuse(f"Node {node.name} is one of the registry's own: choose another name")
     form = None
     if fields.get("service"):
-        form = forms.service(node.name, _object(fields["service"], "Service"), node.address, catalog=True)
-    given = [_check(one) for one in (fields.get("check"), *forms.items(fields, "Checks")) if one]
+        form = parsing.service(node.name, _object(fields["service"], "Service"), node.address, catalog=True)
+    given = [_check(one) for one in (fields.get("check"), *parsing.items(fields, "Checks")) if one]
 
     def operation(book: Book) -> None:
         book.put_node(node, update=not fields.get("skipnodeupdate"))
-        records = [forms.check(node.name, one, _owner(book, node.name, one, form)) for one in given]
+        records = [parsing.check(node.name, one, _owner(book, node.name, one, form)) for one in given]
         checks = {check.id: check for check in (*(form.checks if form else ()), *records)}
         if form is None:
             for check in checks.values():
@@ -163,7 +163,7 @@ def _check(value: object) -> Mapping[str, Any]:
     return _object(value, "Check")
 
 
-def _owner(book: Book, node: str, check: Mapping[str, Any], form: forms.Service | None) -> ServiceRecord | None:
+def _owner(book: Book, node: str, check: Mapping[str, Any], form: parsing.Service | None) -> ServiceRecord | None:
     """The service that a check is of: the one registered with it, or one that is there."""
     id = text_of(check, "ServiceID")
     if not id:

@@ -8,13 +8,14 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from discovery import limits, topics
-from discovery.api.consul import names
-from discovery.api.consul.frame import Ask, refuse
-from discovery.api.consul.records import EventRecord, decode, encode
+from discovery import limits
+from discovery.api.consul.protocol import names
+from discovery.api.consul.protocol.records import EventRecord, decode, encode
+from discovery.api.consul.protocol.request import Ask, refuse
 from discovery.command import Compare, Put, Txn, TxnDone
+from discovery.registry import topics
+from discovery.registry.topics import Topic
 from discovery.store import Store
-from discovery.topics import Topic
 
 KEPT: Final = 256
 REPEATS_MAX: Final = 64

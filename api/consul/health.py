@@ -7,10 +7,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from discovery import topics
-from discovery.api.consul import names
-from discovery.api.consul.catalog import chosen, entries, node_chosen
-from discovery.api.consul.directory import (
+from discovery.api.consul.backend.catalog_reader import (
     ABOUT_CHECKS,
     Directory,
     Entry,
@@ -19,11 +16,14 @@ from discovery.api.consul.directory import (
     shown_node,
     shown_service,
 )
-from discovery.api.consul.fields import CHECK, HEALTH
-from discovery.api.consul.filter import parse
-from discovery.api.consul.frame import Ask, only, refuse
-from discovery.api.consul.records import STATUSES, CheckRecord, NodeRecord
-from discovery.topics import Topic
+from discovery.api.consul.catalog import chosen, entries, node_chosen
+from discovery.api.consul.protocol import names
+from discovery.api.consul.protocol.filter import parse
+from discovery.api.consul.protocol.filter_fields import CHECK, HEALTH
+from discovery.api.consul.protocol.records import STATUSES, CheckRecord, NodeRecord
+from discovery.api.consul.protocol.request import Ask, only, refuse
+from discovery.registry import topics
+from discovery.registry.topics import Topic
 
 ANY: Final = "any"
 

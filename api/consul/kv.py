@@ -8,21 +8,23 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from discovery import limits, topics, validate
-from discovery.api import codec
-from discovery.api.call import BYTES
-from discovery.api.consul import entry, names
-from discovery.api.consul.entry import Entry
-from discovery.api.consul.frame import TEXT, Ask, refuse
-from discovery.api.consul.keeper import carry_out
-from discovery.api.consul.script import Op, Verb
-from discovery.api.paging import in_slices
+from discovery import limits
+from discovery.api.consul.backend.txn_executor import carry_out
+from discovery.api.consul.backend.txn_plan import Op, Verb
+from discovery.api.consul.protocol import kv_entry, names
+from discovery.api.consul.protocol.kv_entry import Entry
+from discovery.api.consul.protocol.request import TEXT, Ask, refuse
+from discovery.api.request.context import BYTES
+from discovery.api.request.pagination import in_slices
+from discovery.api.schema import codec
 from discovery.command import Command, Delete, Txn
+from discovery.core import validation
+from discovery.core.acl import What
 from discovery.errors import TooLarge
 from discovery.model import KeyRecord
-from discovery.rights import What
+from discovery.registry import topics
+from discovery.registry.topics import Topic
 from discovery.store import Store
-from discovery.topics import Topic
 
 _BATCH: Final = 256
 _END: Final = "\U0010ffff"
@@ -87,8 +89,8 @@ async def _answer(ask: Ask, found: list[tuple[str, KeyRecord]], *about: Topic) -
     store, index = ask.call.store, ask.index(*about)
     found = await in_order(found)
     if ask.present("raw"):
-        return ask.read_bytes(entry.read(found[0][1]).value, BYTES, index=index)
-    items = (shown(store, names.kv_name(stored), entry.read(record)) for stored, record in found)
+        return ask.read_bytes(kv_entry.read(found[0][1]).value, BYTES, index=index)
+    items = (shown(store, names.kv_name(stored), kv_entry.read(record)) for stored, record in found)
     return await ask.read_list(items, index=index)
 
 
@@ -201,7 +203,7 @@ async def _delete_tree(ask: Ask, prefix: str) -> web.Response:
     places = names.kv_prefixes(prefix)
     deletes: list[Delete] = []
     for place in places:
-        if validate.key(place, prefix=True):
+        if validation.key(place, prefix=True):
             await ask.call.registry.barrier()
             deletes += _listed_deletes(ask, place)
         else:
@@ -218,7 +220,7 @@ async def _delete_tree(ask: Ask, prefix: str) -> web.Response:
 async def _delete_in_steps(ask: Ask, place: str) -> None:
     step: Command = Delete(place, prefix=True, limit=limits.DELETIONS_PER_COMMAND_MAX)
     while deletes := _listed_deletes(ask, place):
-        if validate.key(place, prefix=True):
+        if validation.key(place, prefix=True):
             step = Txn((), deletes, ())
         await ask.call.registry.write(step, actor=ask.call.actor)
 

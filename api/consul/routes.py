@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery.api.consul import agent, catalog, cluster, event, health, kv, query, session, txn
-from discovery.api.consul.frame import Handler, plain
-from discovery.api.route import Endpoint, Over, Route
-from discovery.rights import Right
+from discovery.api.consul import agent, catalog, event, health, kv, prepared_query, session, status, txn
+from discovery.api.consul.protocol.request import Handler, plain
+from discovery.api.request.router import Endpoint, Over, Route
+from discovery.core.acl import Right
 
 BELOW: Final = "/v1/"
 
@@ -26,10 +26,10 @@ def _route(path: str, over: Over = "default", write: Right = "register", **metho
 
 
 ROUTES: Final = (
-    _route("status/leader", "each", GET=cluster.leader),
-    _route("status/peers", "each", GET=cluster.peers),
-    _route("agent/self", "each", GET=cluster.agent_self),
-    _route("agent/members", "each", GET=cluster.members),
+    _route("status/leader", "each", GET=status.leader),
+    _route("status/peers", "each", GET=status.peers),
+    _route("agent/self", "each", GET=status.agent_self),
+    _route("agent/members", "each", GET=status.members),
     _route("agent/services", "each", GET=agent.services),
     _route("agent/service/register", "each", PUT=agent.register_service),
     _route("agent/service/deregister/{id}", "each", PUT=agent.deregister_service),
@@ -66,12 +66,12 @@ ROUTES: Final = (
     _route("txn", "consul keys", PUT=txn.transact),
     _route("event/fire/{name}", PUT=event.fire),
     _route("event/list", GET=event.list_all),
-    _route("query", GET=query.list_all, POST=query.create),
-    _route("query/{id}", GET=query.get, PUT=query.update, DELETE=query.delete),
-    _route("query/{id}/execute", "each", GET=query.execute),
-    _route("query/{id}/explain", GET=query.explain),
-    _route("catalog/datacenters", "each", GET=cluster.datacenters),
-    _route("coordinate/nodes", "each", GET=cluster.coordinate_nodes),
-    _route("coordinate/datacenters", "each", GET=cluster.coordinate_datacenters),
-    _route("acl/{rest*}", "each", "read", GET=cluster.acl, PUT=cluster.acl, POST=cluster.acl, DELETE=cluster.acl),
+    _route("query", GET=prepared_query.list_all, POST=prepared_query.create),
+    _route("query/{id}", GET=prepared_query.get, PUT=prepared_query.update, DELETE=prepared_query.delete),
+    _route("query/{id}/execute", "each", GET=prepared_query.execute),
+    _route("query/{id}/explain", GET=prepared_query.explain),
+    _route("catalog/datacenters", "each", GET=status.datacenters),
+    _route("coordinate/nodes", "each", GET=status.coordinate_nodes),
+    _route("coordinate/datacenters", "each", GET=status.coordinate_datacenters),
+    _route("acl/{rest*}", "each", "read", GET=status.acl, PUT=status.acl, POST=status.acl, DELETE=status.acl),
 )

@@ -10,22 +10,24 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from discovery import levels, limits, topics
-from discovery.api.call import new_lease_id
-from discovery.api.consul import names
-from discovery.api.consul.directory import Directory
-from discovery.api.consul.ending import Ending
-from discovery.api.consul.frame import Ask, duration_ms, fold, refuse, text_of
-from discovery.api.consul.keeper import REPEATS_MAX
-from discovery.api.consul.key_commit import commit_keys
+from discovery import limits
+from discovery.api.consul.backend.catalog_reader import Directory
+from discovery.api.consul.backend.key_commit import commit_keys
+from discovery.api.consul.backend.plan import Plan
+from discovery.api.consul.backend.session_invalidation import Ending
+from discovery.api.consul.backend.txn_executor import REPEATS_MAX
 from discovery.api.consul.kv import fresh
-from discovery.api.consul.plan import Plan
-from discovery.api.consul.records import LOCK_DELAY_MS_MAX, SessionRecord, encode, session_at
+from discovery.api.consul.protocol import names
+from discovery.api.consul.protocol.records import LOCK_DELAY_MS_MAX, SessionRecord, encode, session_at
+from discovery.api.consul.protocol.request import Ask, duration_ms, fold, refuse, text_of
+from discovery.api.request.context import new_lease_id
 from discovery.command import Command
+from discovery.core import feature_levels
 from discovery.errors import DiskFull, NotFound, Overloaded
 from discovery.model import KeyRecord
+from discovery.registry import topics
+from discovery.registry.topics import Topic
 from discovery.store import Store
-from discovery.topics import Topic
 
 SERF: Final = "serfHealth"
 LOCK_DELAY_MS_DEFAULT: Final = 15_000
@@ -79,7 +81,7 @@ async def create(ask: Ask) -> web.Response:
 def _lifetime_ms(ask: Ask, ttl_ms: int) -> int:
     """Return how long a session lives without a renewal."""
     lifetime_ms = TTL_MULTIPLIER * ttl_ms
-    if lifetime_ms > limits.LEASE_TTL_MS_MAX and ask.call.registry.status().level < levels.ATOMIC:
+    if lifetime_ms > limits.LEASE_TTL_MS_MAX and ask.call.registry.status().level < feature_levels.ATOMIC:
         return limits.LEASE_TTL_MS_MAX
     return lifetime_ms
 

@@ -11,14 +11,14 @@ import msgspec
 from aiohttp import web
 
 from discovery import limits
-from discovery.api import budget
-from discovery.api.consul import entry, names
-from discovery.api.consul.entry import Entry
-from discovery.api.consul.frame import Ask, decode, folded, refuse, text_of
-from discovery.api.consul.keeper import carry_out
+from discovery.api.consul.backend.txn_executor import carry_out
+from discovery.api.consul.backend.txn_plan import READS, VERBS, Fault, Op, Run, Shown, Verb
 from discovery.api.consul.kv import check_key, check_value, in_order, shown
-from discovery.api.consul.script import READS, VERBS, Fault, Op, Run, Shown, Verb
-from discovery.api.paging import in_slices
+from discovery.api.consul.protocol import kv_entry, names
+from discovery.api.consul.protocol.kv_entry import Entry
+from discovery.api.consul.protocol.request import Ask, decode, folded, refuse, text_of
+from discovery.api.http import read_budget
+from discovery.api.request.pagination import in_slices
 
 _TREES: Final = ("get-tree", "delete-tree")
 _U64: Final = 2**64
@@ -60,9 +60,9 @@ async def _read(ask: Ask, ops: Sequence[Op]) -> web.Response:
             items = singles[position]
         else:
             tree = await in_order(trees[op.key])
-            items = (shown(store, names.kv_name(stored), entry.read(record)) for stored, record in tree)
+            items = (shown(store, names.kv_name(stored), kv_entry.read(record)) for stored, record in tree)
         results += [msgspec.Raw(msgspec.json.encode({"KV": one})) async for one in in_slices(items)]
-        await budget.checkpoint()
+        await read_budget.checkpoint()
     return _answer(ask, results, (), Index=index)
 
 

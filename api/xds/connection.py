@@ -29,8 +29,8 @@ from h2.exceptions import H2Error, ProtocolError
 from h2.settings import SettingCodes, Settings
 
 from discovery import limits
-from discovery.api import budget
-from discovery.api.server import client_of
+from discovery.api.http import read_budget
+from discovery.api.http.server import client_of
 from discovery.api.xds import grpc
 from discovery.api.xds.grpc import Code, Ended
 
@@ -111,7 +111,7 @@ class Exchange:
         for number, piece in enumerate(grpc.pieces([grpc.prefix(size), *parts], PIECE_BYTES), 1):
             rest = memoryview(piece)
             while rest:
-                await budget.checkpoint()
+                await read_budget.checkpoint()
                 room = min(len(rest), self._connection.room(self._id))
                 if room > 0:
                     self._connection.write(self._id, rest[:room])

@@ -15,18 +15,19 @@ from typing import Final, Protocol
 
 from h2.exceptions import H2Error
 
-from discovery import limits, rights
-from discovery.api.accepting import listeners
-from discovery.api.access import Gate, bearer
-from discovery.api.call import refusal
+from discovery import limits
+from discovery.api.auth import Gate, bearer
+from discovery.api.http.accepting import listeners
+from discovery.api.request.context import refusal
 from discovery.api.xds import grpc
-from discovery.api.xds.book import Book, Node
 from discovery.api.xds.connection import Connection, Exchange
 from discovery.api.xds.grpc import Code, Ended
 from discovery.api.xds.messages import CLUSTER, ENDPOINTS
+from discovery.api.xds.resource_cache import Book, Node
 from discovery.api.xds.stream import Stream
+from discovery.core import acl
+from discovery.core.acl import Access
 from discovery.errors import Forbidden, Overloaded, RegistryError, Unauthorized
-from discovery.rights import Access
 
 log: Final = logging.getLogger(__name__)
 logging.getLogger("hpack").setLevel(logging.INFO)  # below it says several lines about each header
@@ -182,7 +183,7 @@ class Server:
     async def access(self, call: Exchange) -> Access:
         """What the client may read. Raises Unauthorized, Forbidden."""
         if self._gate is None:
-            return rights.FULL
+            return acl.FULL
         access = await self._gate.access(bearer(call.headers.get("authorization", "")))
         if not access.somewhere("read"):
             raise refusal(access, "read", "anything")

@@ -11,13 +11,13 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from discovery import limits
-from discovery.api.codec import shown
+from discovery.api.schema.codec import shown
 from discovery.api.xds import messages
 from discovery.api.xds.grpc import Code, Ended
 from discovery.api.xds.messages import CLUSTER, ENDPOINTS, Request
 from discovery.api.xds.protobuf import Malformed
 from discovery.api.xds.subscription import Clusters, Endpoints, Subscription
-from discovery.rights import Access
+from discovery.core.acl import Access
 
 if TYPE_CHECKING:
     from discovery.api.xds.connection import Exchange

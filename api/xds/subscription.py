@@ -14,13 +14,13 @@ from typing import Final, Protocol
 import msgspec
 
 from discovery import limits
-from discovery.api.assignment import Wanted
-from discovery.api.codec import shown
-from discovery.api.paging import in_slices
+from discovery.api.handlers.envoy_endpoints import Wanted
+from discovery.api.request.pagination import in_slices
+from discovery.api.schema.codec import shown
 from discovery.api.xds import messages
-from discovery.api.xds.book import Book, Resource, cluster
+from discovery.api.xds.resource_cache import Book, Resource, cluster
+from discovery.core.acl import Access, What
 from discovery.errors import InvalidInput, Overloaded
-from discovery.rights import Access, What
 
 log: Final = logging.getLogger(__name__)
 
@@ -172,7 +172,7 @@ class Clusters:
     """Clusters of all services that the client may read, or of those of them that are named.
 
     Args:
-        source: see :func:`discovery.api.xds.book.cluster`.
+        source: see :func:`discovery.api.xds.resource_cache.cluster`.
     """
 
     def __init__(self, book: Book, stream: Waker, access: Access, source: str) -> None:

@@ -80,7 +80,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} has not taken a write for {{ $value }} s"
           action: Look at the disk (dmesg); the node goes on when it answers.
-          page: docs/storage.md#a-disk-that-hangs
+          page: docs/internals/storage.md#a-disk-that-hangs
 
       - alert: DiscoveryDiskSlow
         expr: rate(discovery_disk_sync_seconds_total[5m]) / rate(discovery_disk_syncs_total[5m]) > 0.1
@@ -127,7 +127,7 @@ groups:
         annotations:
           summary: "The cluster uses {{ $value | humanizePercentage }} of its {{ $labels.resource }} quota"
           action: Remove data that is no longer needed. At the limit, writes that need more capacity fail.
-          page: docs/quotas.md#monitoring
+          page: docs/reference/quotas.md#monitoring
 
       - alert: DiscoveryTokenQuotaNearlyFull
         expr: max by (job, resource) (discovery_quota_token_usage_ratio) >= 0.8
@@ -136,7 +136,7 @@ groups:
         annotations:
           summary: "A token uses {{ $value | humanizePercentage }} of its share of {{ $labels.resource }}"
           action: Run `discovery status` as an operator to see which token. Remove its data, or give its clients separate tokens.
-          page: docs/quotas.md#monitoring
+          page: docs/reference/quotas.md#monitoring
 
       # Registrations
 
@@ -157,7 +157,7 @@ groups:
         annotations:
           summary: "{{ $value }} leases of {{ $labels.job }} have expired and are held back by min_healthy"
           action: discovery services says whose. See whether they are dead, before brake_timeout ends.
-          page: docs/api.md
+          page: docs/reference/api.md
 
       # DNS
 
@@ -170,7 +170,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} answers {{ $value | humanizePercentage }} of all questions with SERVFAIL"
           action: It has no state yet, or the servers for names outside the zone do not answer.
-          page: docs/dns-forwarding.md
+          page: docs/guides/dns-forwarding.md
 
       - alert: DiscoveryUpstreamAway
         expr: min by (job, instance, upstream) (discovery_dns_upstream_up) == 0
@@ -179,7 +179,7 @@ groups:
         annotations:
           summary: "{{ $labels.upstream }}, which {{ $labels.instance }} asks for names outside the zone, is silent"
           action: Look at that server, or take it out of dns.forward.
-          page: docs/dns-forwarding.md
+          page: docs/guides/dns-forwarding.md
 
       - alert: DiscoveryDnsDefect
         expr: sum by (job, instance) (increase(discovery_dns_errors_total[15m])) > 0

@@ -25,7 +25,7 @@ from h2.events import (
 from h2.exceptions import ProtocolError
 
 from discovery import limits
-from discovery.config_rules import join_address
+from discovery.config.validation import join_address
 
 _SLICE: Final = 256  # bytes taken at once: many small frames are noticed before all are worked on, 0.05 ms each
 _PREFIX: Final = struct.Struct("!BI")  # whether compressed, length: before each message of gRPC

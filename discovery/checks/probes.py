@@ -15,7 +15,7 @@ import re
 from typing import Final, cast
 
 from discovery import __version__, limits
-from discovery.config_rules import join_address
+from discovery.config.validation import join_address
 from discovery.model import Check
 
 REFUSED: Final = "connection refused"

@@ -13,19 +13,19 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Protocol
 
 from discovery import limits
-from discovery.checks import living
-from discovery.checks.allowed import Allowed
-from discovery.checks.living import Living
+from discovery.checks import live_nodes
+from discovery.checks.allowlist import Allowed
+from discovery.checks.live_nodes import Living
 from discovery.checks.probes import Prober
-from discovery.checks.rota import Probe, Rota
+from discovery.checks.scheduler import Probe, Rota
 from discovery.command import Command, Judge, TxnDone, Written
-from discovery.consensus import Tasks
 from discovery.errors import RegistryError
-from discovery.feed import Sample
-from discovery.heartbeats import Heartbeats
+from discovery.feed.frames import Sample
+from discovery.lease.heartbeats import Heartbeats
+from discovery.lease.leadership import Tasks
 from discovery.model import CHECK_TYPES, Group, InstanceRecord
+from discovery.registry.waiters import Waiting
 from discovery.store import Store
-from discovery.waiting import Waiting
 
 log: Final = logging.getLogger(__name__)
 
@@ -44,8 +44,8 @@ BREATH_S: Final = 0.02
 """Between two looks at what is due: a few tries begin together, which costs less than one by one."""
 
 
-class Registry(living.Registry, Protocol):
-    """What the runner asks of ``discovery.registry.Registry``."""
+class Registry(live_nodes.Registry, Protocol):
+    """What the runner asks of ``discovery.registry.service.Registry``."""
 
     store: Store
     waiting: Waiting

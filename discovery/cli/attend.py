@@ -1,6 +1,6 @@
 """``discovery attend``: keeps the containers registered that hooks and the network plugin told of, one process a host.
 
-Hooks and plugins end at once and cannot send heartbeats. So they leave a record (:mod:`discovery.containers.records`)
+Hooks and plugins end at once and cannot send heartbeats. So they leave a record (:mod:`discovery.containers.hooks.records`)
 and this process, which they start when it does not run, registers it, renews its lease, and deregisters it at the
 moment when the container's process dies (a pidfd says so) or when it is told. It may be killed and started again at
 any time: records and leases are in files. While it stays dead, leases run out.
@@ -27,11 +27,12 @@ from typing import Any, Final
 
 import click
 
-from discovery import limits, process
+from discovery import limits
 from discovery.cli import oci_hook
-from discovery.cli.attended import AFTER_ERROR_S, FOREVER_S, Attended, Clients
-from discovery.containers import life, pids
-from discovery.containers.records import POKE_BYTES_MAX, BadRecord, Folder, Record
+from discovery.containers.hooks.records import POKE_BYTES_MAX, BadRecord, Folder, Record
+from discovery.containers.hooks.tracked_container import AFTER_ERROR_S, FOREVER_S, Attended, Clients
+from discovery.containers.linux import liveness, pidfd
+from discovery.system import process
 
 LOOK_S: Final = 1.0  # between looks for processes in network namespaces that have none yet
 LOOK_AT_ALL_S: Final = 5.0  # between looks at all records, for pokes that did not arrive
@@ -193,7 +194,7 @@ class Attendant:
         self._attended[key] = one
         if record.pid:
             self._watch(one, record.pid, record.began)
-        elif record.netns and life.network(record.netns) != tuple(record.space):
+        elif record.netns and liveness.network(record.netns) != tuple(record.space):
             self._finish(one)
         if not one.away:
             self._crew(one).beats.add(one)
@@ -212,7 +213,7 @@ class Attendant:
 
     def _watch(self, one: Attended, pid: int, began: int | None) -> None:
         try:
-            fd = life.watch(pid, began)
+            fd = liveness.watch(pid, began)
         except OSError as problem:  # no descriptor is left, say: that is no death, and the next look may have one
             if one.watchable:
                 one.say(f"its death would not be seen, it cannot be watched yet: {problem.strerror}")
@@ -233,13 +234,13 @@ class Attendant:
 
     def _died(self, one: Attended) -> None:
         """Its process is gone. Of a network namespace, another one may be there or may come."""
-        code = pids.exit_code(self._watched.get(one.key, -1))
+        code = pidfd.exit_code(self._watched.get(one.key, -1))
         one.cause = ("container_died", "its process died" if code is None else f"its process ended with {code}")
         self._unwatch(one.key)
         if one.record.pid:
             return self._finish(one)
         space = (one.record.space[0], one.record.space[1])
-        pid = life.inhabitants({space}).get(space)
+        pid = liveness.inhabitants({space}).get(space)
         if pid is not None:
             return self._watch(one, pid, None)
         one.say("no process is left in its network namespace")
@@ -259,15 +260,15 @@ class Attendant:
 
     def _look_for_processes(self) -> None:
         """Find the processes of those that have none yet, and those whose network namespace is gone."""
-        waiting: dict[life.Space, list[Attended]] = {}
+        waiting: dict[liveness.Space, list[Attended]] = {}
         for one in self._unwatched():
             if one.record.pid:  # it could not be watched so far
                 self._watch(one, one.record.pid, one.record.began)
-            elif life.network(one.record.netns) != (space := (one.record.space[0], one.record.space[1])):
+            elif liveness.network(one.record.netns) != (space := (one.record.space[0], one.record.space[1])):
                 self._finish(one)
             else:
                 waiting.setdefault(space, []).append(one)
-        for space, pid in (life.inhabitants(set(waiting)) if waiting else {}).items():
+        for space, pid in (liveness.inhabitants(set(waiting)) if waiting else {}).items():
             for one in waiting[space]:
                 self._watch(one, pid, None)
                 if one.away and one.key in self._watched:

@@ -14,10 +14,11 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from discovery import limits
-from discovery.containers import cni, life
-from discovery.containers.cni import CniError
-from discovery.containers.records import BadRecord, Folder, Record, key_of
-from discovery.containers.tell import part, tell
+from discovery.containers.hooks import cni_config
+from discovery.containers.hooks.cni_config import CniError
+from discovery.containers.hooks.notify import part, tell
+from discovery.containers.hooks.records import BadRecord, Folder, Record, key_of
+from discovery.containers.linux import liveness
 
 POLL_S: Final = 0.005
 DEL_WAIT_S: Final = 1.0
@@ -40,17 +41,17 @@ class Call(NamedTuple):
 
 def add(call: Call) -> Any:
     """Returns the result to print. Raises :class:`CniError`, :class:`OSError`."""
-    network, previous = cni.network(call.config), _previous(call)
-    labels = cni.instance_labels(call.config, call.args)
-    told = cni.addresses(previous)
+    network, previous = cni_config.network(call.config), _previous(call)
+    labels = cni_config.instance_labels(call.config, call.args)
+    told = cni_config.addresses(previous)
     if "discovery.service" not in labels:
         return previous
     if not told:
         _say(f"{call.container}: the plugins before gave it no address; not registered")
         return previous
-    space = life.network(call.netns)
+    space = liveness.network(call.netns)
     if space is None:
-        raise CniError(cni.ENVIRONMENT, f"CNI_NETNS {call.netns!r} is no network namespace")
+        raise CniError(cni_config.ENVIRONMENT, f"CNI_NETNS {call.netns!r} is no network namespace")
     name = call.args.get("K8S_POD_NAME") or call.container
     record = Record(name, labels, network.servers, network.token_file, addresses=tuple(told), began=time.time_ns(),
                     netns=call.netns, space=space)  # fmt: skip
@@ -64,7 +65,7 @@ def add(call: Call) -> Any:
         return previous
     if not _wait(lambda: bool(folder.leases(call.key, began)), network.wait_s) and network.required:
         part(folder, call.key)
-        raise CniError(cni.LATER, f"not registered within {network.wait_s:g} s", folder.said(call.key))
+        raise CniError(cni_config.LATER, f"not registered within {network.wait_s:g} s", folder.said(call.key))
     return previous
 
 
@@ -92,16 +93,16 @@ def check(call: Call) -> None:
 
     A registry that is away is no fault of the container's network: that is said on stderr only.
     """
-    network, previous = cni.network(call.config), _previous(call)
-    told = cni.addresses(previous)
-    if "discovery.service" not in cni.instance_labels(call.config, call.args) or not told:
+    network, previous = cni_config.network(call.config), _previous(call)
+    told = cni_config.addresses(previous)
+    if "discovery.service" not in cni_config.instance_labels(call.config, call.args) or not told:
         return
     folder = Folder(network.directory)
     record = folder.read(call.key)
     if record is None or folder.parted(call.key):
-        raise CniError(cni.OURS, "not attended to: no ADD has told of it", folder.said(call.key))
+        raise CniError(cni_config.OURS, "not attended to: no ADD has told of it", folder.said(call.key))
     if list(record.addresses) != told:
-        raise CniError(cni.OURS, f"registered as {', '.join(record.addresses)}, but it has {', '.join(told)}")
+        raise CniError(cni_config.OURS, f"registered as {', '.join(record.addresses)}, but it has {', '.join(told)}")
     if not folder.poke(call.key):
         tell(folder, call.key, record)
     if not folder.leases(call.key, record.began):
@@ -110,7 +111,9 @@ def check(call: Call) -> None:
 
 def _previous(call: Call) -> Any:
     if not isinstance(call.config.get("prevResult"), dict):
-        raise CniError(cni.INVALID, "prevResult is missing: discovery-cni must stand behind another plugin in a list")
+        raise CniError(
+            cni_config.INVALID, "prevResult is missing: discovery-cni must stand behind another plugin in a list"
+        )
     return call.config["prevResult"]
 
 
@@ -132,41 +135,41 @@ def _say(text: str) -> None:
 
 def _call(environment: Mapping[str, str], config: Any) -> Call:
     if not isinstance(config, dict):
-        raise CniError(cni.UNDECODABLE, "the network configuration is no JSON object")
+        raise CniError(cni_config.UNDECODABLE, "the network configuration is no JSON object")
     missing = [name for name in ("CNI_CONTAINERID", "CNI_IFNAME") if not environment.get(name)]
     if missing:
-        raise CniError(cni.ENVIRONMENT, f"{', '.join(missing)} must be set")
+        raise CniError(cni_config.ENVIRONMENT, f"{', '.join(missing)} must be set")
     return Call(
         config,
         environment["CNI_CONTAINERID"],
         environment.get("CNI_NETNS", ""),
         environment["CNI_IFNAME"],
-        cni.arguments(environment.get("CNI_ARGS", "")),
+        cni_config.arguments(environment.get("CNI_ARGS", "")),
     )
 
 
 def _decoded(data: bytes) -> Any:
     if len(data) > limits.CONTAINER_STATE_BYTES_MAX:
-        raise CniError(cni.UNDECODABLE, "the network configuration is too large")
+        raise CniError(cni_config.UNDECODABLE, "the network configuration is too large")
     try:
         return json.loads(data)
     except ValueError as problem:
-        raise CniError(cni.UNDECODABLE, f"the network configuration is no JSON: {problem}") from problem
+        raise CniError(cni_config.UNDECODABLE, f"the network configuration is no JSON: {problem}") from problem
 
 
 def answer(command: str, environment: Mapping[str, str], data: bytes) -> tuple[int, Any]:
     """The exit code and what to print, ``None`` for nothing (CNI specification, sections 2 and 5)."""
-    version = cni.VERSIONS[-1]
+    version = cni_config.VERSIONS[-1]
     try:
         if command == "VERSION":
-            return 0, {"cniVersion": version, "supportedVersions": list(cni.VERSIONS)}
+            return 0, {"cniVersion": version, "supportedVersions": list(cni_config.VERSIONS)}
         if command == "DEL":
             return _deleted(environment, data)
         if command not in ("ADD", "CHECK"):
-            raise CniError(cni.ENVIRONMENT, f"CNI_COMMAND {command!r} is none of ADD, DEL, CHECK, VERSION")
+            raise CniError(cni_config.ENVIRONMENT, f"CNI_COMMAND {command!r} is none of ADD, DEL, CHECK, VERSION")
         config = _decoded(data)
         call = _call(environment, config)
-        version = cni.check_version(config)
+        version = cni_config.check_version(config)
         if command == "ADD":
             return 0, add(call)
         check(call)
@@ -174,7 +177,7 @@ def answer(command: str, environment: Mapping[str, str], data: bytes) -> tuple[i
     except CniError as problem:
         return 1, problem.result(version)
     except (OSError, ValueError) as problem:
-        return 1, CniError(cni.OURS, f"{type(problem).__name__}: {problem}").result(version)
+        return 1, CniError(cni_config.OURS, f"{type(problem).__name__}: {problem}").result(version)
 
 
 def _deleted(environment: Mapping[str, str], data: bytes) -> tuple[int, None]:

@@ -37,7 +37,7 @@ Usage: discovery oci-hook [--server URL]... [--token-file FILE] [--dir DIR]
   It never fails and ends within a second: a container must start also when the
   registry is away. `discovery attend` does the rest, and is started if need be.
   What became of a container: DIR/oci-ID.said and the system's log.
-  Annotations and hook files: docs/hooks.md
+  Annotations and hook files: docs/guides/hooks.md
 """
 
 
@@ -88,9 +88,9 @@ def handle(state: Any, options: Options) -> str:
         OSError: the record cannot be written.
         ValueError, TypeError, KeyError: it is no state.
     """
-    from discovery.containers import life
-    from discovery.containers.records import Folder, Record, key_of
-    from discovery.containers.tell import part, tell
+    from discovery.containers.hooks.notify import part, tell
+    from discovery.containers.hooks.records import Folder, Record, key_of
+    from discovery.containers.linux import liveness
 
     id, status, annotations = str(state["id"]), state["status"], state.get("annotations") or {}
     key = key_of("oci", id)
@@ -102,7 +102,7 @@ def handle(state: Any, options: Options) -> str:
     if status not in ("created", "running") or not pid:
         return f"{id} is {status}: nothing to do before it runs"
     labels = {str(name): str(value) for name, value in annotations.items() if name.startswith(PREFIX)}
-    began = life.began(pid) or 0
+    began = liveness.began(pid) or 0
     instance = id[:12] if len(id) == 64 else id  # as engines show their long ids
     tell(Folder(options.directory), key, Record(_instance(instance), labels, options.servers, options.token_file,
                                                 pid=pid, began=began))  # fmt: skip

@@ -1,7 +1,7 @@
 """The group of all commands.
 
 Exit codes: 0 fine, 1 failed, 2 usage or configuration. Commands are told apart from mistakes by click, which exits
-with 2; what a server refuses is shown by :mod:`discovery.cli.output` and exits with 1.
+with 2; what a server refuses is shown by :mod:`discovery.cli.common.output` and exits with 1.
 """
 
 from __future__ import annotations
@@ -9,29 +9,10 @@ from __future__ import annotations
 import click
 
 from discovery import __version__
-from discovery.cli import (
-    agent,
-    attend,
-    catalogue,
-    certs,
-    check_config,
-    cluster,
-    drill,
-    edge,
-    health,
-    instance,
-    kv,
-    recover,
-    run,
-    serve,
-    shell,
-    snapshot,
-    status,
-    sync,
-    tokens,
-    upgrade,
-    watch,
-)
+from discovery.cli import attend
+from discovery.cli.admin import certs, cluster, completion, drill, recover, snapshot, status, tokens
+from discovery.cli.daemon import agent, check_config, edge, health, serve, sync, upgrade
+from discovery.cli.services import catalog, instance, kv, run, watch
 
 EPILOG = """\b
 Try it:
@@ -61,10 +42,10 @@ for command in (
     instance.register,
     instance.deregister,
     instance.heartbeat,
-    catalogue.services,
-    catalogue.instances,
-    catalogue.resolve,
-    catalogue.events,
+    catalog.services,
+    catalog.instances,
+    catalog.resolve,
+    catalog.events,
     watch.watch,
     kv.kv,
     cluster.members,
@@ -80,7 +61,7 @@ for command in (
     attend.attend,
     attend.hook,
     sync.sync,
-    shell.completion,
-    shell.manual,
+    completion.completion,
+    completion.manual,
 ):
     group.add_command(command)

@@ -7,12 +7,12 @@ import sys
 
 import msgspec
 
-from discovery import log
-from discovery.containers.agent import run
-from discovery.containers.settings import Settings
+from discovery.containers.agent.main import run
+from discovery.containers.model.settings import Settings
+from discovery.system import log
 
 parser = argparse.ArgumentParser(prog="discovery.containers", description="The agent of a node.")
-parser.add_argument("--settings", required=True, help="JSON, see discovery/containers/settings.py")
+parser.add_argument("--settings", required=True, help="JSON, see discovery/containers/model/settings.py")
 settings = msgspec.json.decode(parser.parse_args().settings, type=Settings)
 log.setup(settings.log_format, settings.log_level, process="agent")
 sys.exit(run(settings))

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterable
 from typing import Final
 
-from discovery.drill.target import PAGE, Denied, Target, Unfit
+from discovery.drill.cluster import PAGE, Denied, Target, Unfit
 from discovery.model import DEFAULTS_SERVICE
 
 PREFIX: Final = "dead-"  # of the services whose instances stop heartbeating

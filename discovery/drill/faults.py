@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import aiohttp
 
-from discovery.drill.load import running
-from discovery.drill.target import LOOK, POLL_S, Target
+from discovery.drill.cluster import LOOK, POLL_S, Target
+from discovery.drill.workload import running
 
 SILENCE_MS: Final = 1000  # after this long without a response, a node counts as unreachable
 _PROBE_TIMEOUT: Final = aiohttp.ClientTimeout(total=SILENCE_MS / 1000)

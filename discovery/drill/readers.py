@@ -17,9 +17,9 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from discovery.drill.load import running, session
-from discovery.drill.record import ReadCounts
-from discovery.process import raise_file_limit
+from discovery.drill.report.observations import ReadCounts
+from discovery.drill.workload import running, session
+from discovery.system.process import raise_file_limit
 
 READ_TIMEOUT: Final = aiohttp.ClientTimeout(total=30.0)
 RETRY_S: Final = 0.1

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from discovery.drill.stage import Play, Stage
+from discovery.drill.context import Play, Stage
 from discovery.drill.storm import LargeService
 
 FEW: Final = 5

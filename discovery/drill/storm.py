@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator
 from ipaddress import IPv4Address
 from typing import Final
 
-from discovery.drill.load import running
+from discovery.drill.cluster import READ, Target, Unfit
 from discovery.drill.readers import reading
-from discovery.drill.record import ReadCounts
-from discovery.drill.target import READ, Target, Unfit
+from discovery.drill.report.observations import ReadCounts
+from discovery.drill.workload import running
 
 NAMESPACE: Final = "default"  # the only one that the Consul API shows
 FIRST_ADDRESS: Final = IPv4Address("198.18.0.1")  # reserved for benchmarks, RFC 2544

@@ -21,7 +21,8 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from discovery import limits, model, validate
+from discovery import limits, model
+from discovery.core import validation
 from discovery.kubernetes.objects import Endpoint, EndpointPort, EndpointSlice, Ingress, Service
 
 Answer = Literal["endpoints", "cluster-ip", "load-balancer"]
@@ -147,7 +148,7 @@ def _body(cluster: str, endpoint: Endpoint, ports: Sequence[EndpointPort], oddit
         "kubernetes-zone": endpoint.zone or "",
     }
     return {
-        "addresses": [validate.canonical_address(endpoint.addresses[0])],
+        "addresses": [validation.canonical_address(endpoint.addresses[0])],
         "ports": _ports(((port.name, port.port, port.protocol) for port in ports), oddities),
         "status": status(endpoint),
         "meta": {key: value for key, value in told.items() if value},

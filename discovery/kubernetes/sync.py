@@ -19,8 +19,8 @@ from typing import Any, Final, Protocol
 from urllib.parse import quote, urlencode
 
 from discovery import limits
+from discovery.kubernetes.cache import Key, Store
 from discovery.kubernetes.convert import CLUSTER, Answer, Body, Wanted, held, wanted
-from discovery.kubernetes.store import Key, Store
 
 LEASES: Final = 16  # a lease holds limits.LEASE_ATTACHMENTS_MAX instances
 RENEWALS_PER_TTL: Final = 3

@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from discovery.raft.raft import Raft, RaftConfig
+    from discovery.raft.node import Raft, RaftConfig
 
 __all__ = ["Raft", "RaftConfig"]
 
@@ -27,7 +27,7 @@ sys.modules.setdefault("pysyncobj.win_inet_pton", ModuleType("pysyncobj.win_inet
 def __getattr__(name: str) -> Any:
     """Import the facade only when it is asked for: simulator and pure rooms need neither asyncio nor sockets."""
     if name in __all__:
-        from discovery.raft import raft
+        from discovery.raft import node
 
-        return getattr(raft, name)
+        return getattr(node, name)
     raise AttributeError(name)

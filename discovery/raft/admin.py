@@ -14,12 +14,13 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from discovery import levels, limits
+from discovery import limits
+from discovery.core import feature_levels
 from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, OutcomeUnknown, Unavailable
-from discovery.raft.addresses import same_address
-from discovery.raft.configuration import Add, Change, Remove, Update, decode_change
-from discovery.raft.founding import MEMBERS_BYTES_MAX, members_bytes
-from discovery.raft.types import RaftStatus
+from discovery.raft.protocol.addresses import same_address
+from discovery.raft.protocol.bootstrap import MEMBERS_BYTES_MAX, members_bytes
+from discovery.raft.protocol.configuration import Add, Change, Remove, Update, decode_change
+from discovery.raft.protocol.types import RaftStatus
 
 _CHANGE: Final = "raft.change"
 _LEAD: Final = "raft.lead"
@@ -80,9 +81,9 @@ class Admin:
         """
         await self._raft.read_barrier(timeout_s)
         status = self._raft.status()
-        if status.level < levels.RECOVERY:
+        if status.level < feature_levels.RECOVERY:
             raise Conflict(
-                f"changing an address needs feature level {levels.RECOVERY}, but the cluster is at {status.level}; "
+                f"changing an address needs feature level {feature_levels.RECOVERY}, but the cluster is at {status.level}; "
                 f"upgrade all members first, and give them the new address with --peer until then"
             )
         for other in status.members:

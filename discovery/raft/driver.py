@@ -19,8 +19,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NoReturn, Protocol
 
 from discovery.errors import CorruptData, DiskFull, InvalidInput
-from discovery.raft import codec
-from discovery.raft.types import EngineAPI, Job, Machine, Output, SnapshotStore, run_job
+from discovery.raft.protocol import messages as codec
+from discovery.raft.protocol.types import EngineAPI, Job, Machine, Output, SnapshotStore, run_job
 
 _log: Final = logging.getLogger(__name__)
 _CLOSE_S: Final = 5.0

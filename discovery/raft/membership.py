@@ -11,13 +11,13 @@ from typing import Final
 
 import msgspec
 
-from discovery import levels
+from discovery.core import feature_levels
 from discovery.errors import ConfigError
-from discovery.raft.addresses import is_mismatch, same_address
-from discovery.raft.configuration import Configuration
-from discovery.raft.founding import REJOIN, Announced, adopt, found, is_foreign, judge
-from discovery.raft.hello import Refused, decode_announced, encode_announced
-from discovery.raft.identity import DataDirectory, Identity, Member, check_level
+from discovery.raft.protocol.addresses import is_mismatch, same_address
+from discovery.raft.protocol.bootstrap import REJOIN, Announced, adopt, found, is_foreign, judge
+from discovery.raft.protocol.configuration import Configuration
+from discovery.raft.storage.data_dir import DataDirectory, Identity, Member, check_level
+from discovery.raft.transport.handshake import Refused, decode_announced, encode_announced
 
 _log: Final = logging.getLogger(__name__)
 _FOREVER: Final = 2**63 - 1  # a log index that no configuration reaches
@@ -48,7 +48,7 @@ class Membership:
         *,
         http: str,
         version: str,
-        level: int = levels.LEVEL,
+        level: int = feature_levels.LEVEL,
     ) -> None:
         check_level(directory.path, identity, level)
         self._directory = directory
@@ -338,7 +338,7 @@ class Membership:
         """
         for peer in self.announced.values():
             if self.identity.cluster in ("", peer.cluster) and peer.zone == self.identity.zone:
-                levels.check(peer.in_force, self.level, f"{peer.node} is a member of a cluster")
+                feature_levels.check(peer.in_force, self.level, f"{peer.node} is a member of a cluster")
 
     def _learn(self, announced: Announced) -> None:
         """A node of this cluster that has applied a later configuration says whom to look for, and whether we count."""

@@ -11,19 +11,19 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from discovery.core.feature_levels import Beyond
 from discovery.errors import CorruptData, DiskFull, NotFound
-from discovery.levels import Beyond
-from discovery.raft import codec
-from discovery.raft.certificate import Keeper
-from discovery.raft.configuration import Configuration
+from discovery.raft.core.engine import Engine
 from discovery.raft.driver import Driver
-from discovery.raft.engine import Engine
-from discovery.raft.founding import Announced, is_foreign
-from discovery.raft.hello import encode_announced
-from discovery.raft.identity import DataDirectory, Identity
 from discovery.raft.membership import Membership
-from discovery.raft.rpc import Rpc
-from discovery.raft.transport import Transport
+from discovery.raft.protocol import messages
+from discovery.raft.protocol.bootstrap import Announced, is_foreign
+from discovery.raft.protocol.configuration import Configuration
+from discovery.raft.storage.data_dir import DataDirectory, Identity
+from discovery.raft.transport.handshake import encode_announced
+from discovery.raft.transport.pool import Transport
+from discovery.raft.transport.rpc import Rpc
+from discovery.security.cert_reloader import Keeper
 
 _log: Final = logging.getLogger(__name__)
 _ANNOUNCE: Final = "raft.announce"
@@ -85,8 +85,8 @@ class Peers:
         if self._storing is not None:
             await self._storing
 
-    def _send(self, peer: str, message: codec.AppRequest | codec.AppResponse) -> bool:
-        return self.transport.send(peer, [codec.frame(codec.encode(message))])
+    def _send(self, peer: str, message: messages.AppRequest | messages.AppResponse) -> bool:
+        return self.transport.send(peer, [messages.frame(messages.encode(message))])
 
     # -- the transport's events ---------------------------------------------------------------------------------------
 
@@ -126,14 +126,14 @@ class Peers:
             self._met.discard(peer)
             self.running[1].disconnected(peer, hint)
 
-    def peer_message(self, peer: str, message: codec.Message) -> None:
+    def peer_message(self, peer: str, message: messages.Message) -> None:
         """A message; only what members say reaches engine and registry."""
-        if isinstance(message, codec.AppRequest) and message.kind == _ANNOUNCE:
+        if isinstance(message, messages.AppRequest) and message.kind == _ANNOUNCE:
             self._members.hear(peer, message.payload)
             self._consider()
         elif peer not in self.counted or self.running is None:
             return
-        elif isinstance(message, codec.AppRequest | codec.AppResponse):
+        elif isinstance(message, messages.AppRequest | messages.AppResponse):
             self.rpc.message(peer, message)
         else:
             self.running[1].receive(peer, message)
@@ -231,4 +231,4 @@ class Peers:
         """Before anything else of Raft is said on the stream: the peer takes it from a member only."""
         if self._members.identity.founded:
             told = encode_announced(self._members.announcement())
-            self._send(peer, codec.AppRequest(0, _ANNOUNCE, told))
+            self._send(peer, messages.AppRequest(0, _ANNOUNCE, told))

@@ -18,18 +18,18 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import levels
+from discovery.core import feature_levels
 from discovery.errors import ConfigError, CorruptData
-from discovery.raft import packing
-from discovery.raft.configuration import FORMER_MAX, Configuration, Electorate, Former, Member, split
-from discovery.raft.disk import RealDisk
-from discovery.raft.identity import IDENTITY_FILE, DataDirectory, check_level
-from discovery.raft.install import reconcile
-from discovery.raft.snapshots import SnapshotStore
-from discovery.raft.types import SaveSnapshot, save_snapshot
-from discovery.raft.wal import Wal
+from discovery.raft.core.install_snapshot import reconcile
+from discovery.raft.protocol import entries
+from discovery.raft.protocol.configuration import FORMER_MAX, Configuration, Electorate, Former, Member, split
+from discovery.raft.protocol.types import SaveSnapshot, save_snapshot
+from discovery.raft.storage.data_dir import IDENTITY_FILE, DataDirectory, check_level
+from discovery.raft.storage.disk import RealDisk
+from discovery.raft.storage.snapshots import SnapshotStore
+from discovery.raft.storage.wal import Wal
 from discovery.store.recovery import with_new_history
-from discovery.store.state import Store
+from discovery.store.store import Store
 
 _SUPERSEDED_MAX: Final = 4  # cluster ids in an announcement, which must fit in a handshake
 _NO_STATE: Final = "holds no cluster state; recover another node, or restore a backup (docs/recovery.md)"
@@ -47,7 +47,7 @@ class Survivor:
     def __init__(self, directory: DataDirectory, disk: RealDisk) -> None:
         self._directory, self._disk = directory, disk
         self.identity = directory.stored_identity()
-        check_level(directory.path, self.identity, levels.supported())
+        check_level(directory.path, self.identity, feature_levels.supported())
         self._wal = Wal.open(disk, self.identity.incarnation.encode())
         if self.identity.founded and self._wal.blank:
             raise CorruptData(f"{disk.path}: the log is missing; recover another node, or restore a backup")
@@ -62,12 +62,12 @@ class Survivor:
         reconcile(self._wal, snapshot)
         applied = 0 if snapshot is None else snapshot.index
         base, chunks = (None, None) if snapshot is None else split(snapshot.chunks())
-        electorate = Electorate(seed, levels.supported())
+        electorate = Electorate(seed, feature_levels.supported())
         electorate.rebuild(base, self._wal, applied)
         store = Store() if chunks is None else Store.load(chunks)
         for entry in self._wal[:]:
             if entry[1] > applied:
-                packing.apply_entry(entry, electorate.at(entry[1]).level, store.apply, lambda wire, result: None)
+                entries.apply_entry(entry, electorate.at(entry[1]).level, store.apply, lambda wire, result: None)
         return store, electorate.active if electorate.active.index >= seed.index else seed
 
     @property

@@ -13,9 +13,9 @@ from typing import Final
 
 from discovery import limits
 from discovery.errors import RegistryError
-from discovery.raft.addresses import same_address
 from discovery.raft.admin import Admin, Facade
 from discovery.raft.membership import Membership
+from discovery.raft.protocol.addresses import same_address
 
 _log: Final = logging.getLogger(__name__)
 _CONFIGURED: Final = "raft.configured-address"

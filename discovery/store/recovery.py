@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from discovery.store import restore, staging
-from discovery.store.backup import restored_serial
-from discovery.store.history import ChangeLog, EventLog
-from discovery.store.state import Store
+from discovery.store.apply import restore as staging
+from discovery.store.snapshot import reader
+from discovery.store.snapshot.backup import restored_serial
+from discovery.store.store import Store
+from discovery.store.tables.changelog import ChangeLog, EventLog
 
 
 def with_new_history(store: Store, history: str, now_ms: int) -> Store:
@@ -16,7 +17,7 @@ def with_new_history(store: Store, history: str, now_ms: int) -> Store:
     They may have seen revisions that the survivor never received, so those numbers must not be used again. Unlike a
     restore, this keeps the idempotency table: a retried write that survived is not applied twice.
     """
-    tables = restore.load(store.snapshot().chunks())
+    tables = reader.load(store.snapshot().chunks())
     revision = tables.revision + staging.STEP
     tables.history, tables.revision, tables.base = history, revision, revision
     tables.serial = restored_serial(tables.serial, now_ms) + staging.STEP

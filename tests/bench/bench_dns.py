@@ -26,16 +26,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from discovery import feed
-from discovery.testing import http_load
-from discovery.testing.benches import published, wanted
-from discovery.testing.cluster import Node
-from discovery.testing.dns_load import Generator, latencies, on_cpu_s, pin, quantile, rss_mib, split_s
-from discovery.testing.dns_ours import BARE, Changes, check, ours
-from discovery.testing.dns_parts import parts
-from discovery.testing.dns_peers import PEERS, Server, running
-from discovery.testing.dns_sample import loads, zone_file
-from discovery.testing.report import Range, Report
+from discovery.feed import frames
+from harness.bench import http_load
+from harness.bench.dns_load import Generator, latencies, on_cpu_s, pin, quantile, rss_mib, split_s
+from harness.bench.dns_ours import BARE, Changes, check, ours
+from harness.bench.dns_parts import parts
+from harness.bench.dns_peers import PEERS, Server, running
+from harness.bench.dns_sample import loads, zone_file
+from harness.bench.report import Range, Report
+from harness.bench.runner import published, wanted
+from harness.cluster.nodes import Node
 
 MANY_SERVICES = 20_000  # of 5: 100,000 instances
 ROUND_S, ROUNDS, WARM_S = 0.5, 7, 1.5
@@ -193,7 +193,7 @@ class Bench:
     def _refused(self) -> str:
         """Rate limiting is to count here, not to refuse: what is not answered costs less."""
         self.feed.forget()
-        counts = {sample.name: sample.value for sample in self.feed.take(feed.Stats).samples}
+        counts = {sample.name: sample.value for sample in self.feed.take(frames.Stats).samples}
         refused = counts["dns_rate_dropped_total"] + counts["dns_rate_slipped_total"]
         return f"{refused:.0f} questions were refused" if refused else ""
 

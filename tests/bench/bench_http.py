@@ -28,14 +28,14 @@ from dataclasses import dataclass, field
 
 import uvloop
 
-from discovery.testing.benches import published, wanted
-from discovery.testing.cluster import HOST
-from discovery.testing.dns_load import on_cpu_s, quantile
-from discovery.testing.http_clients import Connection, load
-from discovery.testing.http_crew import Client, Pace, crew, send_all
-from discovery.testing.http_peers import PER_NAMESPACE, PER_SERVICE, Ask, Contender, Ours, etcd, ours
-from discovery.testing.once import Once
-from discovery.testing.report import Range, Report
+from harness.bench.dns_load import on_cpu_s, quantile
+from harness.bench.http_clients import Connection, load
+from harness.bench.http_peers import PER_NAMESPACE, PER_SERVICE, Ask, Contender, Ours, etcd, ours
+from harness.bench.http_pool import Client, Pace, crew, send_all
+from harness.bench.report import Range, Report
+from harness.bench.runner import published, wanted
+from harness.checkers.single_request import Once
+from harness.cluster.nodes import HOST
 
 ROUNDS = 7
 RATE_MAX = 40_000  # requests made ahead for a round of writes

@@ -22,16 +22,16 @@ from pathlib import Path
 import aiohttp
 import uvloop
 
-from discovery.drill.load import session
-from discovery.testing.benches import published, wanted
-from discovery.testing.cluster import Node, eventually
-from discovery.testing.dns_load import on_cpu_s, quantile, rss_mib
-from discovery.testing.edges import Edge
-from discovery.testing.http_clients import Connection
-from discovery.testing.http_crew import crew, send_all
-from discovery.testing.http_peers import Ask
-from discovery.testing.populated import address_of, in_a_process, service_of
-from discovery.testing.report import Report
+from discovery.drill.workload import session
+from harness.bench.dataset import address_of, in_a_process, service_of
+from harness.bench.dns_load import on_cpu_s, quantile, rss_mib
+from harness.bench.http_clients import Connection
+from harness.bench.http_peers import Ask
+from harness.bench.http_pool import crew, send_all
+from harness.bench.report import Report
+from harness.bench.runner import published, wanted
+from harness.cluster.edges import Edge
+from harness.cluster.nodes import Node, eventually
 
 COUNTS = (1_000, 10_000, 100_000, 1_000_000)
 EDGES = (1, 10, 100)

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.agents import Scene
-from discovery.testing.cluster import Cluster, running_cluster
+from harness.cluster.nodes import Cluster, running_cluster
+from harness.containers.agents import Scene
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ import pytest
 from click.testing import CliRunner
 
 from discovery.cli.root import group
-from discovery.testing.cluster import Cluster, Node, eventually, free_port
-from discovery.testing.site import live_site
+from harness.cluster.nodes import Cluster, Node, eventually, free_port
+from harness.cluster.site import live_site
 
 
 @pytest.fixture

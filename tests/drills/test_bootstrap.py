@@ -11,9 +11,10 @@ import pytest
 
 from discovery.command import Found, Meta, Put, Register, encode
 from discovery.model import Instance
-from discovery.store import Store, backup
-from discovery.testing.cluster import Cluster, Node, eventually
-from discovery.testing.site import probing
+from discovery.store import Store
+from discovery.store.snapshot import backup
+from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.site import probing
 
 
 def write_backup(file: Path, keys: int) -> str:

@@ -17,7 +17,7 @@ import pytest
 
 from discovery import limits
 from discovery.checks import runner
-from discovery.testing.cluster import Cluster, Node, eventually, running_cluster
+from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
 
 INSTANCES = 12
 TTL_S = 5

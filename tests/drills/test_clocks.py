@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.clocks import Dial, build
-from discovery.testing.cluster import Cluster, Node, eventually
-from discovery.testing.processes import children
-from discovery.testing.promises import Doomed, Promises
+from harness.checkers.guarantees import Doomed, Promises
+from harness.cluster.clocks import Dial, build
+from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.processes import children
 
 Say = Callable[[str], None]
 Need = Callable[..., str]

@@ -13,12 +13,12 @@ from typing import Any
 
 import pytest
 
-from discovery.drill.record import distribution
-from discovery.testing.agents import Scene, watched
-from discovery.testing.cluster import Cluster, eventually
-from discovery.testing.engine_api import EngineError
-from discovery.testing.engine_base import Container
-from discovery.testing.engines import docker, podman
+from discovery.drill.report.observations import distribution
+from harness.cluster.nodes import Cluster, eventually
+from harness.containers.agents import Scene, watched
+from harness.containers.engine_api import EngineError
+from harness.containers.engine_base import Container
+from harness.containers.engines import docker, podman
 
 Say = Callable[[str], None]
 State = Mapping[str, Any]

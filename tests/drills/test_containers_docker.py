@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.agents import Agent, Scene, watched
-from discovery.testing.cluster import Cluster, Node, eventually
-from discovery.testing.engines import Docker, docker, podman
-from discovery.testing.processes import alive
+from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.processes import alive
+from harness.containers.agents import Agent, Scene, watched
+from harness.containers.engines import Docker, docker, podman
 
 WAITS = "trap 'while test ! -e /tmp/go; do sleep 0.1; done; exit 0' TERM; sleep 1000000 & wait"
 GREEDY = "while test ! -e /tmp/go; do sleep 0.1; done; exec tail /dev/zero"

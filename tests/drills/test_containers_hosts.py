@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from discovery.testing.agents import Scene, watched
-from discovery.testing.busybox import serving
-from discovery.testing.cluster import Cluster, eventually
-from discovery.testing.engines import docker, podman
-from discovery.testing.hosts import Hosts, cluster_on, hosts
+from harness.cluster.hosts import Hosts, cluster_on, hosts
+from harness.cluster.nodes import Cluster, eventually
+from harness.containers.agents import Scene, watched
+from harness.containers.busybox import serving
+from harness.containers.engines import docker, podman
 
 NOBODY: frozenset[str] = frozenset()
 SEARCH = ["default.svc.cluster.local", "svc.cluster.local", "cluster.local"]

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from discovery.testing.agents import Scene, watched
-from discovery.testing.cluster import Cluster
-from discovery.testing.engines import Podman, podman
+from harness.cluster.nodes import Cluster
+from harness.containers.agents import Scene, watched
+from harness.containers.engines import Podman, podman
 
 pytestmark = pytest.mark.timeout(300)
 

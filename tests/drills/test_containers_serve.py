@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import Cluster, Node, eventually
-from discovery.testing.engine_base import Engine
-from discovery.testing.engines import docker
-from discovery.testing.processes import children
+from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.processes import children
+from harness.containers.engine_base import Engine
+from harness.containers.engines import docker
 
 PATIENCE_S = 60.0
 LABELS = {"discovery.port.http": "8080", "discovery.ttl": "60s"}

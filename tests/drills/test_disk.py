@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import Cluster, Node, eventually
-from discovery.testing.processes import traced
+from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.processes import traced
 
 Say = Callable[[str], None]
 Need = Callable[..., None]

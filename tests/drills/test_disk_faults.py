@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import Node, eventually
-from discovery.testing.processes import traced
+from harness.cluster.nodes import Node, eventually
+from harness.cluster.processes import traced
 
 Need = Callable[..., object]
 VALUE = os.urandom(400_000)

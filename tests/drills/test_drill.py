@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from discovery.drill.local import Processes
-from discovery.testing.cluster import Cluster, eventually
-from discovery.testing.promises import left_behind
+from discovery.drill.local_injector import Processes
+from harness.checkers.guarantees import left_behind
+from harness.cluster.nodes import Cluster, eventually
 
 Say = Callable[[str], None]
 DISCOVERY = str(Path(sys.executable).with_name("discovery"))
@@ -40,7 +40,7 @@ class Run:
         procfile, output = folder / "Procfile", folder / "output"
         procfile.write_text("".join(f"{node.id}: {shlex.join(node.command())}\n" for node in self.cluster))
         with output.open("wb") as out:
-            line = [sys.executable, "-P", "-m", "discovery.testing.procfile", str(procfile)]
+            line = [sys.executable, "-P", "-m", "harness.dev.procfile", str(procfile)]
             self.process = subprocess.Popen(line, stdin=subprocess.DEVNULL, stdout=out, stderr=out)
 
     def drill(self, *arguments: str) -> subprocess.Popen[str]:

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from discovery.drill.context import SHORT
 from discovery.drill.plan import ACTS, parse
-from discovery.drill.rehearsal import Order, rehearse
-from discovery.drill.report import Result
-from discovery.drill.stage import SHORT
-from discovery.testing.cluster import Cluster, eventually, running_cluster
+from discovery.drill.report.model import Result
+from discovery.drill.runner import Order, rehearse
+from harness.cluster.nodes import Cluster, eventually, running_cluster
 
 NO_EFFECT = "[commands]\n" + "".join(f'{act} = "true"\n' for act in ACTS)
 

@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from discovery.testing.cluster import Cluster, eventually
-from discovery.testing.hosts import RAFT_PORT, Hosts, cluster_on, hosts
-from discovery.testing.needs import require_root, require_tool
-from discovery.testing.promises import left_behind
+from harness.checkers.guarantees import left_behind
+from harness.cluster.hosts import RAFT_PORT, Hosts, cluster_on, hosts
+from harness.cluster.nodes import Cluster, eventually
+from harness.cluster.requirements import require_root, require_tool
 
 Say = Callable[[str], None]
 CUT = f"""table inet drill {{

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from discovery.drill.context import SHORT
 from discovery.drill.plan import Plan
-from discovery.drill.rehearsal import Order, rehearse
-from discovery.drill.report import Result
-from discovery.drill.stage import SHORT
-from discovery.testing.cluster import Node, eventually, running_cluster
+from discovery.drill.report.model import Result
+from discovery.drill.runner import Order, rehearse
+from harness.cluster.nodes import Node, eventually, running_cluster
 
 SCALE = replace(SHORT, ttl_s=10.0, mass=30, writes_per_second=10.0)
 DRILL_RIGHTS = ["read:system", "register:drill", "register:key:drill/*"]

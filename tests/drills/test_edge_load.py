@@ -1,6 +1,6 @@
 """A hundred edges on one machine: how soon all hear of a change, and what they cost a node while nothing happens.
 
-The goals are 1 s and 1 % of a core for an edge. The edges share a process (:mod:`discovery.testing.edgeload`).
+The goals are 1 s and 1 % of a core for an edge. The edges share a process (:mod:`harness.bench.edge_load`).
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from discovery.testing.cluster import Cluster, Node
-from discovery.testing.usage import cpu_s
+from harness.bench.cpu import cpu_s
+from harness.cluster.nodes import Cluster, Node
 
 COUNT = 100
 CHANGES = 20
@@ -28,7 +28,7 @@ CORE_EACH_MAX = 0.01
 @contextmanager
 def edges(node: Node) -> Iterator[Callable[[str], Any]]:
     """Edges that follow the node; takes a line and gives the answer."""
-    line = [sys.executable, "-m", "discovery.testing.edgeload", node.url, str(COUNT)]
+    line = [sys.executable, "-m", "harness.bench.edge_load", node.url, str(COUNT)]
     with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdin is not None
         assert process.stdout is not None

@@ -11,9 +11,9 @@ from collections.abc import Callable
 import aiohttp
 import pytest
 
-from discovery.drill.load import DnsProbe, Instances, Writers, running, session
-from discovery.drill.record import distribution
-from discovery.testing.cluster import Cluster, Node, eventually
+from discovery.drill.report.observations import distribution
+from discovery.drill.workload import DnsProbe, Instances, Writers, running, session
+from harness.cluster.nodes import Cluster, Node, eventually
 
 Say = Callable[[str], None]
 # Ten times the goals: CI asserts safety, the figures are printed.

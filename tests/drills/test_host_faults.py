@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import Cluster, Node, eventually
-from discovery.testing.processes import alive, children
-from discovery.testing.promises import Promises, until
+from harness.checkers.guarantees import Promises, until
+from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.processes import alive, children
 
 Say = Callable[[str], None]
 Need = Callable[..., object]

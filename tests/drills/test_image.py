@@ -1,6 +1,6 @@
 """The image, built by a real Docker from the Dockerfile as it stands, as the three nodes of compose.yaml.
 
-Nothing is fetched: see :mod:`discovery.testing.image`. What is typed is what docs/deploy/docker.md says to type.
+Nothing is fetched: see :mod:`harness.containers.image`. What is typed is what docs/deploy/docker.md says to type.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from typing import Any
 
 import pytest
 
-from discovery.testing import image
-from discovery.testing.ask import ask
-from discovery.testing.cluster import eventually, request
-from discovery.testing.engine_room import room
-from discovery.testing.engines import Docker, podman, require_docker
-from discovery.testing.hosts import standing_in
-from discovery.testing.needs import require_tool
+from harness.cluster.dns_query import ask
+from harness.cluster.hosts import standing_in
+from harness.cluster.nodes import eventually, request
+from harness.cluster.requirements import require_tool
+from harness.containers import image
+from harness.containers.engines import Docker, podman, require_docker
+from harness.containers.sandbox import room
 
 PAGE = image.ROOT / "docs/deploy/docker.md"
 NODES = ("n1", "n2", "n3")

@@ -13,10 +13,10 @@ from datetime import datetime
 import aiohttp
 import pytest
 
-from discovery.drill.dnsclient import DnsClient, dns_client
-from discovery.drill.load import session
-from discovery.drill.record import distribution
-from discovery.testing.cluster import Cluster, Node, eventually
+from discovery.drill.dns_client import DnsClient, dns_client
+from discovery.drill.report.observations import distribution
+from discovery.drill.workload import session
+from harness.cluster.nodes import Cluster, Node, eventually
 
 Say = Callable[[str], None]
 GOAL_S = 0.25

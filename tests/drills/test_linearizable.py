@@ -15,13 +15,13 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from discovery.testing.calls import INSTANCES
-from discovery.testing.cluster import Cluster, Node, eventually, running_cluster
-from discovery.testing.contenders import Contenders
-from discovery.testing.history import save
-from discovery.testing.hosts import Hosts, cluster_on, hosts
-from discovery.testing.linearize import check
-from discovery.testing.models import Decided, Found, Get, Operation, Put, Refused, Txn, Wrote
+from harness.checkers.history import save
+from harness.checkers.linearizability import check
+from harness.checkers.models import Decided, Found, Get, Operation, Put, Refused, Txn, Wrote
+from harness.checkers.operations import INSTANCES
+from harness.checkers.workload import Contenders
+from harness.cluster.hosts import Hosts, cluster_on, hosts
+from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
 
 Say = Callable[[str], None]
 SECONDS_MAX = 90.0  # for one history; a cluster that serves nobody makes none

@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 
 from discovery.raft.recovery import open_survivor
-from discovery.testing.cluster import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node, eventually
 
 INSTANCE = "namespaces/default/services/db/instances/0?visible=cluster"
 

@@ -12,11 +12,11 @@ from datetime import datetime
 import dnslib
 import pytest
 
-from discovery.drill.doomed import Fleet
-from discovery.drill.load import session
-from discovery.drill.record import distribution
-from discovery.testing.cluster import Cluster, Node
-from discovery.testing.usage import Usage
+from discovery.drill.expiry_workload import Fleet
+from discovery.drill.report.observations import distribution
+from discovery.drill.workload import session
+from harness.bench.cpu import Usage
+from harness.cluster.nodes import Cluster, Node
 
 Say = Callable[[str], None]
 GOALS_S = {300: 0.25, 5_000: 0.3, 20_000: 1.0}

@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from discovery.drill.load import Writers, running, session
-from discovery.testing.cluster import Cluster, Node, eventually
+from discovery.drill.workload import Writers, running, session
+from harness.cluster.nodes import Cluster, Node, eventually
 
 GAP_S_MAX = 10.0  # several times what is seen: CI asserts safety, the figures are printed
 PLANNED_GAP_S_MAX = 5.0  # many times what is promised of a planned end of a leadership

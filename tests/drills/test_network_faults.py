@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from discovery.testing.cluster import Cluster, Node, eventually
-from discovery.testing.hosts import RAFT_PORT, Hosts, cluster_on, hosts
-from discovery.testing.needs import require_root, require_tool
-from discovery.testing.promises import Promises
-from discovery.testing.switch import SwitchedHosts
+from harness.checkers.guarantees import Promises
+from harness.cluster.hosts import RAFT_PORT, Hosts, cluster_on, hosts
+from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.requirements import require_root, require_tool
+from harness.cluster.switch import SwitchedHosts
 
 Say = Callable[[str], None]
 Fault = Callable[[Hosts, int], AbstractContextManager[None]]

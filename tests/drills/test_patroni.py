@@ -18,9 +18,9 @@ from typing import NamedTuple
 
 import pytest
 
-from discovery.testing.cluster import Cluster, Node, eventually
-from discovery.testing.hosts import NETWORK, Hosts, cluster_on, hosts
-from discovery.testing.needs import require_client, require_package, require_root, require_tool
+from harness.cluster.hosts import NETWORK, Hosts, cluster_on, hosts
+from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.requirements import require_client, require_package, require_root, require_tool
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.drill.load import Writers, running, session
-from discovery.testing.cluster import Cluster
+from discovery.drill.workload import Writers, running, session
+from harness.cluster.nodes import Cluster
 
 Say = Callable[[str], None]
 

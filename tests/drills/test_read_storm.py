@@ -26,11 +26,11 @@ from h2.settings import SettingCodes
 from discovery.api.xds import grpc, protobuf
 from discovery.api.xds.messages import ENDPOINTS
 from discovery.api.xds.server import AGGREGATED
-from discovery.drill.load import running
 from discovery.drill.readers import reading
-from discovery.drill.record import ReadCounts
-from discovery.process import raise_file_limit
-from discovery.testing.cluster import Cluster, Node, eventually, free_port
+from discovery.drill.report.observations import ReadCounts
+from discovery.drill.workload import running
+from discovery.system.process import raise_file_limit
+from harness.cluster.nodes import Cluster, Node, eventually, free_port
 
 pytestmark = pytest.mark.long
 

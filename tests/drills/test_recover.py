@@ -13,9 +13,9 @@ import pytest
 from click.testing import CliRunner
 
 from discovery.cli.root import group
-from discovery.testing.cluster import Cluster, Node, eventually
-from discovery.testing.edges import running_edge
-from discovery.testing.site import probing
+from harness.cluster.edges import running_edge
+from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.site import probing
 
 COMMAND = [sys.executable, "-P", "-m", "discovery"]
 OLD_DATA = Path(__file__).parents[1] / "data/before-members"

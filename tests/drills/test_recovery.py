@@ -18,9 +18,9 @@ from urllib.request import urlopen
 
 import pytest
 
-from discovery.testing import certificates
-from discovery.testing.cluster import Cluster, Node, eventually, running_cluster
-from discovery.testing.site import CLIENT_PATH, live_site
+from harness.cluster import certificates
+from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
+from harness.cluster.site import CLIENT_PATH, live_site
 
 STEP = 2**30
 KEYS = 40

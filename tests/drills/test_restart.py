@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import Node, eventually
-from discovery.testing.populated import address_of, populate, service_of
-from discovery.testing.usage import whole_node_s
+from harness.bench.cpu import whole_node_s
+from harness.bench.dataset import address_of, populate, service_of
+from harness.cluster.nodes import Node, eventually
 
 Say = Callable[[str], None]
 GOAL_S = 3.0

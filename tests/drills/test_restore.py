@@ -7,7 +7,7 @@ import http.client
 import socket
 from pathlib import Path
 
-from discovery.testing.cluster import HOST, Cluster, Node, eventually, running_cluster
+from harness.cluster.nodes import HOST, Cluster, Node, eventually, running_cluster
 
 VALUE = bytes(range(256)) * 400
 KEYS = 40

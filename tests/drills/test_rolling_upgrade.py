@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.levels import BASE, LEVEL, MEMBERS, NETWORKS
-from discovery.testing.cluster import Answer, Cluster, Node, eventually
+from discovery.core.feature_levels import BASE, LEVEL, MEMBERS, NETWORKS
+from harness.cluster.nodes import Answer, Cluster, Node, eventually
 
 OLDER = ("env", f"DISCOVERY_TESTING_LEVEL={BASE}")
 N4 = {"id": "n4", "raft": "127.0.0.1:1", "http": "http://127.0.0.1:1"}

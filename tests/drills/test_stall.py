@@ -9,11 +9,11 @@ from collections.abc import Callable
 import aiohttp
 import pytest
 
-from discovery.drill.doomed import Fleet
-from discovery.drill.load import session
-from discovery.drill.record import distribution
-from discovery.testing.cluster import Cluster
-from discovery.testing.usage import Usage
+from discovery.drill.expiry_workload import Fleet
+from discovery.drill.report.observations import distribution
+from discovery.drill.workload import session
+from harness.bench.cpu import Usage
+from harness.cluster.nodes import Cluster
 
 Say = Callable[[str], None]
 COUNT, BATCH = 100_000, 100

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from discovery.model import lease_text
-from discovery.testing import populated
-from discovery.testing.cluster import Cluster, Node, eventually
+from harness.bench import dataset
+from harness.cluster.nodes import Cluster, Node, eventually
 
 TTL_S = 59  # the longest that is never checkpointed
 
@@ -59,7 +59,7 @@ def test_a_planned_transfer_keeps_the_remaining_ttls(cluster: Cluster, transfer:
 @pytest.mark.timeout(900)
 def test_a_stopping_leader_carries_100_000_leases_over(cluster: Cluster, tmp_path: Path) -> None:
     count, backup, source = 100_000, str(tmp_path / "backup"), Node("source", tmp_path)
-    populated.in_a_process(source.data, count)
+    dataset.in_a_process(source.data, count)
     try:
         cli("snapshot", "save", backup, "--server", source.start().wait_ready(300).url)
     finally:

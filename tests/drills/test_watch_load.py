@@ -19,8 +19,8 @@ from typing import Any
 
 import pytest
 
-from discovery.testing.cluster import Node, eventually
-from discovery.testing.usage import cpu_s
+from harness.bench.cpu import cpu_s
+from harness.cluster.nodes import Node, eventually
 
 COUNT = 5_000
 GOAL_MS = 250
@@ -58,7 +58,7 @@ class Load:
 
 @contextmanager
 def load(node: Node, kind: str) -> Iterator[Load]:
-    line = [sys.executable, "-m", "discovery.testing.watchload", str(node.http_port), str(COUNT), "web", kind]
+    line = [sys.executable, "-m", "harness.bench.watch_load", str(node.http_port), str(COUNT), "web", kind]
     with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield Load(process)

@@ -1,7 +1,7 @@
 """Watches while nodes are killed, end in order and come back: no gap, nothing twice, nothing out of order.
 
 The clients hop between the nodes; one reads slowly, one sleeps until what it missed is compacted. The judge is
-``discovery/testing/watches.py``.
+``tests/harness/checkers/watches.py``.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from pathlib import Path
 import pytest
 
 from discovery import limits
-from discovery.testing.cluster import Cluster, Node, eventually
-from discovery.testing.edges import running_edge
-from discovery.testing.watchclient import WatchClient, what_there_is
+from harness.checkers.watch_client import WatchClient, what_there_is
+from harness.cluster.edges import running_edge
+from harness.cluster.nodes import Cluster, Node, eventually
 
 CATALOG: dict[str, str] = {}
 WEB = {"namespace": "default", "service": "web"}

@@ -14,12 +14,13 @@ from typing import Any
 
 import pytest
 
-from discovery.cli.attended import Attended, Clients
-from discovery.containers import life, tell
-from discovery.containers.records import Folder, Record
-from discovery.process import OPEN_FILES_WANTED
-from discovery.testing import stub
-from discovery.testing.cluster import eventually
+from discovery.containers.hooks import notify
+from discovery.containers.hooks.records import Folder, Record
+from discovery.containers.hooks.tracked_container import Attended, Clients
+from discovery.containers.linux import liveness
+from discovery.system.process import OPEN_FILES_WANTED
+from harness.cluster.nodes import eventually
+from harness.fakes import http_server
 
 PATIENCE_S = 30
 PATH = "/api/v1/namespaces/default/services/web/instances/web-0"
@@ -30,8 +31,8 @@ Container = subprocess.Popen[bytes]
 
 
 @pytest.fixture
-def server() -> Iterator[stub.Server]:
-    with stub.server() as made:
+def server() -> Iterator[http_server.Server]:
+    with http_server.server() as made:
         yield made
 
 
@@ -67,22 +68,22 @@ def attend(folder: Folder) -> Iterator[Callable[[], Container]]:
         process.wait()
 
 
-def record(server: stub.Server, process: Container, **more: Any) -> Record:
+def record(server: http_server.Server, process: Container, **more: Any) -> Record:
     labels = {"discovery.service": "web", "discovery.port.http": "80", "discovery.ttl": "3s"}
     made = Record("web-0", labels, [server.url], addresses=("10.0.0.7",))
-    return made._replace(**{"pid": process.pid, "began": life.began(process.pid) or 0} | more)
+    return made._replace(**{"pid": process.pid, "began": liveness.began(process.pid) or 0} | more)
 
 
-def asked(server: stub.Server, method: str = "") -> list[str]:
+def asked(server: http_server.Server, method: str = "") -> list[str]:
     return [f"{one.method} {one.path.removeprefix(PATH)}" for one in list(server.asked) if method in one.method]
 
 
 def test_a_container_is_registered_renewed_and_deregistered_when_its_process_dies(
-    server: stub.Server, folder: Folder, attend: Callable[[], Container], container: Container
+    server: http_server.Server, folder: Folder, attend: Callable[[], Container], container: Container
 ) -> None:
     server.will_answer(CREATED, RENEWED)
     attend()
-    tell.tell(folder, "oci-a", record(server, container))
+    notify.tell(folder, "oci-a", record(server, container))
     eventually(lambda: len(server.asked) >= 2, PATIENCE_S)
     first = server.asked[0]
     assert asked(server)[:2] == ["PUT ?if_revision=0", "PUT /heartbeat?lease=00aa"]
@@ -100,38 +101,42 @@ def test_a_container_is_registered_renewed_and_deregistered_when_its_process_die
 
 
 def test_a_farewell_is_said_until_a_server_takes_it(
-    server: stub.Server, folder: Folder, attend: Callable[[], Container], container: Container
+    server: http_server.Server, folder: Folder, attend: Callable[[], Container], container: Container
 ) -> None:
     server.will_answer((201, {"lease": {"id": "00aa", "ttl": 30.0}}), NO_LEADER, NO_LEADER, NO_LEADER, (204, {}))
     attend()
     folder.write("oci-a", record(server, container))
     folder.poke("oci-a")
     eventually(lambda: folder.leases("oci-a"), PATIENCE_S)
-    assert tell.part(folder, "oci-a")
+    assert notify.part(folder, "oci-a")
     eventually(lambda: not list(folder.keys()), PATIENCE_S)
     assert set(asked(server, "DELETE")) == {"DELETE ?reason=deregistered&lease=00aa"}
 
 
 @pytest.mark.parametrize("refusal", [(400, {"detail": "unknown reason"}), (409, {"detail": "not before level 3"})])
 def test_a_cluster_of_older_versions_is_told_without_a_cause(
-    server: stub.Server, folder: Folder, attend: Callable[[], Container], container: Container, refusal: tuple[int, Any]
+    server: http_server.Server,
+    folder: Folder,
+    attend: Callable[[], Container],
+    container: Container,
+    refusal: tuple[int, Any],
 ) -> None:
     server.will_answer((201, {"lease": {"id": "00aa", "ttl": 600.0}}))  # no heartbeat takes the refusal
     attend()
-    tell.tell(folder, "oci-a", record(server, container))
+    notify.tell(folder, "oci-a", record(server, container))
     eventually(lambda: folder.leases("oci-a"), PATIENCE_S)
     server.will_answer(refusal, (204, {}))
-    tell.part(folder, "oci-a")
+    notify.part(folder, "oci-a")
     eventually(lambda: not list(folder.keys()), PATIENCE_S)
     assert asked(server, "DELETE")[-1] == "DELETE ?lease=00aa"
 
 
 def test_the_next_attendant_goes_on_under_the_same_lease(
-    server: stub.Server, folder: Folder, attend: Callable[[], Container], container: Container
+    server: http_server.Server, folder: Folder, attend: Callable[[], Container], container: Container
 ) -> None:
     server.will_answer(CREATED, RENEWED)
     first = attend()
-    tell.tell(folder, "oci-a", record(server, container))
+    notify.tell(folder, "oci-a", record(server, container))
     eventually(lambda: folder.leases("oci-a"), PATIENCE_S)
     first.kill()
     first.wait()
@@ -142,7 +147,7 @@ def test_the_next_attendant_goes_on_under_the_same_lease(
 
 
 def test_who_died_or_was_parted_while_none_attended_is_deregistered_by_the_next(
-    server: stub.Server, folder: Folder, attend: Callable[[], Container], container: Container
+    server: http_server.Server, folder: Folder, attend: Callable[[], Container], container: Container
 ) -> None:
     server.will_answer((204, {}))
     folder.write("oci-dead", record(server, container, began=1))  # its pid is another's now
@@ -159,34 +164,34 @@ def test_who_died_or_was_parted_while_none_attended_is_deregistered_by_the_next(
 
 
 def test_a_registration_that_was_lost_is_made_again_and_its_lease_noted(
-    server: stub.Server, folder: Folder, attend: Callable[[], Container], container: Container
+    server: http_server.Server, folder: Folder, attend: Callable[[], Container], container: Container
 ) -> None:
     again = (201, {"lease": {"id": "00dd", "ttl": 0.6}})
     server.will_answer(CREATED, (404, {"detail": "no such instance"}), again, RENEWED)
     attend()
-    tell.tell(folder, "oci-a", record(server, container))
+    notify.tell(folder, "oci-a", record(server, container))
     eventually(lambda: folder.leases("oci-a") == {PATH: "00dd"}, PATIENCE_S)
     keys = [one.headers.get("Idempotency-Key") for one in server.asked if "if_revision=0" in one.path]
     assert len(set(keys)) == 2
 
 
 def test_an_attempt_whose_outcome_is_unknown_is_repeated_under_its_key(
-    server: stub.Server, folder: Folder, attend: Callable[[], Container], container: Container
+    server: http_server.Server, folder: Folder, attend: Callable[[], Container], container: Container
 ) -> None:
     server.will_answer((504, {"detail": "unknown"}), CREATED, RENEWED)
     attend()
-    tell.tell(folder, "oci-a", record(server, container))
+    notify.tell(folder, "oci-a", record(server, container))
     eventually(lambda: folder.leases("oci-a"), PATIENCE_S)
     assert len({one.headers["Idempotency-Key"] for one in server.asked[:2]}) == 1
 
 
 def test_two_services_are_two_registrations_that_leave_together(
-    server: stub.Server, folder: Folder, attend: Callable[[], Container], container: Container
+    server: http_server.Server, folder: Folder, attend: Callable[[], Container], container: Container
 ) -> None:
     server.will_answer(CREATED)
     attend()
     labels = {"discovery.service": "web,admin", "discovery.ttl": "60s"}
-    tell.tell(folder, "oci-a", record(server, container)._replace(labels=labels))
+    notify.tell(folder, "oci-a", record(server, container)._replace(labels=labels))
     eventually(lambda: len(folder.leases("oci-a")) == 2, PATIENCE_S)
     server.will_answer((204, {}))
     container.kill()
@@ -195,7 +200,7 @@ def test_two_services_are_two_registrations_that_leave_together(
 
 
 def test_a_record_that_is_none_is_named_and_removed_and_costs_the_others_nothing(
-    server: stub.Server, folder: Folder, attend: Callable[[], Container], container: Container
+    server: http_server.Server, folder: Folder, attend: Callable[[], Container], container: Container
 ) -> None:
     server.will_answer(CREATED, RENEWED)
     Path(folder.file("oci-bad.json")).write_text("{")
@@ -209,12 +214,12 @@ def test_a_record_that_is_none_is_named_and_removed_and_costs_the_others_nothing
 
 
 def test_only_one_attends_and_sigterm_ends_it_without_a_farewell(
-    server: stub.Server, folder: Folder, attend: Callable[[], Container], container: Container
+    server: http_server.Server, folder: Folder, attend: Callable[[], Container], container: Container
 ) -> None:
     server.will_answer(CREATED, RENEWED)
     first = attend()
     assert attend().wait(PATIENCE_S) == 0
-    tell.tell(folder, "oci-a", record(server, container))
+    notify.tell(folder, "oci-a", record(server, container))
     eventually(lambda: folder.leases("oci-a"), PATIENCE_S)
     first.send_signal(signal.SIGTERM)
     assert first.wait(PATIENCE_S) == 0
@@ -232,9 +237,11 @@ def test_it_may_open_as_many_files_as_it_needs(attend: Callable[[], Container]) 
     assert resource.prlimit(pid, resource.RLIMIT_NOFILE)[0] == min(hard, OPEN_FILES_WANTED)
 
 
-def test_telling_starts_one_that_nobody_waits_for(server: stub.Server, folder: Folder, container: Container) -> None:
+def test_telling_starts_one_that_nobody_waits_for(
+    server: http_server.Server, folder: Folder, container: Container
+) -> None:
     server.will_answer(CREATED, RENEWED)
-    tell.tell(folder, "oci-a", record(server, container))
+    notify.tell(folder, "oci-a", record(server, container))
     eventually(lambda: folder.leases("oci-a"), PATIENCE_S)
     pid = int(Path(folder.file("attend.lock")).read_text())
     try:

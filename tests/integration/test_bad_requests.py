@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from discovery.testing.cluster import HOST, Node
+from harness.cluster.nodes import HOST, Node
 
 PROBLEM = "application/problem+json"
 TEXT = "text/plain; charset=utf-8"

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from discovery.testing.cluster import Cluster, free_port, running_cluster
+from harness.cluster.nodes import Cluster, free_port, running_cluster
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import Cluster, Node, eventually, running_cluster
+from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
 
 Run = Callable[..., subprocess.Popen[bytes]]
 

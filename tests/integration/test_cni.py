@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 
-from discovery.testing.chain import PLUGINS, Chain, PluginFailed, plugin_folder
-from discovery.testing.cluster import eventually
-from discovery.testing.engines import podman
-from discovery.testing.hooked import PATIENCE_S, Host, host
-from discovery.testing.hosts import run
+from harness.cluster.hosts import run
+from harness.cluster.nodes import eventually
+from harness.containers.cni_runtime import PLUGINS, Chain, PluginFailed, plugin_folder
+from harness.containers.engines import podman
+from harness.containers.hook_host import PATIENCE_S, Host, host
 
 numbers = itertools.count(1)
 Make = Callable[..., Chain]

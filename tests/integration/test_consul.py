@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import HOST, Cluster, Node, eventually, free_port, request, running_cluster
-from discovery.testing.needs import require_client, require_node_client, require_tool
+from harness.cluster.nodes import HOST, Cluster, Node, eventually, free_port, request, running_cluster
+from harness.cluster.requirements import require_client, require_node_client, require_tool
 
 WAIT_S = 60.0
 SCRIPT = """

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import Node, eventually, running_cluster
-from discovery.testing.needs import require_client
+from harness.cluster.nodes import Node, eventually, running_cluster
+from harness.cluster.requirements import require_client
 
 WAIT_S = 60.0
 PY_CONSUL = """

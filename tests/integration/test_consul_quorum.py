@@ -6,7 +6,7 @@ import signal
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from discovery.testing.cluster import Node, eventually, running_cluster
+from harness.cluster.nodes import Node, eventually, running_cluster
 
 EXTERNAL = {"Node": "host", "Address": "10.0.0.9", "Service": {"Service": "ext", "ID": "e1"}}
 REMOVALS = {

@@ -14,11 +14,11 @@ import pytest
 from discovery import limits
 from discovery.command import Deregister, Found, Meta, Register, encode
 from discovery.model import Instance
-from discovery.raft.disk import RealDisk
-from discovery.raft.engine import Engine
-from discovery.raft.snapshots import SnapshotStore
-from discovery.raft.types import Job, Settings, run_job
-from discovery.raft.wal import Wal
+from discovery.raft.core.engine import Engine
+from discovery.raft.protocol.types import Job, Settings, run_job
+from discovery.raft.storage.disk import RealDisk
+from discovery.raft.storage.snapshots import SnapshotStore
+from discovery.raft.storage.wal import Wal
 from discovery.store import Store
 
 PER_PASS = 2_000
@@ -135,7 +135,7 @@ def churn(count: int, instances: int) -> Iterator[list[bytes]]:
 
 
 def bound(settings: Settings, retained_bytes: int, segment_bytes: int, snapshot_bytes: int) -> int:
-    """The page's sum (docs/storage.md): what is kept, what gathers until the next snapshot, two snapshots."""
+    """The page's sum (docs/internals/storage.md): what is kept, what gathers until the next snapshot, two snapshots."""
     gathered = max(settings.snapshot_bytes, snapshot_bytes)
     batch = settings.window_bytes + settings.entry_bytes
     return retained_bytes + gathered + 2 * (segment_bytes + batch) + 2 * snapshot_bytes

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.dns_case import instance, instance_record, question
-from discovery.testing.dns_worker import DnsWorker, FeedNode
+from harness.fakes.dns_case import instance, instance_record, question
+from harness.fakes.dns_worker import DnsWorker, FeedNode
 
 WEB = "web.default.svc.cluster.local"
 COMPLAINTS = ("malformed", "extra bytes", "mismatch", "bad packet")

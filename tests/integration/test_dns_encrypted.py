@@ -22,15 +22,16 @@ import dns.rcode
 import dns.update
 import pytest
 
-from discovery import feed, limits
-from discovery.dns import codes, replies, tsig
-from discovery.testing import needs
-from discovery.testing.certificates import Authority
-from discovery.testing.cluster import Node, eventually
-from discovery.testing.dns_case import content, instance, instance_record, question
-from discovery.testing.dns_worker import DnsWorker, FeedNode, framed, read_framed
-from discovery.testing.upstream import honest, upstream
-from discovery.tsig_file import Key
+from discovery import limits
+from discovery.dns.protocol import codes, padding, tsig
+from discovery.feed import frames
+from discovery.security.tsig_keyfile import Key
+from harness.cluster import requirements
+from harness.cluster.certificates import Authority
+from harness.cluster.nodes import Node, eventually
+from harness.fakes.dns_case import content, instance, instance_record, question
+from harness.fakes.dns_upstream import honest, upstream
+from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
 WEB = "web.default.svc.cluster.local"
 KDIG = ("kdig", "knot-dnsutils")
@@ -153,7 +154,7 @@ def curled(worker: DnsWorker, authority: Authority, path: str, *options: str, bo
     """Headers and body of what curl is answered; ``body`` is sent as a DNS message."""
     known = ["--resolve", f"n1:{worker.https_port}:{worker.host}", "--noproxy", "*", "--cacert", str(authority.ca)]
     message = ["-H", "content-type: application/dns-message", "--data-binary", "@-"] if body else []
-    line = [needs.require_tool("curl", "curl"), "-sSi", "--max-time", "60", *known, *message, *options]
+    line = [requirements.require_tool("curl", "curl"), "-sSi", "--max-time", "60", *known, *message, *options]
     answer = subprocess.run([*line, f"https://n1:{worker.https_port}{path}"], input=body, capture_output=True)
     assert answer.returncode == 0, answer.stderr
     head, _, found = answer.stdout.partition(b"\r\n\r\n")
@@ -217,12 +218,12 @@ def test_answers_are_padded_for_who_pads(worker: DnsWorker, authority: Authority
         with tls(worker, client(authority)) as sock:
             sock.sendall(framed(asked.to_wire()))
             reply = read_framed(sock)
-        assert (len(reply) % replies.BLOCK_BYTES == 0) == bool(pad)
+        assert (len(reply) % padding.BLOCK_BYTES == 0) == bool(pad)
         assert len(dns.message.from_wire(reply).answer[0]) == 80
     padded = dns.message.make_query(WEB, "A", use_edns=0, pad=128)
     with worker.tcp() as sock:
         sock.sendall(framed(padded.to_wire()))
-        assert len(read_framed(sock)) % replies.BLOCK_BYTES, "never in the clear (RFC 7830 section 6)"
+        assert len(read_framed(sock)) % padding.BLOCK_BYTES, "never in the clear (RFC 7830 section 6)"
 
 
 def test_without_a_key_nobody_writes_or_takes_the_zone(worker: DnsWorker, authority: Authority) -> None:
@@ -268,7 +269,7 @@ def test_with_a_key_one_writes_by_both_and_takes_the_zone_by_tls(
     message = signed(update.to_wire(), "writer")
 
     def confirm() -> None:
-        node.send(feed.Updated(node.take(feed.Update).id, codes.YXDOMAIN))
+        node.send(frames.Updated(node.take(frames.Update).id, codes.YXDOMAIN))
 
     with tls(worker, client(authority)) as sock:
         sock.sendall(framed(message))

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from discovery import limits
-from discovery.testing.cluster import eventually
-from discovery.testing.dns_case import instance, instance_record, question
-from discovery.testing.dns_load import Generator, latencies, quantile, rss_mib, usual_latencies
-from discovery.testing.dns_worker import DnsWorker, FeedNode, framed, read_framed
+from harness.bench.dns_load import Generator, latencies, quantile, rss_mib, usual_latencies
+from harness.cluster.nodes import eventually
+from harness.fakes.dns_case import instance, instance_record, question
+from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
 WEB = "web.default.svc.cluster.local"
 SERVICES = 300

@@ -13,12 +13,12 @@ from typing import Any
 import dnslib
 import pytest
 
-from discovery import feed
+from discovery.feed import frames
 from discovery.model import Service
-from discovery.testing.cluster import eventually
-from discovery.testing.dns_case import instance, instance_record, question, record_of
-from discovery.testing.dns_worker import DnsWorker, FeedNode, framed, read_framed
-from discovery.testing.upstream import Upstream, honest, reply_to, silent, upstream
+from harness.cluster.nodes import eventually
+from harness.fakes.dns_case import instance, instance_record, question, record_of
+from harness.fakes.dns_upstream import Upstream, honest, reply_to, silent, upstream
+from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
 WEB = "web.default.svc.cluster.local"
 OUTSIDE = "www.example.com"
@@ -51,7 +51,7 @@ def ask(worker: DnsWorker, name: str, rtype: str = "A", *, edns: int | None = No
 
 def counted(node: FeedNode) -> dict[str, float]:
     """What a worker tells of itself the next time."""
-    return {sample.name: sample.value for sample in node.take(feed.Stats).samples}
+    return {sample.name: sample.value for sample in node.take(frames.Stats).samples}
 
 
 def data(answer: Any) -> list[str]:

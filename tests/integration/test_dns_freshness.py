@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import Node
-from discovery.testing.dns_case import question
-from discovery.testing.dns_load import Generator
+from harness.bench.dns_load import Generator
+from harness.cluster.nodes import Node
+from harness.fakes.dns_case import question
 
 SERVICES = 4
 WRITES, ANSWERS = 300, 600

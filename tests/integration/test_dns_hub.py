@@ -8,11 +8,11 @@ from pathlib import Path
 import dnslib
 
 from discovery.command import Deregister, Found, Meta, Register, encode
-from discovery.dns import codes
-from discovery.hub import Hub
+from discovery.dns.protocol import codes
+from discovery.feed.server import Hub
 from discovery.store import Store
-from discovery.testing.dns_case import instance, question
-from discovery.testing.dns_worker import DnsWorker
+from harness.fakes.dns_case import instance, question
+from harness.fakes.dns_worker import DnsWorker
 
 WEB = "web.default.svc.cluster.local"
 

@@ -14,10 +14,10 @@ import dnslib
 import pytest
 
 from discovery import limits
-from discovery.dns.loop import Loop
-from discovery.dns.tcp import Connection, TcpServer
-from discovery.testing.dns_case import instance, instance_record, question
-from discovery.testing.dns_worker import DnsWorker, FeedNode, framed, read_framed
+from discovery.dns.transport.loop import Loop
+from discovery.dns.transport.tcp import Connection, TcpServer
+from harness.fakes.dns_case import instance, instance_record, question
+from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
 WEB = "web.default.svc.cluster.local"
 

@@ -18,13 +18,14 @@ import dns.tsig
 import dns.tsigkeyring
 import pytest
 
-from discovery.dns import codes, tsig
-from discovery.feed import DropInstance, PutInstance
+from discovery.dns.protocol import codes, tsig
+from discovery.feed.frames import DropInstance, PutInstance
 from discovery.model import Instance
-from discovery.testing import dns_peers, needs
-from discovery.testing.dns_case import instance, instance_record, question
-from discovery.testing.dns_worker import DnsWorker, FeedNode, framed, read_framed
-from discovery.tsig_file import Key
+from discovery.security.tsig_keyfile import Key
+from harness.bench import dns_peers
+from harness.cluster import requirements
+from harness.fakes.dns_case import instance, instance_record, question
+from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
 SECRET = base64.b64encode(bytes(range(32))).decode()
 KEY = ("transfer.example", "hmac-sha256", SECRET)
@@ -59,7 +60,7 @@ def _worker(node: FeedNode, tmp_path: Path) -> Iterator[DnsWorker]:
 
 def fetched(port: int, key: Path | None = None) -> list[str]:
     """Every record of the zone, its SOA first, as dig has it transferred and verified."""
-    dig = needs.require_tool("dig", "bind9-dnsutils")
+    dig = requirements.require_tool("dig", "bind9-dnsutils")
     asked = [dig, *(("-k", str(key)) if key else ()), "@127.0.0.1", "-p", str(port), ZONE, "AXFR", "+onesoa", "+nocmd"]
     text = subprocess.run(asked, capture_output=True, text=True, check=True).stdout
     assert "verify" not in text, text

@@ -16,11 +16,11 @@ import dns.tsigkeyring
 import dns.update
 import pytest
 
-from discovery import feed
-from discovery.dns import codes, tsig
-from discovery.testing.cluster import Node
-from discovery.testing.dns_worker import DnsWorker, FeedNode, framed, read_framed
-from discovery.tsig_file import Key
+from discovery.dns.protocol import codes, tsig
+from discovery.feed import frames
+from discovery.security.tsig_keyfile import Key
+from harness.cluster.nodes import Node
+from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
 SECRETS = {"writer": bytes(range(32)), "reader": bytes(range(1, 33))}
 HOST = "web-0.web.default.svc.cluster.local"
@@ -148,11 +148,11 @@ def test_whose_outcome_nobody_knows_is_told_servfail(tmp_path: Path, tcp: bool) 
                 message = packet("writer")
                 sock.sendall(framed(message) if tcp else message)
                 if number == 0:
-                    asked = node.take(feed.Update)
+                    asked = node.take(frames.Update)
                     assert (asked.key, asked.message) == ("writer", tsig.split(message).message)  # type: ignore[union-attr]
-                    node.send(feed.Updated(asked.id, rcode))
+                    node.send(frames.Updated(asked.id, rcode))
                 elif number == 1:
-                    node.take(feed.Update)
+                    node.take(frames.Update)
                     node.close()
                 reply = read_framed(sock) if tcp else sock.recv(4096)
                 assert (reply[:2], reply[3] & 15) == (message[:2], rcode)

@@ -16,12 +16,12 @@ from pathlib import Path
 import dnslib
 import pytest
 
-from discovery import feed
-from discovery.dns import codes
+from discovery.dns.protocol import codes
+from discovery.feed import frames
 from discovery.model import InstanceRecord
-from discovery.testing.dns_case import instance, instance_record, question
-from discovery.testing.dns_load import Probe, on_cpu_s
-from discovery.testing.dns_worker import DnsWorker, FeedNode, framed, read_framed
+from harness.bench.dns_load import Probe, on_cpu_s
+from harness.fakes.dns_case import instance, instance_record, question
+from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
 WEB = "web.default.svc.cluster.local"
 SRV = f"_http._tcp.{WEB}"
@@ -86,9 +86,9 @@ def test_dig_finds_what_was_registered(worker: DnsWorker, require_tool: Callable
 def test_a_change_is_answered_as_soon_as_it_is_acknowledged(node: FeedNode, worker: DnsWorker) -> None:
     for revision in range(2, 502, 2):
         number = revision + 1000
-        node.change(revision, feed.PutInstance(record(number)))
+        node.change(revision, frames.PutInstance(record(number)))
         assert parsed(worker.ask(question(f"web-{number}.{WEB}"))).header.rcode == codes.NOERROR
-        node.change(revision + 1, feed.DropInstance("default", "web", f"web-{number}"))
+        node.change(revision + 1, frames.DropInstance("default", "web", f"web-{number}"))
         assert parsed(worker.ask(question(f"web-{number}.{WEB}"))).header.rcode == codes.NXDOMAIN
         assert addresses(worker) == {"10.0.0.0", "10.0.0.1", "10.0.0.2"}
 
@@ -98,7 +98,7 @@ def test_without_batches_it_does_the_same(node: FeedNode) -> None:
         node.accept()
         node.sync(records(3))
         for revision in range(2, 20):
-            node.change(revision, feed.PutInstance(record(revision + 1000)))
+            node.change(revision, frames.PutInstance(record(revision + 1000)))
             assert parsed(worker.ask(question(f"web-{revision + 1000}.{WEB}"))).header.rcode == codes.NOERROR
             assert len(addresses(worker)) == revision + 2
 
@@ -130,12 +130,12 @@ def test_a_replacement_joins_the_port_only_when_it_is_in_step(node: FeedNode) ->
             worker.ask(question(WEB))
         node.sync(records(1))
         # Until the node has read that acknowledgement it may acknowledge a write without this worker.
-        node.send(feed.State(leader=True, stale_ms=0, revision=1))
-        node.change(2, feed.PutInstance(record(1)))
+        node.send(frames.State(leader=True, stale_ms=0, revision=1))
+        node.change(2, frames.PutInstance(record(1)))
         with pytest.raises(ConnectionRefusedError):
             worker.ask(question(WEB))
-        node.send(feed.State(leader=True, stale_ms=0, revision=2, counted=True))
-        node.take(feed.Bound)
+        node.send(frames.State(leader=True, stale_ms=0, revision=2, counted=True))
+        node.take(frames.Bound)
         assert addresses(worker) == {"10.0.0.0", "10.0.0.1"}
         with worker.tcp() as sock:
             sock.sendall(framed(question(WEB)))
@@ -156,10 +156,10 @@ def test_it_answers_on_when_the_node_process_dies_and_says_stale_after_two_secon
     again = FeedNode(node.path)
     hello = again.accept()
     assert (hello.history, hello.revision, hello.bound) == ("h1", 1, True)
-    again.send(feed.State(leader=True, stale_ms=0), feed.Resume("h1", 1))
-    assert again.take(feed.Ack).revision == 1
+    again.send(frames.State(leader=True, stale_ms=0), frames.Resume("h1", 1))
+    assert again.take(frames.Ack).revision == 1
     assert parsed(worker.ask(asked)).ar[0].rdata == []
-    again.change(2, feed.PutInstance(record(7)))
+    again.change(2, frames.PutInstance(record(7)))
     assert "10.0.0.7" in addresses(worker)
     again.close()
 
@@ -179,7 +179,7 @@ def test_a_big_view_does_not_keep_questions_waiting(node: FeedNode, worker: DnsW
                 probe.receive()
             waits.append(min(probe.times[0], on_cpu_s([worker.process.pid]) - used))
 
-    for frame in feed.whole_view(feed.Begin("h1", 50, 50), records(30_000), ()):
+    for frame in frames.whole_view(frames.Begin("h1", 50, 50), records(30_000), ()):
         node.send_bytes(frame)
         ask()
     while not node.has_acknowledged(50):
@@ -190,14 +190,14 @@ def test_a_big_view_does_not_keep_questions_waiting(node: FeedNode, worker: DnsW
 
 def test_stale_gauge_is_reported_as_soon_as_it_changes(node: FeedNode, worker: DnsWorker) -> None:
     """A gauge that waited for the periodic report made `status` fail on a cluster that was ready."""
-    node.send(feed.State(leader=False, stale_ms=60_000))
-    while feed.Sample("dns_stale", (), 1) not in node.take(feed.Stats).samples:
+    node.send(frames.State(leader=False, stale_ms=60_000))
+    while frames.Sample("dns_stale", (), 1) not in node.take(frames.Stats).samples:
         pass
-    node.send(feed.State(leader=True, stale_ms=0))
+    node.send(frames.State(leader=True, stale_ms=0))
     worker.ask_until(question(WEB, edns=1232), lambda data: not parsed(data).ar[0].rdata)
     worker.ask(question(WEB))  # the turn that cleared the mark has ended
     worker.process.kill()
-    while feed.Sample("dns_stale", (), 0) not in node.take(feed.Stats).samples:
+    while frames.Sample("dns_stale", (), 0) not in node.take(frames.Stats).samples:
         pass
 
 
@@ -207,7 +207,7 @@ def test_counters_come_once_a_second(node: FeedNode, worker: DnsWorker) -> None:
     worker.ask(question("example.com"))
 
     def samples() -> dict[tuple[str, ...], float]:
-        stats = node.take(feed.Stats).samples
+        stats = node.take(frames.Stats).samples
         return {(sample.name, *(text for pair in sample.labels for text in pair)): sample.value for sample in stats}
 
     found = samples()

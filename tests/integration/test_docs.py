@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from discovery.config import load
+from discovery.config.loader import load
 from discovery.drill import plan
-from discovery.testing.certificates import Authority
-from discovery.testing.cluster import Cluster, eventually, free_port, running_cluster
+from harness.cluster.certificates import Authority
+from harness.cluster.nodes import Cluster, eventually, free_port, running_cluster
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]

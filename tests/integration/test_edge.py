@@ -13,10 +13,10 @@ import dns.message
 import dns.query
 import pytest
 
-from discovery import authority
-from discovery.testing.certificates import Authority
-from discovery.testing.cluster import Cluster, Node, eventually, free_port, running_cluster
-from discovery.testing.edges import Edge, running_edge
+from discovery.security import ca
+from harness.cluster.certificates import Authority
+from harness.cluster.edges import Edge, running_edge
+from harness.cluster.nodes import Cluster, Node, eventually, free_port, running_cluster
 
 WEB = "web.default"
 
@@ -110,8 +110,8 @@ def test_an_edge_follows_by_https_with_a_token(tmp_path: Path) -> None:
     """It shows the token, believes the authority, and asks its own clients for a token of the cluster."""
     signer = Authority(tmp_path / "certificates")
     files = signer.files("n1")
-    subject = authority.Subject("n1", addresses=("127.0.0.1",))
-    signer.put(files, authority.issue(signer.pair, subject, 30, time.time()))
+    subject = ca.Subject("n1", addresses=("127.0.0.1",))
+    signer.put(files, ca.issue(signer.pair, subject, 30, time.time()))
     options = ["--http-cert", files.cert, "--http-key", files.key, "--http-anonymous", "none"]
     node = Node("n1", tmp_path / "nodes", options=options)
     try:

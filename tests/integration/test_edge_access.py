@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from discovery.testing.cluster import eventually, running_cluster
-from discovery.testing.edges import running_edge
+from harness.cluster.edges import running_edge
+from harness.cluster.nodes import eventually, running_cluster
 
 SECRET = "kv/secrets/db"
 

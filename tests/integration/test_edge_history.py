@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import Node, eventually, running_cluster
-from discovery.testing.edges import Edge, running_edge
+from harness.cluster.edges import Edge, running_edge
+from harness.cluster.nodes import Node, eventually, running_cluster
 
 
 @pytest.fixture

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing import busybox
-from discovery.testing.cluster import eventually
-from discovery.testing.engine_api import EngineError
-from discovery.testing.engine_base import Engine
-from discovery.testing.engine_room import Room, groups
-from discovery.testing.engines import Docker, Podman, docker, podman
-from discovery.testing.processes import alive
-from discovery.testing.runtimes import runtime
+from harness.cluster.nodes import eventually
+from harness.cluster.processes import alive
+from harness.containers import busybox
+from harness.containers.engine_api import EngineError
+from harness.containers.engine_base import Engine
+from harness.containers.engines import Docker, Podman, docker, podman
+from harness.containers.runtimes import runtime
+from harness.containers.sandbox import Room, groups
 
 Make = Callable[[], contextlib.AbstractContextManager[Engine]]
 WEB = busybox.serving(8080)

@@ -8,9 +8,9 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from discovery.testing.ask import ask
-from discovery.testing.cluster import eventually
-from discovery.testing.container import NAMESERVER, container
+from harness.cluster.dns_query import ask
+from harness.cluster.nodes import eventually
+from harness.containers.netns import NAMESERVER, container
 
 PAGE = Path(__file__).parents[2] / "docs/deploy/hosts.md"
 DNSMASQ = ("127.0.0.1", 53)

@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 
 from discovery import limits
-from discovery.testing.cluster import HOST, Answer, Node, eventually
-from discovery.testing.dns_case import question
-from discovery.testing.dns_load import latencies, quantile, usual_latencies
+from harness.bench.dns_load import latencies, quantile, usual_latencies
+from harness.cluster.nodes import HOST, Answer, Node, eventually
+from harness.fakes.dns_case import question
 
 PROBLEM = "application/problem+json"
 WEB = "namespaces/default/services/web/instances/web-0"

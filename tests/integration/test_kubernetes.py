@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from discovery.testing.apiserver import ApiServer, pod
-from discovery.testing.cluster import Node, eventually
+from harness.cluster.nodes import Node, eventually
+from harness.fakes.kubernetes import ApiServer, pod
 
 WAIT_S = 30.0
 TTL_S = 1.0

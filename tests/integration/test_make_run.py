@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.ask import ask
-from discovery.testing.cluster import HOST, eventually, free_port
-from discovery.testing.processes import alive
+from harness.cluster.dns_query import ask
+from harness.cluster.nodes import HOST, eventually, free_port
+from harness.cluster.processes import alive
 
 ROOT = Path(__file__).parents[2]
 NAME = "hello.default.svc.cluster.local"

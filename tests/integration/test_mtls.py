@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from discovery.authority import Pair
-from discovery.credentials import Files
-from discovery.testing.certificates import Authority, options
-from discovery.testing.cluster import Cluster, Node, eventually, free_port
+from discovery.security.ca import Pair
+from discovery.security.server_tls import Files
+from harness.cluster.certificates import Authority, options
+from harness.cluster.nodes import Cluster, Node, eventually, free_port
 
 WITHIN_S = 60.0
 

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import eventually
-from discovery.testing.engines import podman
-from discovery.testing.hooked import PATIENCE_S, Host, host
-from discovery.testing.processes import alive
-from discovery.testing.runtimes import Bundle, Runtime, runtime
+from harness.cluster.nodes import eventually
+from harness.cluster.processes import alive
+from harness.containers.engines import podman
+from harness.containers.hook_host import PATIENCE_S, Host, host
+from harness.containers.runtimes import Bundle, Runtime, runtime
 
 WEB = {"discovery.service": "web", "discovery.port.http": "8080", "discovery.ttl": "60s"}
 numbers = itertools.count(1)

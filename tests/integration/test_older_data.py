@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from discovery.levels import BASE, LEVEL
-from discovery.testing.cluster import Node, eventually
+from discovery.core.feature_levels import BASE, LEVEL
+from harness.cluster.nodes import Node, eventually
 
 FROZEN = Path(__file__).parents[1] / "data" / "before-members"
 EXPECTED = json.loads((FROZEN / "expected.json").read_bytes())

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import Node
-from discovery.testing.needs import require_client
+from harness.cluster.nodes import Node
+from harness.cluster.requirements import require_client
 
 CHECKS = (
     "not_a_server_error",

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing import certificates
-from discovery.testing.certificates import Authority
-from discovery.testing.cluster import HOST, Node, eventually, free_port
+from harness.cluster import certificates
+from harness.cluster.certificates import Authority
+from harness.cluster.nodes import HOST, Node, eventually, free_port
 
 ROOT = Path(__file__).parents[2]
 

@@ -87,7 +87,7 @@ def test_it_runs_from_another_folder(installed: Path, tmp_path: Path) -> None:
 
 def test_it_leaves_dnspython_alone(installed: Path, tmp_path: Path) -> None:
     code = (
-        "import dns.resolver, discovery.dns, discovery.api.app, discovery.dns.worker, discovery.node\n"
+        "import dns.resolver, discovery.dns, discovery.api.app, discovery.dns.worker, discovery.node.main\n"
         "print(dns.__file__, discovery.dns.__file__, discovery.api.__file__, sep='\\n')"
     )
     theirs, ours, api = run(installed / "bin/python", "-c", code, folder=tmp_path).splitlines()

@@ -19,10 +19,9 @@ from unittest import SkipTest
 
 import pytest
 
-from discovery.testing.cluster import eventually, request
-from discovery.testing.container import Container, container
-from discovery.testing.needs import require_client, require_tool
-from discovery.testing.traffic import (
+from harness.cluster.nodes import eventually, request
+from harness.cluster.requirements import require_client, require_tool
+from harness.cluster.traffic import (
     HttpTraffic,
     LoggedTraffic,
     Traffic,
@@ -32,6 +31,7 @@ from discovery.testing.traffic import (
     last_asked,
     quiet,
 )
+from harness.containers.netns import Container, container
 
 pytestmark = pytest.mark.timeout(400)  # the story takes 20 s; waits for what goes wrong in it are long
 

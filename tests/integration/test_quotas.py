@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import Answer, Cluster, Node, eventually
+from harness.cluster.nodes import Answer, Cluster, Node, eventually
 
 PROGRAM = str(Path(sys.executable).with_name("discovery"))
 INSTANCES = "/api/v1/namespaces/team-a/services/web/instances"

@@ -13,12 +13,12 @@ import pytest
 
 from discovery import limits
 from discovery.errors import ConfigError, CorruptData, NotApplied, OutcomeUnknown, Unavailable
-from discovery.raft import Raft, RaftConfig, calls
-from discovery.raft.disk import RealDisk
-from discovery.raft.identity import DataDirectory
-from discovery.raft.types import Settings
-from discovery.raft.wal import Wal
-from discovery.testing.raft_member import Items
+from discovery.raft import Raft, RaftConfig, pending_calls
+from discovery.raft.protocol.types import Settings
+from discovery.raft.storage.data_dir import DataDirectory
+from discovery.raft.storage.disk import RealDisk
+from discovery.raft.storage.wal import Wal
+from harness.fakes.raft_member import Items
 
 IDS = ("n1", "n2", "n3")
 ZONE = "cluster.local"
@@ -380,7 +380,7 @@ async def test_an_idle_cluster_of_three_takes_hardly_any_cpu(cluster):
 
 async def test_a_disk_that_stands_still_keeps_nobody_waiting_beyond_his_time(tmp_path, monkeypatch):
     """No pass ends while the disk does not answer: deadlines must not depend on one."""
-    monkeypatch.setattr(calls, "GRACE_S", 0.05)
+    monkeypatch.setattr(pending_calls, "GRACE_S", 0.05)
     monkeypatch.setattr(limits, "HEARTBEAT_TIMEOUT_S", 0.1)
     alone = Cluster(tmp_path, ids=("n1",))
     await alone.start()

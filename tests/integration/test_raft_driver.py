@@ -9,10 +9,10 @@ import time
 import pytest
 
 from discovery.errors import CorruptData
-from discovery.raft import codec
-from discovery.raft.codec import AppendEntries, NextIndex
 from discovery.raft.driver import Driver
-from discovery.raft.types import InstallSnapshot, Output, SaveSnapshot
+from discovery.raft.protocol import messages
+from discovery.raft.protocol.messages import AppendEntries, NextIndex
+from discovery.raft.protocol.types import InstallSnapshot, Output, SaveSnapshot
 
 APPEND = AppendEntries(1, 1, 0, 1, 0)
 ACK = NextIndex(1, 2, reset=False, success=True)
@@ -72,8 +72,8 @@ class Scene:
 
     # the stream
     def send(self, peer, frames):
-        kinds = codec.Frames().feed(b"".join(frames))
-        self.order += [f"{type(codec.decode(payload)).__name__} to {peer}" for payload in kinds]
+        kinds = messages.Frames().feed(b"".join(frames))
+        self.order += [f"{type(messages.decode(payload)).__name__} to {peer}" for payload in kinds]
         return True
 
     def worked_off(self):

@@ -13,8 +13,8 @@ import pytest
 
 from discovery.errors import Conflict, NotFound, RegistryError
 from discovery.raft import Raft
-from discovery.raft.types import Settings
-from discovery.testing.raft_member import Items
+from discovery.raft.protocol.types import Settings
+from harness.fakes.raft_member import Items
 from tests.integration.test_raft import Cluster, eventually
 
 SMALL = {"segment_bytes": 2**20, "retained_bytes": 2**21, "settings": Settings(snapshot_bytes=2**21)}

@@ -37,7 +37,7 @@ class Member:
         self.process = await asyncio.create_subprocess_exec(
             sys.executable,
             "-m",
-            "discovery.testing.raft_member",
+            "harness.fakes.raft_member",
             json.dumps(self.options),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,

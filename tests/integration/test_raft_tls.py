@@ -12,8 +12,8 @@ import msgspec
 import pytest
 
 from discovery import limits
-from discovery.raft.certificate import Keeper
-from discovery.testing.certificates import Authority
+from discovery.security.cert_reloader import Keeper
+from harness.cluster.certificates import Authority
 
 from .test_raft_transport import IDS, Node, eventually, frame
 

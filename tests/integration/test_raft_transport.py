@@ -11,14 +11,14 @@ import time
 import pytest
 
 from discovery import limits
-from discovery.raft import codec
-from discovery.raft.certificate import Keeper
-from discovery.raft.codec import AppRequest
-from discovery.raft.connection import _is_loopback
-from discovery.raft.founding import Announced
-from discovery.raft.hello import NONCE_BYTES, Dialer, Hello
-from discovery.raft.transport import Transport
-from discovery.testing.certificates import Authority
+from discovery.raft.protocol import messages
+from discovery.raft.protocol.bootstrap import Announced
+from discovery.raft.protocol.messages import AppRequest
+from discovery.raft.transport.connection import _is_loopback
+from discovery.raft.transport.handshake import NONCE_BYTES, Dialer, Hello
+from discovery.raft.transport.pool import Transport
+from discovery.security.cert_reloader import Keeper
+from harness.cluster.certificates import Authority
 
 IDS = ("n1", "n2")
 
@@ -67,7 +67,7 @@ def announced(node):
 
 
 def frame(number, payload=b""):
-    return codec.frame(codec.encode(AppRequest(number, "k", payload)))
+    return messages.frame(messages.encode(AppRequest(number, "k", payload)))
 
 
 async def eventually(condition, within_s=30.0):
@@ -294,10 +294,10 @@ async def test_a_dialer_who_only_knows_the_names_gets_nowhere(secret, protection
     await node.start()
     impostor = Dialer("n1", "n2", announced("n1"), b"a guess of 16 bytes", os.urandom(NONCE_BYTES))
     reader, writer = await asyncio.open_connection("127.0.0.1", sock.getsockname()[1])
-    writer.write(codec.frame(impostor.first()))
+    writer.write(messages.frame(impostor.first()))
     head = await reader.readexactly(4)
     await reader.readexactly(int.from_bytes(head, "big"))
-    writer.write(codec.frame(codec.encode(AppRequest(1, "k", b""))))  # no proof at all
+    writer.write(messages.frame(messages.encode(AppRequest(1, "k", b""))))  # no proof at all
     with contextlib.suppress(ConnectionResetError):
         assert await asyncio.wait_for(reader.read(), 30.0) == b""
     assert node.told == []

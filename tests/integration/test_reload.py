@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import Node, eventually
+from harness.cluster.nodes import Node, eventually
 
 WITHIN_S = 30.0
 

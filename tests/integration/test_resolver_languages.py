@@ -16,15 +16,10 @@ from typing import Any
 
 import pytest
 
-from discovery.testing.build import OUT, build, cache
-from discovery.testing.cluster import eventually
-from discovery.testing.container import (
-    OUTSIDE_ADDRESSES,
-    OUTSIDE_NAME,
-    Container,
-    forwarding_container,
-)
-from discovery.testing.needs import require_tool
+from harness.cluster.build import OUT, build, cache
+from harness.cluster.nodes import eventually
+from harness.cluster.requirements import require_tool
+from harness.containers.netns import OUTSIDE_ADDRESSES, OUTSIDE_NAME, Container, forwarding_container
 
 pytestmark = pytest.mark.timeout(300)  # the first build of a Go program on a machine compiles Go's library
 

@@ -16,10 +16,10 @@ from pathlib import Path
 import dnslib
 import pytest
 
-from discovery.testing.cluster import eventually
-from discovery.testing.container import OPTIONS, OUTSIDE_ADDRESSES, Container, container, forwarding_container
+from harness.cluster.nodes import eventually
+from harness.containers.netns import OPTIONS, OUTSIDE_ADDRESSES, Container, container, forwarding_container
 
-PAGE = Path(__file__).parents[2] / "docs/clients.md"
+PAGE = Path(__file__).parents[2] / "docs/guides/clients.md"
 NOT_FOUND = ("Name or service not known", "Name does not resolve")
 PROBE = """
 #include <netdb.h>

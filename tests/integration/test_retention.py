@@ -12,12 +12,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from discovery.containers.claims import Claim
-from discovery.containers.desk import Desk
-from discovery.containers.registrar import Registrar
-from discovery.containers.tasks import Tasks
-from discovery.containers.telling import Teller
-from discovery.testing.cluster import Node, eventually, free_port, running_cluster
+from discovery.client.async_http import Registrar
+from discovery.containers.agent.reconciler import Desk
+from discovery.containers.agent.tasks import Tasks
+from discovery.containers.agent.telemetry import Teller
+from discovery.containers.model.desired import Claim
+from harness.cluster.nodes import Node, eventually, free_port, running_cluster
 
 
 @pytest.fixture(scope="module")

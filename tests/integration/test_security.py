@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import Cluster, Node, eventually, running_cluster
+from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
 
 PROGRAM = str(Path(sys.executable).with_name("discovery"))
 

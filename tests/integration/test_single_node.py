@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import HOST, Node, eventually
+from harness.cluster.nodes import HOST, Node, eventually
 
 SLACK_S = 0.25  # DESIGN guarantee 4
 

@@ -8,8 +8,8 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from discovery import authority
-from discovery.testing.cluster import Cluster, eventually
+from discovery.security import ca as authority
+from harness.cluster.nodes import Cluster, eventually
 
 PROGRAM = str(Path(sys.executable).with_name("discovery"))
 DAY_S = 86_400

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from discovery.child import RESTART_S_MAX, STEADY_S, Backoff
-from discovery.supervisor import HASTEN_AFTER_S
-from discovery.testing.cluster import eventually
-from discovery.testing.processes import alive, children
+from discovery.supervisor.child import RESTART_S_MAX, STEADY_S, Backoff
+from discovery.supervisor.main import HASTEN_AFTER_S
+from harness.cluster.nodes import eventually
+from harness.cluster.processes import alive, children
 
 STAND_INS = Path(__file__).with_name("stand_ins")
 SEARCHED = os.pathsep.join([str(STAND_INS), *filter(None, [os.environ.get("PYTHONPATH")])])
@@ -261,7 +261,7 @@ def test_a_port_in_use_is_exit_2_and_names_the_option(start: Start) -> None:
 
 
 def test_the_supervisor_loads_none_of_the_heavy_rooms() -> None:
-    code = "import sys, discovery.supervisor; print(*sorted(sys.modules))"
+    code = "import sys, discovery.supervisor.main; print(*sorted(sys.modules))"
     done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=True)
     heavy = {"aiohttp", "pysyncobj", "asyncio", "uvloop", "discovery.raft", "discovery.store", "discovery.node"}
     assert not heavy & set(done.stdout.split())

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.ask import ask
-from discovery.testing.booted import UNITS, Booted, booted
-from discovery.testing.cluster import eventually, request
+from harness.cluster.dns_query import ask
+from harness.cluster.nodes import eventually, request
+from harness.cluster.systemd import UNITS, Booted, booted
 
 EXPOSED = {"discovery": 20, "discovery-agent": 20, "discovery-attend": 60}  # the last is root, to enter namespaces
 PROGRAM = "/opt/discovery/bin/discovery"

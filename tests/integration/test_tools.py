@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 
-from discovery.testing.cluster import HOST, Answer, Node, eventually, free_port, request, running_cluster
-from discovery.testing.needs import require_client, require_tool
+from harness.cluster.nodes import HOST, Answer, Node, eventually, free_port, request, running_cluster
+from harness.cluster.requirements import require_client, require_tool
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 WAIT_S = 60.0

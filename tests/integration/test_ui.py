@@ -17,10 +17,11 @@ import pytest
 from discovery import limits
 from discovery.command import Found, Meta, Register, encode
 from discovery.model import Instance, Port
-from discovery.store import Store, backup
-from discovery.testing.cluster import Node, eventually
-from discovery.testing.needs import require_npm, require_package, require_tool
-from discovery.testing.processes import freeze
+from discovery.store import Store
+from discovery.store.snapshot import backup
+from harness.cluster.nodes import Node, eventually
+from harness.cluster.processes import freeze
+from harness.cluster.requirements import require_npm, require_package, require_tool
 
 SERVICES, EACH = 100, 100
 LIVE_S_MAX = 10.0  # the goal is 1 s

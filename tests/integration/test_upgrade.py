@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import Cluster, Node, eventually, running_cluster
+from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
 
 NAME = "web.default"
 DONE = "node and workers are of the installed version"

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.testing.cluster import Cluster, Node, eventually
-from discovery.testing.processes import alive
+from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.processes import alive
 
 IMPATIENT = Path(__file__).with_name("stand_ins") / "impatient.py"
 PATIENCE_S = 60

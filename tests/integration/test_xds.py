@@ -14,9 +14,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.api.xds import messages
-from discovery.api.xds.book import cluster
 from discovery.api.xds.messages import ENDPOINTS
-from discovery.testing.needs import require_client
+from discovery.api.xds.resource_cache import cluster
+from harness.cluster.requirements import require_client
 
 Judge = Callable[..., Any]
 words = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.raft.engine import Engine
-from discovery.testing.simdisk import SimDisk
-from discovery.testing.simulation import Plan, simulate
+from discovery.raft.core.engine import Engine
+from harness.sim.disk import SimDisk
+from harness.sim.runner import Plan, simulate
 
 WEIGHTS = (("full_disk", 6), ("bad_sync", 5), ("kill", 3), ("power", 4), ("power_all", 2), ("partition", 2), ("cut", 2))
 

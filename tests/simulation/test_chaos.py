@@ -9,8 +9,8 @@ import sys
 
 import pytest
 
-from discovery.testing.simfaults import USUAL, Chaos
-from discovery.testing.simulation import Plan, Report, Simulation, main, simulate
+from harness.sim.faults import USUAL, Chaos
+from harness.sim.runner import Plan, Report, Simulation, main, simulate
 
 CHUNK = 20
 """Seeds a test, so that none takes long on a loaded machine. Thousands run with `make simulate`."""
@@ -67,7 +67,7 @@ def test_every_fault_does_something():
 
 
 def test_one_seed_is_one_run_in_every_process():
-    code = "from discovery.testing.simulation import simulate, Plan; print(simulate(7, Plan(nodes=3, chaos_s=3.0)))"
+    code = "from harness.sim.runner import simulate, Plan; print(simulate(7, Plan(nodes=3, chaos_s=3.0)))"
     runs = {
         subprocess.run(
             [sys.executable, "-c", code],

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.raft import member
-from discovery.raft.core import Core
-from discovery.testing.simmembers import main, simulate
-from discovery.testing.simulation import Plan
+from discovery.raft.core import member
+from discovery.raft.core.syncobj import Core
+from harness.sim.membership import main, simulate
+from harness.sim.runner import Plan
 
 CHUNK = 10
 

@@ -8,13 +8,17 @@ import pytest
 from msgspec import structs
 
 from discovery.command import Put, Register, Written, encode
-from discovery.leases import Due
+from discovery.lease.lessor import Due
 from discovery.model import Instance
-from discovery.raft import codec, install, member, packing
-from discovery.raft.changes import Changes
-from discovery.raft.configuration import Add
-from discovery.raft.core import Core
-from discovery.testing.mutants import (
+from discovery.raft.core import install_snapshot, member
+from discovery.raft.core.conf_change import Changes
+from discovery.raft.core.syncobj import Core
+from discovery.raft.protocol import entries, messages
+from discovery.raft.protocol.configuration import Add
+from harness.fakes.raft_network import Rig
+from harness.sim.invariants import Violation
+from harness.sim.membership import MemberNode, MemberSimulation
+from harness.sim.mutants import (
     AcknowledgesBeforeQuorum,
     AcknowledgesDuringEviction,
     AcknowledgesUnconfirmed,
@@ -46,11 +50,8 @@ from discovery.testing.mutants import (
     first_caught,
     mutated,
 )
-from discovery.testing.rig import Rig
-from discovery.testing.simmembers import MemberNode, MemberSimulation
-from discovery.testing.simnode import SimNode
-from discovery.testing.simulation import Plan, Simulation, small_limits
-from discovery.testing.simwatch import Violation
+from harness.sim.node import SimNode
+from harness.sim.runner import Plan, Simulation, small_limits
 
 CAUGHT_BY_CHAOS = {
     "acknowledges before a quorum has it": (breed(AcknowledgesBeforeQuorum), 5, "", {}),
@@ -115,11 +116,11 @@ def test_a_log_that_is_not_synced_is_caught():
 
 def votes_twice(core_class: type[Core]) -> bool:
     rig = Rig(3, core_class=core_class)
-    rig.inject("b", "a", codec.RequestVote(7, 1, 0))
+    rig.inject("b", "a", messages.RequestVote(7, 1, 0))
     rig["a"].restart(power=True)
     rig.join("a")
-    rig.inject("c", "a", codec.RequestVote(7, 1, 0))
-    return ("a", "c", codec.ResponseVote(7, granted=True)) in rig.queue
+    rig.inject("c", "a", messages.RequestVote(7, 1, 0))
+    return ("a", "c", messages.ResponseVote(7, granted=True)) in rig.queue
 
 
 def test_a_vote_that_is_not_stored_is_caught():
@@ -136,7 +137,7 @@ def acknowledges_what_only_the_leader_has(core_class: type[Core]) -> bool:
     rig.propose("a", b"x")
     rig["a"].step()
     last = rig["a"].status.last_index
-    rig.inject("b", "a", codec.NextIndex(rig["a"].status.term - 2, last + 1, reset=False, success=True))
+    rig.inject("b", "a", messages.NextIndex(rig["a"].status.term - 2, last + 1, reset=False, success=True))
     rig["a"].step()
     return b"x" in rig["a"].answers
 
@@ -229,7 +230,7 @@ def rejoins_after_a_failed_campaign(core: type[Core]) -> bool:
     for peer in candidate.peers:
         network.block(candidate.name, peer)
     while candidate.engine.status().term == term:
-        candidate.on_message(story.leader.name, codec.Campaign(term))
+        candidate.on_message(story.leader.name, messages.Campaign(term))
         story.run(0.05)
     for peer in candidate.peers:
         network.cut(candidate.name, peer)
@@ -300,7 +301,7 @@ def applies_twice_after_an_old_snapshot() -> bool:
     writer = rig["a"].snapshots.writer(3, 1)
     writer.append(b"\x92\x00\x91\xc4\x011")
     file = writer.commit_sync()
-    rig.inject("a", "b", codec.SnapshotChunk(1, 3, 1, 0, file.size, file.digest, file.read(0, 10_000)))
+    rig.inject("a", "b", messages.SnapshotChunk(1, 3, 1, 0, file.size, file.digest, file.read(0, 10_000)))
     rig["b"].run_jobs()
     rig["b"].step()
     indices = [meta.index for meta in rig["b"].machine.metas]
@@ -309,8 +310,8 @@ def applies_twice_after_an_old_snapshot() -> bool:
 
 def test_a_snapshot_that_travels_back_is_caught(monkeypatch):
     assert not applies_twice_after_an_old_snapshot()
-    monkeypatch.setattr(install.Incoming, "on_chunk", lambda self, peer, message: self._take(message))
-    monkeypatch.setattr(install.Incoming, "finished", lambda self, job, result: True)
+    monkeypatch.setattr(install_snapshot.Incoming, "on_chunk", lambda self, peer, message: self._take(message))
+    monkeypatch.setattr(install_snapshot.Incoming, "finished", lambda self, job, result: True)
     assert applies_twice_after_an_old_snapshot()
 
 
@@ -350,14 +351,14 @@ def test_a_checkpoint_that_is_not_cleared_is_caught():
 
 
 def test_log_time_that_follows_the_wall_clock_is_caught(monkeypatch):
-    monkeypatch.setattr(packing, "LogClock", BelievesTheWall)
+    monkeypatch.setattr(entries, "LogClock", BelievesTheWall)
     caught = first_caught(Simulation, range(1, 10))
     assert caught is not None
     assert "log time fell" in caught[1] or "log time ran ahead" in caught[1]
 
 
 def test_log_time_that_gains_with_each_entry_is_caught(monkeypatch):
-    monkeypatch.setattr(packing, "LogClock", LeapsWithEachEntry)
+    monkeypatch.setattr(entries, "LogClock", LeapsWithEachEntry)
     jumps = Plan(weights=(("clock", 6), ("kill", 2), ("transfer", 2)), fault_every_s=(0.1, 0.6))
     caught = first_caught(Simulation, range(1, 4), jumps)
     assert caught is not None
@@ -391,9 +392,9 @@ def commits_by_count_alone(core_class: type[Core]) -> bool:
     return X in rig["a"].machine.applied
 
 
-def _up_to(index: int, message: codec.RaftMessage) -> codec.RaftMessage:
+def _up_to(index: int, message: messages.RaftMessage) -> messages.RaftMessage:
     """The message without the entries beyond ``index``."""
-    if not isinstance(message, codec.AppendEntries):
+    if not isinstance(message, messages.AppendEntries):
         return message
     return structs.replace(message, entries=tuple(entry for entry in message.entries if entry[1] <= index))
 
@@ -408,9 +409,9 @@ def sends_again_what_was_acknowledged(core_class: type[Core]) -> bool:
     rig.elect("a")
     rig.propose("a", b"x")
     rig.settle()
-    rig["a"].engine.receive("b", codec.NextIndex(rig["a"].status.term, 2, reset=True, success=False))
+    rig["a"].engine.receive("b", messages.NextIndex(rig["a"].status.term, 2, reset=True, success=False))
     output = rig["a"].begin()
-    return any(isinstance(message, codec.AppendEntries) and message.entries for _, message in output.early)
+    return any(isinstance(message, messages.AppendEntries) and message.entries for _, message in output.early)
 
 
 def test_a_stale_reset_is_caught():

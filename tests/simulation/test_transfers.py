@@ -7,13 +7,14 @@ from typing import Any
 
 import pytest
 
-from discovery import carryover, levels
 from discovery.command import Grant, Revoke, encode
-from discovery.raft import codec
-from discovery.testing import mutants
-from discovery.testing.simnode import SimNode
-from discovery.testing.simulation import Plan, Simulation
-from discovery.testing.simwatch import Violation
+from discovery.core import feature_levels
+from discovery.lease import carryover
+from discovery.raft.protocol import messages
+from harness.sim import mutants
+from harness.sim.invariants import Violation
+from harness.sim.node import SimNode
+from harness.sim.runner import Plan, Simulation
 
 TRANSFERS = Plan(weights=(("transfer", 1),), fault_every_s=(0.6, 1.0))
 TRANSFERS_AND_FAULTS = Plan(
@@ -106,7 +107,7 @@ def test_every_batch_is_carried_over(monkeypatch):
 
 
 def test_ttls_restart_below_the_feature_level(monkeypatch):
-    monkeypatch.setattr(levels, "HANDOVER", levels.LEVEL + 1)
+    monkeypatch.setattr(feature_levels, "HANDOVER", feature_levels.LEVEL + 1)
     scenario = Scenario()
     scenario.transfer(scenario.old, scenario.new)
     assert 3.0 <= scenario.expire() < 3.25
@@ -186,10 +187,10 @@ def granted_again_behind_the_old_leader(scenario: Scenario) -> None:
     scenario.watch.heartbeat_acknowledged(LEASE, scenario.world.now)
     while not new.registry.lead.ready:
         scenario.run(0.03)
-        new.on_message(old.name, codec.Campaign(old.registry.lead.term))
+        new.on_message(old.name, messages.Campaign(old.registry.lead.term))
     for node in (new, scenario.third):
         scenario.network.cut(node.name, old.name)
-    old.on_message(new.name, codec.RequestVote(new.registry.lead.term, 1, 0))
+    old.on_message(new.name, messages.RequestVote(new.registry.lead.term, 1, 0))
     scenario.network.heal()
 
 

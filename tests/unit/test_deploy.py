@@ -12,9 +12,9 @@ from typing import Any
 import click
 import pytest
 
-from discovery.cli.serve import serve
-from discovery.config import load
-from discovery.config_schema import OPTIONS, Config
+from discovery.cli.daemon.serve import serve
+from discovery.config.loader import load
+from discovery.config.schema import OPTIONS, Config
 from discovery.drill import plan
 
 ROOT = Path(__file__).parents[2]
@@ -134,7 +134,7 @@ def test_a_node_with_an_engine_may_do_what_the_agent_of_a_host_may() -> None:
 
 
 def test_the_agent_of_the_unit_takes_the_options_of_its_line() -> None:
-    from discovery.cli.agent import agent
+    from discovery.cli.daemon.agent import agent
 
     line = re.search(r"^ExecStart=\S+ agent (.*)$", (ROOT / "deploy/systemd/discovery-agent.service").read_text(), re.M)
     options = re.search(r"^AGENT_OPTIONS=(.*)$", SYSTEMD_PAGE, re.M)

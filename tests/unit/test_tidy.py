@@ -18,7 +18,7 @@ import pytest
 
 from discovery import limits
 from discovery.api.routes import ROUTES
-from discovery.containers.telling import Teller
+from discovery.containers.agent.telemetry import Teller
 
 ROOT = Path(__file__).parents[2]
 FUNCTION_LINES_MAX = 70
@@ -32,7 +32,7 @@ BANS = [
         "msgspec: no code from bytes",
     ),
     (r"\b(?:TODO|FIXME|XXX|HACK)\b|NotImplementedError", "code tests docs", "the thing itself, or an issue"),
-    (r"\btime\.sleep\((?:0\.[3-9]|[1-9])", "tests", "a wait for the condition: discovery.testing.cluster.eventually"),
+    (r"\btime\.sleep\((?:0\.[3-9]|[1-9])", "tests", "a wait for the condition: harness.cluster.nodes.eventually"),
     (r"\basyncio\.get_event_loop\(", "code tests", "asyncio.get_running_loop()"),
     (r"\bdatetime\.(?:utcnow|now)\(\)", "code tests", "an aware time: datetime.now(UTC)"),
     (r"\blogging\.(?:debug|info|warning|error|exception)\(", "code", "the module's logger"),
@@ -81,7 +81,7 @@ def shown(path: Path) -> str:
 
 
 def module_name(path: Path) -> str:
-    """``dns/name.py`` is ``discovery.dns.name``."""
+    """``dns/protocol/name.py`` is ``discovery.dns.protocol.name``."""
     parts = path.relative_to(ROOT).with_suffix("").parts
     parts = parts if parts[0] == "discovery" else ("discovery", *parts)
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
@@ -115,7 +115,7 @@ def test_the_links_are_links(name: str) -> None:
 
 
 def functions() -> Iterator[tuple[str, ast.FunctionDef | ast.AsyncFunctionDef]]:
-    """Every function of the code with its name ``dns/name.py:parse``."""
+    """Every function of the code with its name ``dns/protocol/name.py:parse``."""
     for path in code():
         for node in ast.walk(tree(path)):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
@@ -196,11 +196,13 @@ def test_what_runs_is_locked_to_what_is_tested() -> None:
 
 
 def test_limits_md_lists_every_limit_with_its_value() -> None:
-    rows = dict(re.findall(r"^\| `([A-Z_0-9]+)` \| ([^|]+) \|", (ROOT / "docs/limits.md").read_text(), re.M))
+    rows = dict(re.findall(r"^\| `([A-Z_0-9]+)` \| ([^|]+) \|", (ROOT / "docs/reference/limits.md").read_text(), re.M))
     wanted = {name: in_words(name, value) for name, value in vars(limits).items() if name.isupper()}
     missing = [f"| `{name}` | {text} | … |" for name, text in wanted.items() if rows.get(name) != text]
-    assert not missing, "docs/limits.md must have the rows\n" + "\n".join(missing)
-    assert set(rows) <= set(wanted), f"docs/limits.md lists {sorted(set(rows) - set(wanted))}, which are no limits"
+    assert not missing, "docs/reference/limits.md must have the rows\n" + "\n".join(missing)
+    assert set(rows) <= set(wanted), (
+        f"docs/reference/limits.md lists {sorted(set(rows) - set(wanted))}, which are no limits"
+    )
 
 
 def in_words(name: str, value: float) -> str:
@@ -281,7 +283,7 @@ def warnings() -> Iterator[tuple[str, str]]:
 
 
 def test_the_reference_has_every_path_and_method() -> None:
-    page = (ROOT / "docs/api.md").read_text()
+    page = (ROOT / "docs/reference/api.md").read_text()
     places = re.split(r"`(?=/)", page)
     described = {place.split("`")[0]: "" for place in places[1:]}
     for place in places[1:]:
@@ -297,7 +299,7 @@ def test_the_reference_has_every_path_and_method() -> None:
 
 def test_architecture_page_lists_every_package() -> None:
     packages = {f"{shown(path.parent)}/" for path in code()}
-    assert set(rows_of(ROOT / "docs/architecture.md")) == packages
+    assert set(rows_of(ROOT / "docs/internals/architecture.md")) == packages
 
 
 def test_the_first_page_is_short() -> None:

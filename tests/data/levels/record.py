@@ -6,10 +6,11 @@ from pathlib import Path
 from unittest.mock import patch
 
 from discovery import command as c
-from discovery import levels, limits
+from discovery import limits
+from discovery.core import feature_levels
 from discovery.model import STATUSES, Check, Checks, Instance, Port, Service, Token, Verdict
 from discovery.store import Store
-from discovery.testing import level_log
+from harness.checkers import level_log
 
 STEPS = 1_200
 SMALL_LIMITS = {
@@ -111,7 +112,7 @@ class Recorder:
         )
 
     def command(self):
-        if self.level >= levels.ATOMIC and self.random.random() < 0.15:
+        if self.level >= feature_levels.ATOMIC and self.random.random() < 0.15:
             return self.batch()
         pick, term = self.pick, self.pick(1, 1, 1, 1, 2)
         settings = Service(
@@ -168,7 +169,7 @@ def record(level, overrides):
         log.restore(source.store, "restored")
         log.run(STEPS)
         log.restore(source.store, "refused")
-        if level >= levels.RECOVERY:
+        if level >= feature_levels.RECOVERY:
             log.restore(source.store, "forced", True)
             log.run(STEPS // 4)
         # Expire the idempotency table, so that the digest does not depend on the wording of stored errors.
@@ -179,5 +180,5 @@ def record(level, overrides):
 
 if __name__ == "__main__":
     level = int(sys.argv[1])
-    small = SMALL_LIMITS | (SMALL_QUOTAS if level >= levels.QUOTAS else {})
+    small = SMALL_LIMITS | (SMALL_QUOTAS if level >= feature_levels.QUOTAS else {})
     level_log.write(Path(__file__).with_name(f"{level}.msgpack.xz"), [record(level, {}), record(level, small)])

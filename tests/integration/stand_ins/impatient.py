@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 
-from discovery import cli, limits, watchdog
+from discovery import cli, limits
+from discovery.supervisor import watchdog
 
 limits.CHILD_SILENT_S_MAX = 4.0  # type: ignore[misc]
 watchdog.LOOK_S = 0.5  # type: ignore[misc]

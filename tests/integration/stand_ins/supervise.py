@@ -6,7 +6,8 @@ import ctypes
 import os
 import sys
 
-from discovery import config, launch, supervisor
+from discovery.config import loader
+from discovery.supervisor import launch, main
 
 
 class StandIns(launch.Launch):
@@ -21,8 +22,8 @@ class StandIns(launch.Launch):
 
 
 launch.Launch = StandIns  # type: ignore[misc]
-supervisor.REPORT_EVERY_S = 0.05  # type: ignore[misc]
+main.REPORT_EVERY_S = 0.05  # type: ignore[misc]
 if os.environ["MODE"] == "orphans":
     ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER: orphans come to us, as to PID 1
 flags = {"http": (sys.argv[1],), "dns": ("127.0.0.1:0",), "raft": "127.0.0.1:0", "dns_workers": 2}
-sys.exit(supervisor.serve(config.load(None, {}, flags)))
+sys.exit(main.serve(loader.load(None, {}, flags)))

@@ -17,17 +17,18 @@ import msgspec
 import pytest
 import uvloop
 
-from discovery import errors, levels, limits
+from discovery import errors, limits
 from discovery.api import Settings, make_app, serve
-from discovery.api.server import Server
+from discovery.api.http.server import Server
 from discovery.command import Command, Failure, Found, Idempotency, Meta, TxnDone, Written, encode
+from discovery.core import feature_levels
 from discovery.errors import FieldError
-from discovery.feed import Sample
-from discovery.heartbeats import Beat, Records
+from discovery.feed.frames import Sample
+from discovery.lease.heartbeats import Beat, Records
 from discovery.model import Lease, Token
-from discovery.raft.types import CertificateStatus, DiskStatus
+from discovery.raft.protocol.types import CertificateStatus, DiskStatus
+from discovery.registry.waiters import Waiting
 from discovery.store import Store
-from discovery.waiting import Waiting
 
 START_MS = 1_700_000_000_000
 
@@ -88,7 +89,7 @@ class StandIn:
             workers=lambda: [(0, 0, True), (1, None, False)],
         )
         self.index = 0
-        self.apply_level = levels.LEVEL
+        self.apply_level = feature_levels.LEVEL
         self.now_ms = START_MS
         self.failure: errors.RegistryError | None = None
         self.shown = (True, list[str]())
@@ -294,7 +295,7 @@ def registry() -> StandIn:
     return StandIn()
 
 
-@pytest.fixture(params=[levels.ATOMIC - 1, levels.LEVEL], ids="level{}".format)
+@pytest.fixture(params=[feature_levels.ATOMIC - 1, feature_levels.LEVEL], ids="level{}".format)
 def level(request: pytest.FixtureRequest, registry: StandIn, monkeypatch: pytest.MonkeyPatch) -> int:
     """Run a test with and without the Batch command."""
     status = registry.status

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from discovery import limits
-from discovery.api import spec
+from discovery.api.schema import requests
 
 WEB = "/api/v1/namespaces/default/services/web"
 FIRST = f"{WEB}/instances/web-0"
@@ -353,7 +353,7 @@ async def test_a_defect_is_a_500_problem_that_tells_no_secret(client: Any, regis
 
 # Properties
 
-NAMES = st.sampled_from(sorted(spec.INSTANCE.fields.keys() | spec.SERVICE.fields.keys())) | st.sampled_from(
+NAMES = st.sampled_from(sorted(requests.INSTANCE.fields.keys() | requests.SERVICE.fields.keys())) | st.sampled_from(
     ["checks", "min_healthy", "instances", "compare", "then", "else", "put", "get", "delete", "key", "value_base64"]
 )
 TEXTS = st.sampled_from(["10.0.0.7", "ready", "tcp", "web", "==", "version", "10s", "", "virtual"]) | st.text(

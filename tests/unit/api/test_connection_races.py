@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from discovery import limits
-from discovery.api import server as server_module
+from discovery.api.http import server as server_module
 
 CHUNKED = b"PUT /api/v1/kv/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
 PUT = b"PUT /api/v1/kv/a HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: 2\r\n\r\n"

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from discovery import limits
-from discovery.api import server as server_module
+from discovery.api.http import server as server_module
 
 Dial = Callable[..., Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]
 PROBLEM = b"Content-Type: application/problem+json"

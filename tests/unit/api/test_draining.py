@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from discovery import config
-from discovery.front import Front
-from discovery.launch import NodeSettings, dns_settings
+from discovery.config import loader
+from discovery.node.frontend import Front
+from discovery.supervisor.launch import NodeSettings, dns_settings
 
 
 @pytest.mark.parametrize(
@@ -18,7 +18,7 @@ from discovery.launch import NodeSettings, dns_settings
 )
 async def test_the_last_answer_on_a_connection_says_so(registry: Any, request_: bytes) -> None:
     listener = socket.create_server(("127.0.0.1", 0))
-    port, plain = listener.getsockname()[1], config.load(None, {}, {})
+    port, plain = listener.getsockname()[1], loader.load(None, {}, {})
     fds = (listener.detach(),)
     front = Front(NodeSettings(plain, "http://127.0.0.1", "", "", fds, -1, -1, "", dns_settings(plain, ())), registry)
     await front.start()

@@ -2,9 +2,9 @@
 
 import pytest
 
-from discovery import tokens
 from discovery.command import Register
 from discovery.model import Instance
+from discovery.security import tokens
 
 PATHS = [
     "/api/v1/events?namespace=default&service={}",

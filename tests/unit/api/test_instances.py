@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from discovery import limits
-from discovery.api import instance, paging
+from discovery.api.handlers import instances as instance
+from discovery.api.request import pagination
 from discovery.command import Deregister
 from discovery.errors import NotApplied, OutcomeUnknown
 
@@ -359,7 +360,7 @@ async def test_who_looks_through_all_instances_lets_others_have_their_turn(
             await registry.write(Deregister("default", "web-5", "w55"))
         await asyncio.sleep(0)
 
-    monkeypatch.setattr(paging.budget, "checkpoint", turn)
+    monkeypatch.setattr(pagination.budget, "checkpoint", turn)
     answer = await client.ask("GET", "/api/v1/instances?tag=none")
     assert (answer.status, answer.json["instances"]) == (200, [])
     assert len(steps) >= 9

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
-from discovery.api.consul import names
+from discovery.api.consul.protocol import names
 from discovery.command import Delete
 from discovery.store import Store
 

@@ -11,10 +11,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from discovery import model
-from discovery.api import spec
 from discovery.api.openapi import KIND_QUERY, document
-from discovery.api.parameters import PATH, QUERY
 from discovery.api.routes import ROUTES
+from discovery.api.schema import requests
+from discovery.api.schema.parameters import PATH, QUERY
 
 DOCUMENT: Any = json.loads(json.dumps(document(ROUTES)))
 
@@ -57,7 +57,7 @@ def test_operation_ids_are_unique_and_every_operation_says_what_it_is() -> None:
 def test_what_a_body_says_is_what_it_reads() -> None:
     schema = DOCUMENT["paths"]["/api/v1/namespaces/{namespace}/services/{service}/instances/{id}"]["put"]
     fields = schema["requestBody"]["content"]["application/json"]["schema"]["properties"]
-    assert fields.keys() == spec.INSTANCE.fields.keys()
+    assert fields.keys() == requests.INSTANCE.fields.keys()
     assert (fields["weight"]["minimum"], fields["weight"]["maximum"]) == (0, 65535)
 
 
@@ -68,9 +68,9 @@ def test_what_a_body_says_is_what_it_reads() -> None:
 @example("9pfs")
 @example("a" * 16)
 def test_the_names_of_ports_are_described_as_they_are_judged(name: str) -> None:
-    schema = spec.PORT_NAME.schema
+    schema = requests.PORT_NAME.schema
     described = len(name) <= schema["maxLength"] and re.search(schema["pattern"], name) is not None
-    assert described == model.is_port_name(spec.PORT_NAME.read("name", name))
+    assert described == model.is_port_name(requests.PORT_NAME.read("name", name))
 
 
 @pytest.mark.parametrize(("path", "method"), [(path, method) for path, method, _ in operations()])

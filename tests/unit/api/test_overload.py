@@ -13,10 +13,11 @@ from typing import Any
 
 import pytest
 
-from discovery import limits, tokens
-from discovery.api import budget
+from discovery import limits
+from discovery.api.http import read_budget
 from discovery.command import Put, Register
 from discovery.model import Instance, Port
+from discovery.security import tokens
 
 NATIVE = "/api/v1/namespaces/default/services/web/instances"
 HEALTH = "/v1/health/service/web"
@@ -133,7 +134,7 @@ def calls_per_turn(*names: str) -> Iterator[Counter[int]]:
 def saturated() -> Iterator[None]:
     """Leave reads no time at all within the block."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(budget.Budget, "has_time", lambda _: False)
+        patch.setattr(read_budget.Budget, "has_time", lambda _: False)
         yield
 
 

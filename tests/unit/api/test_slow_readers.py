@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from discovery import limits
-from discovery.api import watching
+from discovery.api.watch import manager
 from discovery.command import Put
 
 VALUE = bytes(150_000)
@@ -117,7 +117,7 @@ async def test_who_does_not_read_for_long_is_cut_off_and_told_why(
     registry: Any, hub: Any, slow: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "WATCH_STALL_S_MAX", 0.05)
-    monkeypatch.setattr(watching, "TICK_S", 0.01)
+    monkeypatch.setattr(manager, "TICK_S", 0.01)
     reader = await slow()
     await fill(registry, hub)
     async with asyncio.timeout(30):
@@ -169,7 +169,7 @@ async def test_who_does_not_read_his_initial_state_gives_his_place_to_others(
 ) -> None:
     monkeypatch.setattr(limits, "WATCH_STATES_MAX", 1)
     monkeypatch.setattr(limits, "WATCH_STATE_STALL_S_MAX", 0.05)
-    monkeypatch.setattr(watching, "TICK_S", 0.01)
+    monkeypatch.setattr(manager, "TICK_S", 0.01)
     reader = await _stuck(registry, hub, slow)
     await asyncio.sleep(0.1)
     assert not hub.cuts, "while nobody waits he has his time"

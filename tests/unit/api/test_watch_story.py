@@ -13,16 +13,18 @@ from typing import Any
 
 import pytest
 
-from discovery import limits, topics
-from discovery.api import budget, lines, state, watcher, watching
-from discovery.api.lines import Style
-from discovery.api.watching import Watching
+from discovery import limits
+from discovery.api.http import read_budget
+from discovery.api.watch import encoding, initial_state, manager, watcher
+from discovery.api.watch.encoding import Style
+from discovery.api.watch.manager import Watching
 from discovery.command import Command, Delete, Deregister, Found, Meta, Put, Register, Txn, encode
 from discovery.model import Instance
+from discovery.registry import topics
+from discovery.registry.topics import Topic
+from discovery.registry.waiters import Waiting
 from discovery.store import Store
-from discovery.testing.watches import Judge, Thing, name_of
-from discovery.topics import Topic
-from discovery.waiting import Waiting
+from harness.checkers.watches import Judge, Thing, name_of
 
 FULL = 500
 KEYS = ["a", "a/1", "a/2", "b", "b/1"]
@@ -43,15 +45,15 @@ def _small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "WATCH_BACKLOGS_BYTES_MAX", 4_000)
     monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.01)
     monkeypatch.setattr(limits, "WATCH_STATES_MAX", 2)
-    monkeypatch.setattr(lines, "PIECE_BYTES", 300)
-    monkeypatch.setattr(lines, "STEP", 4)
-    monkeypatch.setattr(lines, "LOOKED_AT", 5)
-    monkeypatch.setattr(lines, "SORTED", 3)
+    monkeypatch.setattr(encoding, "PIECE_BYTES", 300)
+    monkeypatch.setattr(encoding, "STEP", 4)
+    monkeypatch.setattr(encoding, "LOOKED_AT", 5)
+    monkeypatch.setattr(encoding, "SORTED", 3)
     monkeypatch.setattr(watcher, "GROUPS", 5)
-    monkeypatch.setattr(watching, "STEPS", 1)
-    monkeypatch.setattr(watching, "TICK_S", 3_600)  # Node.tick replaces the timer
-    monkeypatch.setattr(state, "LARGE", 2)
-    monkeypatch.setattr(state, "SHARED", 6)
+    monkeypatch.setattr(manager, "STEPS", 1)
+    monkeypatch.setattr(manager, "TICK_S", 3_600)  # Node.tick replaces the timer
+    monkeypatch.setattr(initial_state, "LARGE", 2)
+    monkeypatch.setattr(initial_state, "SHARED", 6)
 
 
 class Node:
@@ -188,15 +190,15 @@ def command(chance: random.Random) -> Command:
 
 def present(store: Store, topic: Topic) -> dict[Thing, int]:
     """What there is of a topic."""
-    shown = lines.Shown("cluster.local", store.brief_lease)
-    marked = lines.of_state(topic, state.State(store, topic, STYLE, shown).things)
+    shown = encoding.Shown("cluster.local", store.brief_lease)
+    marked = encoding.of_state(topic, initial_state.State(store, topic, STYLE, shown).things)
     return {name_of(json.loads(shown.line(*one))): one[0] for one in marked if one is not None}
 
 
 async def story(seed: int) -> tuple[list[Client], list[Node]]:
     chance = random.Random(seed)
     ticks = itertools.count()  # the read budget must run out after a fixed number of steps on any machine
-    budget.current().now = lambda: next(ticks) * limits.READ_TURN_S_MAX / 2.5
+    read_budget.current().now = lambda: next(ticks) * limits.READ_TURN_S_MAX / 2.5
     log: list[bytes] = [encode(Found("h"))]
     nodes = [Node(log), Node(log)]
     clients = [Client(topic, chance) for topic in TOPICS * 3]

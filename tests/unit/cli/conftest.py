@@ -8,23 +8,23 @@ import pytest
 from click.testing import CliRunner, Result
 
 from discovery.cli.root import group
-from discovery.testing import stub
+from harness.fakes import http_server
 
 
 @pytest.fixture
-def server() -> Iterator[stub.Server]:
-    with stub.server() as made:
+def server() -> Iterator[http_server.Server]:
+    with http_server.server() as made:
         yield made
 
 
 @pytest.fixture
-def second_server() -> Iterator[stub.Server]:
-    with stub.server() as made:
+def second_server() -> Iterator[http_server.Server]:
+    with http_server.server() as made:
         yield made
 
 
 @pytest.fixture
-def cli(server: stub.Server) -> Callable[..., Result]:
+def cli(server: http_server.Server) -> Callable[..., Result]:
     """Runs ``discovery …`` against the server."""
 
     def invoke(*arguments: str, input: bytes | None = None) -> Result:

@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 
 from discovery.cli.attend import Attendant
-from discovery.cli.attended import FOREVER_S, Attended, Clients
-from discovery.containers import life
-from discovery.containers.records import Folder, Record
-from discovery.testing import stub
-from discovery.testing.cluster import eventually
+from discovery.containers.hooks.records import Folder, Record
+from discovery.containers.hooks.tracked_container import FOREVER_S, Attended, Clients
+from discovery.containers.linux import liveness
+from harness.cluster.nodes import eventually
+from harness.fakes import http_server
 
 PATIENCE_S = 30
 
@@ -47,7 +47,7 @@ def attendant(folder: Folder) -> Iterator[Attendant]:
 def record(name: str, **more: Any) -> Record:
     """Of a container that lives as long as this process."""
     alive = Record(name, {"discovery.service": "web"}, ["http://127.0.0.1:1"], pid=os.getpid())
-    return alive._replace(**{"began": life.began(os.getpid())} | more)
+    return alive._replace(**{"began": liveness.began(os.getpid())} | more)
 
 
 def test_servers_that_are_away_hold_up_only_those_who_name_them(
@@ -78,7 +78,7 @@ def test_servers_that_are_away_hold_up_only_those_who_name_them(
 def test_who_cannot_be_watched_for_want_of_descriptors_is_registered_all_the_same_and_watched_later(
     folder: Folder, attendant: Attendant, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    watch, tried = life.watch, threading.Event()
+    watch, tried = liveness.watch, threading.Event()
 
     def scarce(pid: int, began: int | None) -> int | None:
         if not tried.is_set():
@@ -87,7 +87,7 @@ def test_who_cannot_be_watched_for_want_of_descriptors_is_registered_all_the_sam
         return watch(pid, began)
 
     begun = threading.Event()
-    monkeypatch.setattr(life, "watch", scarce)
+    monkeypatch.setattr(liveness, "watch", scarce)
     monkeypatch.setattr(Attended, "step", lambda one: begun.set() or FOREVER_S)
     folder.write("oci-web", record("web"))
     assert folder.poke("oci-web")
@@ -97,9 +97,9 @@ def test_who_cannot_be_watched_for_want_of_descriptors_is_registered_all_the_sam
 
 
 def test_a_farewell_under_way_leaves_alone_who_is_told_anew_under_the_same_name(
-    folder: Folder, attendant: Attendant, server: stub.Server
+    folder: Folder, attendant: Attendant, server: http_server.Server
 ) -> None:
-    space = life.network("/proc/self/ns/net")
+    space = liveness.network("/proc/self/ns/net")
     assert space is not None
     web = record("web", servers=[server.url], addresses=("10.0.0.7",), pid=0, netns="/proc/self/ns/net", space=space)
     for began, lease in ((1, "00aa"), (2, "00bb")):
@@ -118,7 +118,7 @@ def test_a_farewell_under_way_leaves_alone_who_is_told_anew_under_the_same_name(
 
 
 def test_who_lives_after_all_is_left_in_peace_by_a_farewell_that_no_server_took(
-    folder: Folder, server: stub.Server
+    folder: Folder, server: http_server.Server
 ) -> None:
     web = record("web", servers=[server.url], addresses=("10.0.0.7",))
     clients = Clients()
@@ -135,7 +135,9 @@ def test_who_lives_after_all_is_left_in_peace_by_a_farewell_that_no_server_took(
     clients.client((server.url,), "").close()
 
 
-def test_the_next_token_of_a_container_is_read_as_soon_as_its_file_has_it(server: stub.Server, tmp_path: Path) -> None:
+def test_the_next_token_of_a_container_is_read_as_soon_as_its_file_has_it(
+    server: http_server.Server, tmp_path: Path
+) -> None:
     file = tmp_path / "token"
     file.write_text("first\n")
     with Clients().client((server.url,), str(file)) as client:

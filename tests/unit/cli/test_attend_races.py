@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import pytest
 
 from discovery.cli import attend
-from discovery.containers import life
-from discovery.containers.records import Folder, Record
+from discovery.containers.hooks.records import Folder, Record
+from discovery.containers.linux import liveness
 
 NETNS = "/proc/self/ns/net"
 
@@ -24,7 +24,7 @@ def folder():
 def test_container_forgotten_during_a_scan_is_not_registered_again(folder, monkeypatch, removed):
     crew, read = Mock(), folder.read
     monkeypatch.setattr(attend, "Crew", lambda: crew)
-    folder.write("c", Record("c", {"discovery.service": "web"}, [], netns=NETNS, space=life.network(NETNS)))
+    folder.write("c", Record("c", {"discovery.service": "web"}, [], netns=NETNS, space=liveness.network(NETNS)))
 
     def read_then_forget(key):
         record = read(key)

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from discovery.cli.client import BadServer, Client, Unreachable, path, with_query
-from discovery.testing import stub
-from discovery.testing.certificates import Authority
+from discovery.client.http import BadServer, Client, Unreachable, path, with_query
+from harness.cluster.certificates import Authority
+from harness.fakes import http_server
 
 
 def closed_port() -> str:
@@ -124,7 +124,7 @@ def test_who_asks_by_http_where_https_is_spoken_is_told(client_of, tmp_path: Pat
     files = Authority(tmp_path).files("n1")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(files.cert, files.key)
-    with stub.server(context) as server:
+    with http_server.server(context) as server:
         plain = server.url.replace("https", "http")
         with pytest.raises(Unreachable, match=f"{plain}: it speaks HTTPS: write {server.url}$"):
             client_of(plain).get("/x")

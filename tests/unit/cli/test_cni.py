@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from discovery.cli.cni import answer
-from discovery.containers import cni, tell
-from discovery.containers.records import Folder, Record
+from discovery.containers.hooks import cni_config, notify
+from discovery.containers.hooks.records import Folder, Record
 
 PREVIOUS = {
     "cniVersion": "1.0.0",
@@ -73,10 +73,10 @@ def test_without_a_service_or_an_address_it_hands_on_and_tells_nothing(plugin: P
 @pytest.mark.parametrize(
     ("config", "code"),
     [
-        ({"cniVersion": "0.2.0"}, cni.INCOMPATIBLE),
-        ({"prevResult": None}, cni.INVALID),
-        ({"service": "not a name"}, cni.INVALID),
-        ({"required": 1}, cni.INVALID),
+        ({"cniVersion": "0.2.0"}, cni_config.INCOMPATIBLE),
+        ({"prevResult": None}, cni_config.INVALID),
+        ({"service": "not a name"}, cni_config.INVALID),
+        ({"required": 1}, cni_config.INVALID),
     ],
 )
 @pytest.mark.parametrize("command", ["ADD", "CHECK"])
@@ -91,12 +91,12 @@ def test_mistakes_are_errors_of_the_protocol(plugin: Plugin, command: str, confi
 @pytest.mark.parametrize(
     ("command", "environment", "data", "code"),
     [
-        ("ADD", {}, b"{", cni.UNDECODABLE),
-        ("ADD", {}, b"[]", cni.UNDECODABLE),
-        ("ADD", {}, b" " * (2**20 + 1), cni.UNDECODABLE),
-        ("ADD", {"CNI_CONTAINERID": ""}, b'{"cniVersion": "1.0.0"}', cni.ENVIRONMENT),
-        ("GC", {}, b"{}", cni.ENVIRONMENT),
-        ("", {}, b"{}", cni.ENVIRONMENT),
+        ("ADD", {}, b"{", cni_config.UNDECODABLE),
+        ("ADD", {}, b"[]", cni_config.UNDECODABLE),
+        ("ADD", {}, b" " * (2**20 + 1), cni_config.UNDECODABLE),
+        ("ADD", {"CNI_CONTAINERID": ""}, b'{"cniVersion": "1.0.0"}', cni_config.ENVIRONMENT),
+        ("GC", {}, b"{}", cni_config.ENVIRONMENT),
+        ("", {}, b"{}", cni_config.ENVIRONMENT),
     ],
 )
 def test_neither_is_anything_else_a_crash(command: str, environment: dict[str, str], data: bytes, code: int) -> None:
@@ -105,12 +105,12 @@ def test_neither_is_anything_else_a_crash(command: str, environment: dict[str, s
 
 
 def test_a_namespace_that_is_none_is_refused(plugin: Plugin) -> None:
-    assert plugin("ADD", {"CNI_NETNS": "/nonexistent"})[1]["code"] == cni.ENVIRONMENT
+    assert plugin("ADD", {"CNI_NETNS": "/nonexistent"})[1]["code"] == cni_config.ENVIRONMENT
 
 
 def test_who_requires_a_registration_gets_an_error_when_there_is_none_in_time(plugin: Plugin) -> None:
     exit_code, result = plugin("ADD", required=True, wait="10ms")
-    assert (exit_code, result["code"]) == (1, cni.LATER)
+    assert (exit_code, result["code"]) == (1, cni_config.LATER)
     assert plugin.folder.parted("cni-c1-eth0")
 
 
@@ -134,7 +134,7 @@ def test_an_add_after_a_del_tells_of_another_container_and_a_repeated_one_of_the
     plugin.folder.note_leases("cni-c1-eth0", {"/p": "00aa"}, first.began)
     plugin("DEL")
     assert told() != first
-    assert plugin("ADD", required=True, wait="10ms")[1]["code"] == cni.LATER  # the lease is the former one's
+    assert plugin("ADD", required=True, wait="10ms")[1]["code"] == cni_config.LATER  # the lease is the former one's
 
 
 def test_del_has_it_deregistered_and_succeeds_also_for_the_unknown(plugin: Plugin) -> None:
@@ -153,7 +153,7 @@ def test_del_never_fails(data: bytes) -> None:
 
 
 def test_check_knows_whether_it_was_told_and_under_which_addresses(plugin: Plugin) -> None:
-    assert plugin("CHECK")[1]["code"] == cni.OURS
+    assert plugin("CHECK")[1]["code"] == cni_config.OURS
     plugin("ADD")
     assert plugin("CHECK") == (0, None)
     other = PREVIOUS | {"ips": [{"address": "10.0.0.8/24"}]}
@@ -166,7 +166,7 @@ def test_check_knows_whether_it_was_told_and_under_which_addresses(plugin: Plugi
 
 def test_check_starts_an_attendant_that_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[str] = []
-    monkeypatch.setattr(tell, "start", lambda folder: started.append(folder.path))
+    monkeypatch.setattr(notify, "start", lambda folder: started.append(folder.path))
     with tempfile.TemporaryDirectory() as path:
         plugin = Plugin(Folder(path))
         plugin("ADD")
@@ -186,4 +186,4 @@ def test_an_add_after_del_tells_again_and_a_spoiled_record_is_written_anew(plugi
 
 def test_a_folder_that_cannot_be_written_keeps_no_container_from_starting_unless_required(plugin: Plugin) -> None:
     assert plugin("ADD", directory="/proc/1/nothere") == (0, PREVIOUS)
-    assert plugin("ADD", directory="/proc/1/nothere", required=True)[1]["code"] == cni.OURS
+    assert plugin("ADD", directory="/proc/1/nothere", required=True)[1]["code"] == cni_config.OURS

@@ -11,8 +11,8 @@ import pytest
 from click.testing import CliRunner
 
 from discovery.cli import main
-from discovery.cli.instance import default_id
 from discovery.cli.root import group
+from discovery.cli.services.instance import default_id
 
 INSTANCE: dict[str, Any] = {
     "namespace": "default", "service": "web", "id": "web-0", "addresses": ["10.0.0.7"],

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from discovery.cli.client import Answer, Unreachable
-from discovery.cli.keeper import Keeper, Registration
+from discovery.client.http import Answer, Unreachable
+from discovery.client.registration import Keeper, Registration
 
 PATH = "/api/v1/namespaces/default/services/web/instances/web-0"
 TTL_S = 9.0

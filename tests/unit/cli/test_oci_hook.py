@@ -15,8 +15,8 @@ import pytest
 
 from discovery.cli import oci_hook
 from discovery.cli.oci_hook import Options, handle
-from discovery.containers import life
-from discovery.containers.records import Folder
+from discovery.containers.hooks.records import Folder
+from discovery.containers.linux import liveness
 
 STATE: dict[str, Any] = {
     "ociVersion": "1.0.2",
@@ -45,7 +45,7 @@ def test_a_container_that_runs_is_told_with_its_annotations(folder: Folder, stat
     assert told(folder, status=status) == "c1 is told"
     record = folder.read("oci-c1")
     assert record is not None
-    assert (record.id, record.pid, record.began) == ("c1", os.getpid(), life.began(os.getpid()))
+    assert (record.id, record.pid, record.began) == ("c1", os.getpid(), liveness.began(os.getpid()))
     assert record.labels == {"discovery.service": "web", "discovery.port.http": "80"}
     assert record.servers == ["http://n1", "http://n2"]
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from discovery.containers import registrar as room
-from discovery.containers.registrar import Answer, Registrar, Unreachable, instance_path
+from discovery.client import async_http as room
+from discovery.client.async_http import Answer, Registrar, Unreachable, instance_path
 
 NOWHERE = "http://127.0.0.1:1"
 

@@ -16,12 +16,12 @@ import dnslib
 import pytest
 
 from discovery import limits
-from discovery.dns import codes
-from discovery.dns.responder import Responder
-from discovery.dns.settings import Settings
-from discovery.dns.zone import Zone
+from discovery.dns.protocol import codes
+from discovery.dns.server.responder import Responder
+from discovery.dns.zone.catalog import Zone
+from discovery.dns.zone.settings import Settings
 from discovery.model import Service
-from discovery.testing.dns_case import Registry, content, instance, responder
+from harness.fakes.dns_case import Registry, content, instance, responder
 
 ZONE = b"\7cluster\5local\0"
 NAMES = [

@@ -9,11 +9,18 @@ import time
 import pytest
 
 from discovery.dns import worker
-from discovery.dns.settings import Settings
-from discovery.dns.zone import Origin, Zone
-from discovery.testing.dns_case import instance
+from discovery.dns.zone.catalog import Origin, Zone
+from discovery.dns.zone.settings import Settings
+from harness.fakes.dns_case import instance
 
-FORBIDDEN = ["discovery.raft", "discovery.store", "discovery.registry", "discovery.hub", "discovery.api", "pysyncobj"]
+FORBIDDEN = [
+    "discovery.raft",
+    "discovery.store",
+    "discovery.registry",
+    "discovery.feed.server",
+    "discovery.api",
+    "pysyncobj",
+]
 FORBIDDEN += ["aiohttp", "prometheus_client", "asyncio", "uvloop", "click"]
 
 

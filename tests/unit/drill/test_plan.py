@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.drill.actor import CannotAct, CommandActor
+from discovery.drill.fault_injector import CannotAct, CommandActor
 from discovery.drill.plan import BadPlan, parse
 
 BOTH = '[commands]\nkill = "ssh {id} kill"\nstart = "ssh {id} start"\n'

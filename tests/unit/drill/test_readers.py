@@ -9,7 +9,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from discovery.drill.readers import reading
-from discovery.drill.record import ReadCounts
+from discovery.drill.report.observations import ReadCounts
 
 
 async def test_readers_count_each_outcome_and_honor_retry_after() -> None:

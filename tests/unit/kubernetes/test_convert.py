@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from discovery import model
 from discovery.kubernetes.convert import ANSWERS, Answer, Wanted, held, instance_id, wanted
 from discovery.kubernetes.objects import Endpoint, EndpointSlice, Service
-from discovery.testing.apiserver import pod
+from harness.fakes.kubernetes import pod
 
 HTTP = {"name": "http", "port": 8080, "protocol": "TCP"}
 

@@ -11,10 +11,10 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import msgspec
 import pytest
 
+from discovery.kubernetes.cache import Store
 from discovery.kubernetes.objects import SERVICE_OF, EndpointSlice, Service
-from discovery.kubernetes.store import Store
 from discovery.kubernetes.sync import Sync
-from discovery.testing.apiserver import pod
+from harness.fakes.kubernetes import pod
 
 TTL_S = 60.0
 PAGE = 2  # smaller than any client asks for, so that every list has pages

@@ -1,4 +1,4 @@
-"""PySyncObj as shipped, on a table as in ``discovery.testing.rig``: what the hazards' tests show to fail."""
+"""PySyncObj as shipped, on a table as in ``harness.fakes.raft_network``: what the hazards' tests show to fail."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pysyncobj import SyncObj, SyncObjConf, replicated
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from discovery.raft.seam import instant
+from discovery.raft.core.syncobj_patch import instant
 
 
 class Table(Transport):

@@ -10,10 +10,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from discovery import credentials
-from discovery.raft import certificate
-from discovery.raft.certificate import Keeper
-from discovery.testing.certificates import Authority
+from discovery.security import cert_reloader, server_tls
+from discovery.security.cert_reloader import Keeper
+from harness.cluster.certificates import Authority
 
 DAY_S = 24 * 3600
 
@@ -25,7 +24,7 @@ def authority(tmp_path):
 
 @pytest.fixture(autouse=True)
 def _log(caplog):
-    caplog.set_level(logging.INFO, "discovery.raft.certificate")
+    caplog.set_level(logging.INFO, "discovery.security.cert_reloader")
 
 
 class Wall:
@@ -148,14 +147,14 @@ async def test_run_looks_by_itself_and_at_once_when_asked(authority, monkeypatch
     keeper = Keeper(files, "n1")
     first = keeper.current
     keeper.ask()  # before it runs: nothing is lost, the files have just been read
-    monkeypatch.setattr(certificate, "LOOK_EVERY_S", 1000.0)
+    monkeypatch.setattr(cert_reloader, "LOOK_EVERY_S", 1000.0)
     task = asyncio.create_task(keeper.run())
     await until(lambda: keeper._asked is not None)
     authority.put(files, authority.make("n1", days=20))
     keeper.ask()
     await until(lambda: keeper.current is not first)
     second = keeper.current
-    monkeypatch.setattr(certificate, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(cert_reloader, "LOOK_EVERY_S", 0.01)
     keeper.ask()
     authority.put(files, authority.make("n1", days=40))
     await until(lambda: keeper.current.expires - second.expires > 10 * DAY_S)
@@ -170,5 +169,5 @@ def test_old_contexts_go_on_for_what_stands(authority):
     first = keeper.current
     authority.put(files, authority.make("n1"))
     keeper.reload()
-    assert isinstance(keeper.current, credentials.Credentials)
+    assert isinstance(keeper.current, server_tls.Credentials)
     assert keeper.current.server is not first.server

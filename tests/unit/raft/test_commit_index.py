@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.testing.rig import Rig
+from harness.fakes.raft_network import Rig
 
 
 def after_one_write() -> Rig:

@@ -6,8 +6,9 @@ import msgspec
 import pytest
 
 from discovery.errors import ConfigError, CorruptData
-from discovery.raft import codec, seam
-from discovery.testing.rig import SMALL, Rig
+from discovery.raft.core import syncobj_patch
+from discovery.raft.protocol import messages
+from harness.fakes.raft_network import SMALL, Rig
 
 
 def led_by_a(count: int = 3, **options) -> Rig:
@@ -62,7 +63,7 @@ def test_a_transfer_goes_on_where_the_connection_broke():
     offsets: list[int] = []
     while rig["c"].status.applied < 10 and len(offsets) < 500:
         rig.settle(1)
-        offsets += [m.offset for _, target, m in rig.queue if isinstance(m, codec.SnapshotChunk) and target == "c"]
+        offsets += [m.offset for _, target, m in rig.queue if isinstance(m, messages.SnapshotChunk) and target == "c"]
         rig.now += 0.01
     assert min(offsets) >= had - 256
     rig.run(0.3)
@@ -85,7 +86,7 @@ def test_a_snapshot_that_does_not_fit_the_log_stops_the_node():
 def test_two_leaders_of_one_term_stop_the_node():
     rig = led_by_a()
     with pytest.raises(CorruptData, match="both lead"):
-        rig.inject("b", "a", codec.AppendEntries(1, 1, 0, 1, 0))
+        rig.inject("b", "a", messages.AppendEntries(1, 1, 0, 1, 0))
 
 
 def test_a_leader_that_contradicts_what_is_committed_stops_the_node():
@@ -123,14 +124,14 @@ def test_an_idle_cluster_makes_few_passes():
 
 
 def test_the_source_of_the_library_is_checked():
-    seam.verify_source()
+    syncobj_patch.verify_source()
     with pytest.raises(ConfigError, match=r"pysyncobj==0\.3\.14"):
-        seam.verify_source("0" * 64)
+        syncobj_patch.verify_source("0" * 64)
 
 
 def test_nothing_can_be_unpickled():
     with pytest.raises(RuntimeError, match="banned"):
-        seam.base.pickle.loads(b"")
+        syncobj_patch.base.pickle.loads(b"")
 
 
 def test_log_time_goes_on_under_the_next_leader_at_three_quarters_when_his_clock_is_behind():

@@ -11,15 +11,17 @@ import pytest
 
 from discovery.command import Put, encode
 from discovery.errors import NotApplied
-from discovery.raft import codec, install, member, packing, replication, wal_frame
-from discovery.raft.core import Core
-from discovery.raft.proposals import Proposals
-from discovery.raft.types import InstallSnapshot
-from discovery.raft.wal import Wal
-from discovery.testing.rig import SMALL, Rig
-from discovery.testing.simdisk import SimDisk
-from discovery.testing.simnode import SimNode
-from discovery.testing.simulation import Plan, Simulation
+from discovery.raft.core import install_snapshot, member, replication
+from discovery.raft.core.proposals import Proposals
+from discovery.raft.core.syncobj import Core
+from discovery.raft.protocol import entries, messages
+from discovery.raft.protocol.types import InstallSnapshot
+from discovery.raft.storage import wal_format
+from discovery.raft.storage.wal import Wal
+from harness.fakes.raft_network import SMALL, Rig
+from harness.sim.disk import SimDisk
+from harness.sim.node import SimNode
+from harness.sim.runner import Plan, Simulation
 
 
 class NeverAdopts(Core):
@@ -79,12 +81,12 @@ def test_hazard_17_what_a_deposed_leader_decided_is_dropped(monkeypatch):
     assert the_leader_decides_and_is_deposed()["c"].machine.applied == [b"evict"], "forwarded to the new leader"
 
 
-def chunk_of_an_old_snapshot(rig: Rig) -> codec.SnapshotChunk:
+def chunk_of_an_old_snapshot(rig: Rig) -> messages.SnapshotChunk:
     store = rig["a"].snapshots
     writer = store.writer(3, 1)
     writer.append(msgspec.msgpack.encode((0, [b"1"])))
     file = writer.commit_sync()
-    return codec.SnapshotChunk(1, 3, 1, 0, file.size, file.digest, file.read(0, 10_000))
+    return messages.SnapshotChunk(1, 3, 1, 0, file.size, file.digest, file.read(0, 10_000))
 
 
 def a_late_snapshot_arrives() -> Rig:
@@ -103,8 +105,8 @@ def a_late_snapshot_arrives() -> Rig:
 def test_hazard_18_a_snapshot_never_travels_back(monkeypatch):
     assert [meta.index for meta in a_late_snapshot_arrives()["b"].machine.metas] == [3, 4, 5]
 
-    monkeypatch.setattr(install.Incoming, "on_chunk", lambda self, peer, message: self._take(message))
-    monkeypatch.setattr(install.Incoming, "finished", lambda self, job, result: True)
+    monkeypatch.setattr(install_snapshot.Incoming, "on_chunk", lambda self, peer, message: self._take(message))
+    monkeypatch.setattr(install_snapshot.Incoming, "finished", lambda self, job, result: True)
     again = [meta.index for meta in a_late_snapshot_arrives()["b"].machine.metas]
     assert again == [3, 4, 5, 4, 5], "the state went back, and commands were applied again"
 
@@ -141,8 +143,8 @@ def test_hazard_18_a_late_reset_does_not_undo_an_acknowledgement(core_class, low
     rig.elect("a")
     rig.propose("a", b"x")
     rig.settle()
-    rig["a"].engine.receive("b", codec.NextIndex(1, 2, reset=True, success=False))
-    rig["a"].engine._inbox.pop()[0]("b", codec.NextIndex(1, 2, reset=True, success=False))
+    rig["a"].engine.receive("b", messages.NextIndex(1, 2, reset=True, success=False))
+    rig["a"].engine._inbox.pop()[0]("b", messages.NextIndex(1, 2, reset=True, success=False))
     assert rig["a"].core.next[rig["a"].core.nodes["b"]] == lowest
 
 
@@ -163,7 +165,7 @@ def restarted_behind_a_snapshot() -> Rig:
 def test_hazard_19_entries_behind_a_snapshot_survive_a_restart(monkeypatch):
     assert restarted_behind_a_snapshot()["b"].status.last_index == 5
 
-    monkeypatch.setattr(install, "holds", lambda wal, index, term: False)
+    monkeypatch.setattr(install_snapshot, "holds", lambda wal, index, term: False)
     assert restarted_behind_a_snapshot()["b"].status.last_index == 3, "acknowledged copies are gone"
 
 
@@ -221,12 +223,12 @@ class ActsOnItsWholeLog(Core):
 @pytest.mark.parametrize(("core_class", "committed"), [(Core, 3), (ActsOnItsWholeLog, 5)])
 def test_hazard_21_only_what_this_leader_verified_is_committed(core_class, committed):
     rig = Rig(5, core_class=core_class)
-    old = tuple((packing.pack(1, [(bytes(16), b"%d" % index)]), index, 1) for index in range(2, 6))
-    rig.inject("b", "a", codec.AppendEntries(1, 1, 0, 1, 0, old))
+    old = tuple((entries.pack(1, [(bytes(16), b"%d" % index)]), index, 1) for index in range(2, 6))
+    rig.inject("b", "a", messages.AppendEntries(1, 1, 0, 1, 0, old))
     # The leader of term 2 shares entries up to 3 with us; what it has committed at 4 and 5 is something else.
-    rig.inject("c", "a", codec.AppendEntries(2, 3, 1, 5, 0))
+    rig.inject("c", "a", messages.AppendEntries(2, 3, 1, 5, 0))
     assert rig["a"].status.commit == committed
-    assert ("a", "c", codec.NextIndex(2, committed + 1, reset=False, success=True, applied=1)) in rig.queue
+    assert ("a", "c", messages.NextIndex(2, committed + 1, reset=False, success=True, applied=1)) in rig.queue
 
 
 def torn(seed: int) -> tuple[list[bytes], list[list[bytes]]]:
@@ -258,7 +260,7 @@ def test_hazard_23_a_torn_batch_is_wholly_there_or_wholly_gone(monkeypatch):
         def crc32(data, start=0):
             return 0
 
-    monkeypatch.setattr(wal_frame, "zlib", NoChecksum)
+    monkeypatch.setattr(wal_format, "zlib", NoChecksum)
     wrong = 0
     for seed in range(60):
         try:
@@ -275,7 +277,7 @@ def aimed_at_a_former_term() -> Rig:
     rig.elect("b")
     rig.elect("a")
     term = rig["a"].status.term
-    rig.inject("c", "a", codec.Propose(term - 2, ((b"12345678" + bytes(8), b"x"),)))
+    rig.inject("c", "a", messages.Propose(term - 2, ((b"12345678" + bytes(8), b"x"),)))
     rig.settle()
     return rig
 
@@ -333,12 +335,12 @@ def test_hazard_25_no_peer_frame_exceeds_its_limit():
     rig.join("c")
     for _ in range(8):
         rig["a"].step()
-        assert all(len(codec.frame(codec.encode(message))) < 4 << 20 for _, _, message in rig.queue)
+        assert all(len(messages.frame(messages.encode(message))) < 4 << 20 for _, _, message in rig.queue)
         rig.settle(1)
     assert len(rig["b"].machine.applied) == 6
 
 
 def test_the_consensus_library_leaves_the_sockets_of_the_process_alone():
-    code = "import discovery.raft.core, socket; print(socket.inet_ntop(socket.AF_INET, bytes((10, 0, 0, 7))))"
+    code = "import discovery.raft.core.syncobj, socket; print(socket.inet_ntop(socket.AF_INET, bytes((10, 0, 0, 7))))"
     done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=False)
     assert done.stdout == "10.0.0.7\n", done.stderr

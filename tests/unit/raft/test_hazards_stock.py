@@ -11,13 +11,14 @@ import pytest
 from discovery.command import Failure, Meta
 from discovery.command import decode as decode_command
 from discovery.errors import CorruptData
-from discovery.raft import codec, packing
-from discovery.raft.disk import RealDisk
-from discovery.raft.snapshots import SnapshotStore
-from discovery.raft.wal import Wal
+from discovery.raft.protocol import entries as packing
+from discovery.raft.protocol import messages
+from discovery.raft.storage.disk import RealDisk
+from discovery.raft.storage.snapshots import SnapshotStore
+from discovery.raft.storage.wal import Wal
 from discovery.store import Store
-from discovery.testing.rig import Rig
-from discovery.testing.simdisk import SimDisk
+from harness.fakes.raft_network import Rig
+from harness.sim.disk import SimDisk
 
 # The shipped journal leaves files to the collector.
 pytestmark = [
@@ -34,12 +35,12 @@ def test_hazard_01_term_and_vote_are_stored(shop, tmp_path):
     assert shop.node("a", "bc", journalFile=journal).hear("c", **GRANT_B), "stock votes twice in term 7"
 
     rig = Rig(3)
-    rig.inject("b", "a", codec.RequestVote(7, 1, 0))
-    assert ("a", "b", codec.ResponseVote(7, granted=True)) in rig.queue
+    rig.inject("b", "a", messages.RequestVote(7, 1, 0))
+    assert ("a", "b", messages.ResponseVote(7, granted=True)) in rig.queue
     rig["a"].restart(power=True)
     rig.join("a")
-    rig.inject("c", "a", codec.RequestVote(7, 1, 0))
-    assert ("a", "c", codec.ResponseVote(7, granted=False)) in rig.queue
+    rig.inject("c", "a", messages.RequestVote(7, 1, 0))
+    assert ("a", "c", messages.ResponseVote(7, granted=False)) in rig.queue
     assert rig["a"].status.term == 7
 
 
@@ -76,8 +77,8 @@ def test_hazard_02_a_full_restart_loses_no_acknowledged_write(shop, tmp_path):
     rig.settle()
     assert rig["a"].answers[b"kept"] == 1
     rig.join("c", "b")
-    rig.inject("c", "b", codec.RequestVote(9, rig["c"].status.last_index, rig["c"].log[-1][1]))
-    assert ("b", "c", codec.ResponseVote(9, granted=False)) in rig.queue
+    rig.inject("c", "b", messages.RequestVote(9, rig["c"].status.last_index, rig["c"].log[-1][1]))
+    assert ("b", "c", messages.ResponseVote(9, granted=False)) in rig.queue
 
 
 def test_hazard_03_an_index_and_term_name_one_entry(shop, tmp_path):
@@ -236,7 +237,7 @@ def test_hazard_08_a_bad_snapshot_stops_the_node(shop, tmp_path):
 
 def append(prev: int, entries: list[tuple[bytes, int, int]], commit: int = 1, term: int = 1, round: int = 0):
     prev_term = 0 if prev == 1 else 1
-    return codec.AppendEntries(term, prev, prev_term, commit, round, tuple(entries))
+    return messages.AppendEntries(term, prev, prev_term, commit, round, tuple(entries))
 
 
 def test_hazard_09_a_repeated_message_cuts_nothing(shop):
@@ -272,10 +273,10 @@ def test_hazard_10_an_acknowledgement_counts_in_its_own_term_only(shop):
     rig.queue.clear()
     rig.propose("a", b"x")
     rig["a"].step()
-    rig.inject("b", "a", codec.NextIndex(1, 4, reset=False, success=True))
+    rig.inject("b", "a", messages.NextIndex(1, 4, reset=False, success=True))
     rig["a"].step()
     assert rig["a"].machine.applied == []
-    rig.inject("b", "a", codec.NextIndex(2, 4, reset=False, success=True))
+    rig.inject("b", "a", messages.NextIndex(2, 4, reset=False, success=True))
     assert rig["a"].machine.applied == [b"x"]
 
 
@@ -289,10 +290,10 @@ def test_hazard_11_a_doubled_vote_counts_once(shop):
     rig = Rig(5)
     rig["a"].engine._prevoting.campaign()
     rig["a"].step()
-    rig.inject("b", "a", codec.ResponseVote(1, granted=True))
-    rig.inject("b", "a", codec.ResponseVote(1, granted=True))
+    rig.inject("b", "a", messages.ResponseVote(1, granted=True))
+    rig.inject("b", "a", messages.ResponseVote(1, granted=True))
     assert rig["a"].status.role == "candidate"
-    rig.inject("c", "a", codec.ResponseVote(1, granted=True))
+    rig.inject("c", "a", messages.ResponseVote(1, granted=True))
     assert rig["a"].status.role == "leader"
 
 

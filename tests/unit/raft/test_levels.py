@@ -5,14 +5,14 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from discovery import levels
+from discovery.core import feature_levels
+from discovery.core.feature_levels import BASE, LEVEL, Beyond
 from discovery.errors import ConfigError, Conflict, NotApplied
-from discovery.levels import BASE, LEVEL, Beyond
-from discovery.raft.configuration import Add, Configuration, Electorate, Member, Remove, entry, founding
-from discovery.raft.founding import Announced, adopt, judge
-from discovery.raft.identity import FORMAT, DataDirectory, Identity
 from discovery.raft.membership import Membership
-from discovery.testing.rig import Rig
+from discovery.raft.protocol.bootstrap import Announced, adopt, judge
+from discovery.raft.protocol.configuration import Add, Configuration, Electorate, Member, Remove, entry, founding
+from discovery.raft.storage.data_dir import FORMAT, DataDirectory, Identity
+from harness.fakes.raft_network import Rig
 
 D = Add("d", "10.0.0.4:8300", "http://d")
 
@@ -101,7 +101,7 @@ def test_members_do_not_change_below_the_level_that_knows_of_it():
 
 def test_without_the_guard_a_member_of_an_older_version_misses_a_change(monkeypatch):
     """What the level is for: the older version takes the entry for nothing, and counts other majorities."""
-    monkeypatch.setattr("discovery.raft.changes.Changes._check_level", lambda *_: None)
+    monkeypatch.setattr("discovery.raft.core.conf_change.Changes._check_level", lambda *_: None)
     monkeypatch.setattr(Electorate, "follow", follow_as_before(Electorate.follow))
     rig = led_by_a({"c": BASE}, 4)
     rig.change("a", D)
@@ -112,7 +112,7 @@ def test_without_the_guard_a_member_of_an_older_version_misses_a_change(monkeypa
 
 def follow_as_before(follow):
     def as_before(self, command, index):
-        return False if self.known_level < levels.MEMBERS else follow(self, command, index)
+        return False if self.known_level < feature_levels.MEMBERS else follow(self, command, index)
 
     return as_before
 
@@ -237,6 +237,6 @@ def test_a_node_does_not_join_a_cluster_that_is_beyond_it(tmp_path):
 
 
 def test_the_variable_of_the_tests_can_only_lower():
-    assert levels.supported({}) == LEVEL
-    told = [levels.supported({"DISCOVERY_TESTING_LEVEL": text}) for text in ("1", "9", "0", "x")]
+    assert feature_levels.supported({}) == LEVEL
+    told = [feature_levels.supported({"DISCOVERY_TESTING_LEVEL": text}) for text in ("1", "9", "0", "x")]
     assert told == [1, LEVEL, 1, LEVEL]

@@ -11,9 +11,11 @@ from hypothesis import strategies as st
 
 from discovery import limits
 from discovery.errors import Conflict, CorruptData, InvalidInput, NotApplied, NotFound, OutcomeUnknown
-from discovery.raft import codec, member
-from discovery.raft.changes import Changes
-from discovery.raft.configuration import (
+from discovery.raft.core import member
+from discovery.raft.core.conf_change import Changes
+from discovery.raft.core.syncobj import Core
+from discovery.raft.protocol import messages
+from discovery.raft.protocol.configuration import (
     Add,
     Configuration,
     Electorate,
@@ -28,8 +30,7 @@ from discovery.raft.configuration import (
     one_step,
     split,
 )
-from discovery.raft.core import Core
-from discovery.testing.rig import SMALL, Rig
+from harness.fakes.raft_network import SMALL, Rig
 
 D = Add("d", "10.0.0.4:8300", "http://d")
 
@@ -228,11 +229,11 @@ def after_a_removal(core_class: type[Core]) -> Rig:
 
 
 LATE = (
-    codec.NextIndex(1, 999, reset=False, success=True, round=10**6),
-    codec.NextIndex(1, 2, reset=True, success=False),
-    codec.SnapshotAck(1, 3, 0, done=True),
-    codec.ResponseVote(1, granted=True),
-    codec.PreVoteResponse(1, 1, granted=True),
+    messages.NextIndex(1, 999, reset=False, success=True, round=10**6),
+    messages.NextIndex(1, 2, reset=True, success=False),
+    messages.SnapshotAck(1, 3, 0, done=True),
+    messages.ResponseVote(1, granted=True),
+    messages.PreVoteResponse(1, 1, granted=True),
 )
 
 
@@ -257,11 +258,11 @@ def test_hazard_22_a_removed_member_is_no_part_of_a_round_under_way():
     rig["a"].engine.confirm("round")
     rig["a"].step()
     rig.queue.clear()
-    rig.inject("c", "a", codec.NextIndex(rig["a"].status.term, 2, reset=False, success=True, round=0))
+    rig.inject("c", "a", messages.NextIndex(rig["a"].status.term, 2, reset=False, success=True, round=0))
     rig["a"].engine.change("gone", Remove("c"))
     rig["a"].step()
     rig.queue.clear()
-    rig.inject("c", "a", codec.NextIndex(rig["a"].status.term, 2, reset=False, success=True, round=10**6))
+    rig.inject("c", "a", messages.NextIndex(rig["a"].status.term, 2, reset=False, success=True, round=10**6))
     assert "round" not in rig["a"].answers
 
 
@@ -328,7 +329,7 @@ def test_a_learner_does_not_campaign_also_when_it_is_told_to():
     rig.change("a", D)
     rig.run(0.2)
     assert rig["d"].status.standing == "learner"
-    rig.inject("a", "d", codec.Campaign(rig["d"].status.term))
+    rig.inject("a", "d", messages.Campaign(rig["d"].status.term))
     rig.isolate("d")
     rig.run(5.0)
     assert (rig["d"].status.role, rig["d"].status.term) == ("follower", 1)

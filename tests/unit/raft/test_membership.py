@@ -8,10 +8,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from discovery.raft.configuration import Configuration, Former, Member
-from discovery.raft.founding import Announced
-from discovery.raft.identity import DataDirectory
 from discovery.raft.membership import Membership
+from discovery.raft.protocol.bootstrap import Announced
+from discovery.raft.protocol.configuration import Configuration, Former, Member
+from discovery.raft.storage.data_dir import DataDirectory
 
 PLACES = {"n1": "127.0.0.1:8301", "n2": "127.0.0.1:8302", "n3": "127.0.0.1:8303"}
 ADDED_AT = 17

@@ -13,13 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from discovery import feed, levels
 from discovery.command import Register
-from discovery.hub import Hub
+from discovery.core import feature_levels
+from discovery.feed import frames
+from discovery.feed.server import Hub
 from discovery.model import Instance, Port
 from discovery.raft import Raft, RaftConfig
-from discovery.raft.types import Settings
-from discovery.registry import Registry
+from discovery.raft.protocol.types import Settings
+from discovery.registry.service import Registry
 
 # Tests share two cores with much else: elections must not be lost to a late timer.
 SETTINGS = Settings(election_min_s=1.0, election_max_s=2.0, fallback_s=2.0)
@@ -53,7 +54,7 @@ class Worker:
         self.revision = 0
         self.history = ""
         self.ids: set[str] = set()
-        self.frames: list[feed.FromNode] = []
+        self.frames: list[frames.FromNode] = []
         self.silent = False
         self.closed = False
         self.bound = False
@@ -64,12 +65,12 @@ class Worker:
     async def connect(self, path: str) -> None:
         self.closed = False
         reader, self._writer = await asyncio.open_unix_connection(path)
-        self.say(feed.Hello(0, self.pid, self.history, self.revision, self.bound))
+        self.say(frames.Hello(0, self.pid, self.history, self.revision, self.bound))
         self._task = asyncio.get_running_loop().create_task(self._follow(reader))
 
-    def say(self, frame: feed.FromWorker) -> None:
+    def say(self, frame: frames.FromWorker) -> None:
         assert self._writer is not None
-        self._writer.write(feed.encode(frame))
+        self._writer.write(frames.encode(frame))
 
     def write(self, data: bytes) -> None:
         assert self._writer is not None
@@ -87,40 +88,40 @@ class Worker:
             self._writer = None
 
     async def _follow(self, reader: asyncio.StreamReader) -> None:
-        splitter = feed.Splitter()
+        splitter = frames.Splitter()
         with contextlib.suppress(ConnectionError):
             while data := await reader.read(65536):
                 for body in splitter.push(data):
-                    self._take(feed.decode_from_node(body))
+                    self._take(frames.decode_from_node(body))
         self.closed = True
 
-    def _take(self, frame: feed.FromNode) -> None:
+    def _take(self, frame: frames.FromNode) -> None:
         self.frames.append(frame)
-        if isinstance(frame, feed.Begin):
+        if isinstance(frame, frames.Begin):
             self._fresh = set()
             self.history = frame.history
-        elif isinstance(frame, feed.Items):
+        elif isinstance(frame, frames.Items):
             self._fresh |= {record.spec.id for record in frame.instances}
-        elif isinstance(frame, feed.End):
+        elif isinstance(frame, frames.End):
             self.ids = self._fresh
             self._done(frame.revision)
-        elif isinstance(frame, feed.Resume):
+        elif isinstance(frame, frames.Resume):
             self._done(frame.revision)
-        elif isinstance(frame, feed.Changes):
+        elif isinstance(frame, frames.Changes):
             for change in frame.changes:
-                if isinstance(change, feed.PutInstance):
+                if isinstance(change, frames.PutInstance):
                     self.ids.add(change.record.spec.id)
-                elif isinstance(change, feed.DropInstance):
+                elif isinstance(change, frames.DropInstance):
                     self.ids.discard(change.id)
             self._done(frame.revision)
-        elif isinstance(frame, feed.State):
+        elif isinstance(frame, frames.State):
             self.revision = max(self.revision, frame.revision)
 
     def _done(self, revision: int) -> None:
         assert revision >= self.revision, "a view that travels back"
         self.revision = revision
         if not self.silent:
-            self.say(feed.Ack(revision))
+            self.say(frames.Ack(revision))
 
     def in_step(self) -> bool:
         """Whether it has got, and acknowledged, its first view."""
@@ -128,7 +129,7 @@ class Worker:
 
     def kinds(self) -> list[str]:
         """What came, without the states."""
-        return [type(frame).__name__ for frame in self.frames if not isinstance(frame, feed.State)]
+        return [type(frame).__name__ for frame in self.frames if not isinstance(frame, frames.State)]
 
 
 def register(id: str, ttl_ms: int | None = 10_000, *, holder: int = 0, lease: int = 0, join: int = 0) -> Register:
@@ -184,7 +185,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Callable[[int], Awaitable[lis
     """Starts N nodes and waits until one leads and all know the history."""
     async with AsyncExitStack() as stack:
 
-        async def start(count: int, level: int = levels.LEVEL) -> list[Node]:
+        async def start(count: int, level: int = feature_levels.LEVEL) -> list[Node]:
             names = [f"n{number}" for number in range(1, count + 1)]
             sockets = {name: _listener() for name in names}
             peers = {name: f"127.0.0.1:{sockets[name].getsockname()[1]}" for name in names}

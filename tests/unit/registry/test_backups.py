@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import config
-from discovery.backups import BackupScheduler, file_name, own_backups
-from discovery.bootstrap import verify
-from discovery.cli.diagnosis import Seen, View, findings
+from discovery.cli.admin.diagnosis import Seen, View, findings
 from discovery.command import Put
-from discovery.config_schema import Backup
+from discovery.config import loader
+from discovery.config.schema import Backup
 from discovery.errors import ConfigError, Unavailable
+from discovery.node.backups import BackupScheduler, file_name, own_backups
+from discovery.node.bootstrap import verify
 
 START_S = 1_800_000_000
 
@@ -126,4 +126,4 @@ def test_file_names_give_back_their_times_in_order(times, other_names):
 )
 def test_invalid_backup_options_are_refused(flags, message):
     with pytest.raises(ConfigError, match=message):
-        config.load(None, {}, flags)
+        loader.load(None, {}, flags)

@@ -7,10 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.bootstrap import Bootstrap, Offer, choose_source, verify
 from discovery.command import Meta, Put, encode
 from discovery.errors import ConfigError, NotApplied
-from discovery.store import Store, backup
+from discovery.node.bootstrap import Bootstrap, Offer, choose_source, verify
+from discovery.store import Store
+from discovery.store.snapshot import backup
 
 OFFERS = st.sampled_from([Offer(), Offer(True), Offer(True, "a"), Offer(True, "b")])
 

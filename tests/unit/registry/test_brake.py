@@ -27,8 +27,8 @@ from discovery.command import (
     encode,
 )
 from discovery.errors import NotApplied
-from discovery.evictions import Brakes
-from discovery.leases import Lessor
+from discovery.lease.evictions import Brakes
+from discovery.lease.lessor import Lessor
 from discovery.model import Instance, Service
 from discovery.store import Store
 

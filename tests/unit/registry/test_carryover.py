@@ -7,9 +7,9 @@ import random
 import msgspec
 import pytest
 
-from discovery import carryover
 from discovery.errors import InvalidInput, NotApplied
-from discovery.leases import CARRYOVER_GRACE_S, SLOT_S, Lessor
+from discovery.lease import carryover
+from discovery.lease.lessor import CARRYOVER_GRACE_S, SLOT_S, Lessor
 from discovery.model import Lease
 
 

@@ -7,10 +7,11 @@ import time
 
 import pytest
 
-from discovery import evictions, limits
+from discovery import limits
 from discovery.command import Evict, Grant, Put, decode
 from discovery.errors import NotApplied, OutcomeUnknown
-from discovery.leases import CHECKPOINT_STEP_S
+from discovery.lease import evictions
+from discovery.lease.lessor import CHECKPOINT_STEP_S
 
 
 def beat(id: str, holder: int = 0) -> tuple[str, str, str, int]:

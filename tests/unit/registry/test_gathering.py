@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from discovery.gathering import Gathering
+from discovery.lease.batcher import Gathering
 
 
 class Worker:

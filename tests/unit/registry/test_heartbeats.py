@@ -6,9 +6,10 @@ import asyncio
 
 import pytest
 
-from discovery import heartbeats, limits
+from discovery import limits
 from discovery.command import Deregister, Grant
 from discovery.errors import NotApplied, Overloaded
+from discovery.lease import heartbeats
 
 
 def beat(id: str, holder: int = 0) -> tuple[str, str, str, int]:

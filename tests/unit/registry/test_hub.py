@@ -11,10 +11,12 @@ import time
 import pytest
 from msgspec import structs
 
-from discovery import feed, hub, limits
+from discovery import limits
 from discovery.command import Deregister, Found, Grant, Meta, Put, Revoke, encode
-from discovery.hub import Hub, kill_worker
-from discovery.link import kernel_pid
+from discovery.feed import frames as feed
+from discovery.feed import server
+from discovery.feed.connection import kernel_pid
+from discovery.feed.server import Hub, kill_worker
 from discovery.store import Store
 
 
@@ -457,7 +459,7 @@ async def test_a_listed_worker_that_never_comes_is_replaced(node, until, monkeyp
 @pytest.mark.parametrize("host_too", [False, True])
 async def test_a_stall_of_the_node_itself_kills_nobody(node, worker, register, until, monkeypatch, host_too):
     monkeypatch.setattr(limits, "VISIBLE_TIMEOUT_S", 0.1)
-    monkeypatch.setattr(hub, "STALL_S", 0.05)
+    monkeypatch.setattr(server, "STALL_S", 0.05)
     one = await worker(node.path)
     await until(counted(node, one))
     one.silent = True

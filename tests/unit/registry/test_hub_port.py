@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from discovery import feed
 from discovery.command import Found, Meta, encode
-from discovery.hub import Hub
+from discovery.feed import frames
+from discovery.feed.server import Hub
 from discovery.store import Store
 
 
@@ -25,7 +25,7 @@ async def hub(tmp_path):
 
 
 def counted(worker):
-    return any(isinstance(frame, feed.State) and frame.counted for frame in worker.frames)
+    return any(isinstance(frame, frames.State) and frame.counted for frame in worker.frames)
 
 
 async def test_nobody_joins_the_port_while_one_that_is_on_it_has_no_view(hub, worker, until, tmp_path):
@@ -33,7 +33,7 @@ async def test_nobody_joins_the_port_while_one_that_is_on_it_has_no_view(hub, wo
     second = await worker(str(tmp_path / "feed"), 4799)
     await until(second.in_step)
     hub.tell(True, 0)
-    await until(lambda: isinstance(second.frames[-1], feed.State))
+    await until(lambda: isinstance(second.frames[-1], frames.State))
     assert not counted(second), "the first one is on the port, and did not come yet"
     await worker(str(tmp_path / "feed"), 4711)
     await until(lambda: counted(second))

@@ -7,9 +7,9 @@ import asyncio
 import msgspec
 import pytest
 
-from discovery.consensus import Tasks
-from discovery.raft.types import DiskStatus, MemberStatus, RaftStatus
-from discovery.readiness import CACHE_S, Freshness, problems
+from discovery.lease.leadership import Tasks
+from discovery.raft.protocol.types import DiskStatus, MemberStatus, RaftStatus
+from discovery.registry.readiness import CACHE_S, Freshness, problems
 
 
 def member(id: str, contact_ms: int | None) -> MemberStatus:

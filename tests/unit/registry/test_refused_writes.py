@@ -16,14 +16,17 @@ import aiohttp
 import dns.update
 import pytest
 
-from discovery import feed, levels, limits, tokens
+from discovery import limits
 from discovery.api import Settings, make_app, serve
 from discovery.api.consul.routes import ROUTES as CONSUL_ROUTES
 from discovery.api.routes import ROUTES
 from discovery.command import PutToken
-from discovery.dns import codes
-from discovery.dns.settings import Settings as DnsSettings
-from discovery.updates import Updates
+from discovery.core import feature_levels
+from discovery.dns.protocol import codes
+from discovery.dns.zone.settings import Settings as DnsSettings
+from discovery.feed import frames
+from discovery.node.dns_updates import Updates
+from discovery.security import tokens
 
 SERVICE = "/api/v1/namespaces/default/services/web"
 INSTANCE = f"{SERVICE}/instances/i1"
@@ -143,7 +146,7 @@ class Client:
         return response.status
 
 
-@pytest.fixture(params=[levels.ATOMIC - 1, levels.LEVEL], ids="level{}".format)
+@pytest.fixture(params=[feature_levels.ATOMIC - 1, feature_levels.LEVEL], ids="level{}".format)
 async def client(request, cluster, until, monkeypatch):
     [node] = await cluster(1, request.param)
     await until(lambda: node.registry.status().level == request.param)
@@ -218,7 +221,7 @@ async def test_dns_update_error_has_no_effect(client):
     updates = Updates(client.registry, "cluster.local", DnsSettings())
     for number in range(200):
         message, before = random_update(rng), observe(client.registry)
-        rcode = await updates.apply(feed.Update(1, message, number.to_bytes(8, "big"), "writer"))
+        rcode = await updates.apply(frames.Update(1, message, number.to_bytes(8, "big"), "writer"))
         assert rcode == codes.NOERROR or observe(client.registry) == before, message
         rcodes.add(rcode)
     assert {codes.NOERROR, codes.FORMERR, codes.REFUSED, codes.NXDOMAIN, codes.YXRRSET} <= rcodes

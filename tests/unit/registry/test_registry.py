@@ -7,8 +7,9 @@ import time
 
 import pytest
 
-from discovery import feed, limits
+from discovery import limits
 from discovery.command import SINCE, Deregister, Found, Grant, Idempotency, Meta, Put, Revoke, encode
+from discovery.core.feature_levels import LEVEL
 from discovery.errors import (
     Conflict,
     HolderConflict,
@@ -18,10 +19,10 @@ from discovery.errors import (
     PreconditionFailed,
     TooLarge,
 )
-from discovery.hub import Hub
-from discovery.levels import LEVEL
-from discovery.raft.types import RaftStatus
-from discovery.registry import Registry
+from discovery.feed import frames
+from discovery.feed.server import Hub
+from discovery.raft.protocol.types import RaftStatus
+from discovery.registry.service import Registry
 
 
 async def test_a_write_is_applied_and_answers_its_revision(node, register):
@@ -224,7 +225,7 @@ async def test_workers_never_see_the_past_come_back_while_the_log_is_applied_ane
     await replay(registry, raft, register, 4, 5)
     await until(one.in_step)
     assert one.ids == {"i2", "i3", "i4", "i5"}
-    assert [frame.revision for frame in one.frames if isinstance(frame, feed.Begin)] == [4]
+    assert [frame.revision for frame in one.frames if isinstance(frame, frames.Begin)] == [4]
 
 
 async def test_its_whole_log_is_not_served_while_the_leader_has_more(restarted, register, until):

@@ -8,8 +8,9 @@ import pytest
 
 from discovery.command import Found, Grant, Meta, Put, Stage, Switch, encode
 from discovery.errors import Conflict
-from discovery.store import Store, backup
-from discovery.store.staging import STEP
+from discovery.store import Store
+from discovery.store.apply.restore import STEP
+from discovery.store.snapshot import backup
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ import pytest
 
 from discovery import limits
 from discovery.errors import NotApplied, OutcomeUnknown, Overloaded
-from discovery.raft.types import DiskStatus, MemberStatus, RaftStatus
-from discovery.troubles import Troubles
+from discovery.raft.protocol.types import DiskStatus, MemberStatus, RaftStatus
+from discovery.registry.disk_health import Troubles
 
 NOW = 1000.0
 

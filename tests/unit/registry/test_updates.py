@@ -8,12 +8,13 @@ import itertools
 import dns.update
 import pytest
 
-from discovery import feed, levels
 from discovery.command import SINCE, Guarded, Register
-from discovery.dns import codes
-from discovery.dns.settings import Settings
+from discovery.core import feature_levels
+from discovery.dns.protocol import codes
+from discovery.dns.zone.settings import Settings
+from discovery.feed import frames
 from discovery.model import Instance
-from discovery.updates import Updates
+from discovery.node.dns_updates import Updates
 
 PAIRS = 10
 CROWD = 40
@@ -22,7 +23,7 @@ CROWD = 40
 @pytest.fixture
 async def send(node, until):
     """Applies an update that adds a host, if a name exists or does not exist; its response code."""
-    await until(lambda: node.registry.status().level >= levels.EXACT)
+    await until(lambda: node.registry.status().level >= feature_levels.EXACT)
     updates = Updates(node.registry, "cluster.local", Settings())
     number = itertools.count()
 
@@ -33,7 +34,7 @@ async def send(node, until):
         for name in present:
             asked.present(name)
         asked.add(f"{host}.default.svc", 5, "A", "10.0.0.7")
-        return updates.apply(feed.Update(1, asked.to_wire(), next(number).to_bytes(8, "big"), "writer"))
+        return updates.apply(frames.Update(1, asked.to_wire(), next(number).to_bytes(8, "big"), "writer"))
 
     return send
 
@@ -68,7 +69,7 @@ async def test_a_prerequisite_that_goes_on_holding_does_not_fail_for_what_others
 
 
 async def test_while_a_member_is_older_prerequisites_are_read_all_the_same(send, monkeypatch):
-    monkeypatch.setattr(levels, "EXACT", levels.LEVEL + 1)
-    monkeypatch.setitem(SINCE, Guarded, levels.LEVEL + 1)
+    monkeypatch.setattr(feature_levels, "EXACT", feature_levels.LEVEL + 1)
+    monkeypatch.setitem(SINCE, Guarded, feature_levels.LEVEL + 1)
     assert await send("a.web", absent=["web.default.svc"]) == codes.NOERROR
     assert await send("b.web", absent=["web.default.svc"]) == codes.YXDOMAIN

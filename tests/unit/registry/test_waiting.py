@@ -7,12 +7,13 @@ from typing import Any
 
 import pytest
 
-from discovery import limits, topics
+from discovery import limits
 from discovery.command import Command, Delete, Found, Meta, Put, Register, encode
 from discovery.model import Group, Instance
+from discovery.registry import topics
+from discovery.registry.topics import Topic
+from discovery.registry.waiters import WAKES, Waiting
 from discovery.store import Store
-from discovery.topics import Topic
-from discovery.waiting import WAKES, Waiting
 
 LONG_S = 30.0
 

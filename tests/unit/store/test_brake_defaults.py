@@ -2,8 +2,8 @@
 
 import pytest
 
-from discovery import levels
 from discovery.command import DeleteService, Deregister, Evict, Judge, Meta, SetService, Unbrake, encode
+from discovery.core import feature_levels
 from discovery.model import Service, Verdict
 from discovery.store import Store
 
@@ -42,7 +42,7 @@ def test_default_does_not_keep_dead_nodes(log):
 
 
 def test_default_is_ignored_below_its_feature_level(log):
-    log.store.apply(encode(expire_all(log)), Meta(99, 1, log.time_ms, levels.RETENTION - 1))
+    log.store.apply(encode(expire_all(log)), Meta(99, 1, log.time_ms, feature_levels.RETENTION - 1))
     assert log.store.counts("default", "web") == (0, 0)
 
 

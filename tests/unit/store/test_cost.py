@@ -15,7 +15,7 @@ import pytest
 from discovery.command import Evict, Get, Grant, Meta, Put, Revoke, Txn, encode
 from discovery.model import Instance, Port
 from discovery.store import Store
-from discovery.store.shared import Shared
+from discovery.store.tables.interning import Shared
 
 INSTANCES = 20_000
 

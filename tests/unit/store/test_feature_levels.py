@@ -6,8 +6,9 @@ import msgspec
 import pytest
 
 from discovery import command as commands
-from discovery import levels, limits
+from discovery import limits
 from discovery.command import Delete, Failure, Get, Idempotency, Judge, Meta, Put, Register, Stage, Txn, Written, encode
+from discovery.core import feature_levels
 from discovery.model import Check, Checks, Instance, Port
 from discovery.store import Store
 
@@ -49,15 +50,15 @@ def test_below_its_level_a_delete_has_no_bound_as_older_versions_have_none(monke
     monkeypatch.setattr(limits, "DELETIONS_PER_COMMAND_MAX", 1)
     store = Store()
     for index, key in enumerate(("p/1", "p/2"), 2):
-        apply_at(store, Put(key, b""), index, levels.BOUNDED)
-    assert apply_at(store, Delete("p/", prefix=True), 4, levels.BOUNDED).code == "too_large"
-    assert apply_at(store, Delete("p/", prefix=True), 5, levels.BASE).deleted == 2
+        apply_at(store, Put(key, b""), index, feature_levels.BOUNDED)
+    assert apply_at(store, Delete("p/", prefix=True), 4, feature_levels.BOUNDED).code == "too_large"
+    assert apply_at(store, Delete("p/", prefix=True), 5, feature_levels.BASE).deleted == 2
 
 
 def test_a_delete_in_steps_waits_for_the_level():
-    assert isinstance(apply_at(Store(), Delete("p/", prefix=True, limit=1), 2, levels.BASE), Failure)
-    assert commands.level_of(Delete("p/", prefix=True, limit=1)) == levels.BOUNDED
-    assert commands.level_of(Delete("p/", prefix=True)) == levels.BASE
+    assert isinstance(apply_at(Store(), Delete("p/", prefix=True, limit=1), 2, feature_levels.BASE), Failure)
+    assert commands.level_of(Delete("p/", prefix=True, limit=1)) == feature_levels.BOUNDED
+    assert commands.level_of(Delete("p/", prefix=True)) == feature_levels.BASE
 
 
 ON_BLUE = Instance("default", "web", "a", ("10.0.0.1", "10.1.0.1"), networks=(None, "blue"))
@@ -69,23 +70,23 @@ def registered(instance):
 
 def test_an_address_on_a_network_waits_for_the_level_that_older_versions_would_take_without_it():
     nowhere = msgspec.structs.replace(ON_BLUE, networks=())
-    assert commands.level_of(registered(ON_BLUE)) == levels.NETWORKS
-    assert commands.level_of(registered(nowhere)) == levels.BASE
+    assert commands.level_of(registered(ON_BLUE)) == feature_levels.NETWORKS
+    assert commands.level_of(registered(nowhere)) == feature_levels.BASE
     store = Store()
-    assert "feature level 3" in apply_at(store, registered(ON_BLUE), 2, levels.NETWORKS - 1).detail
-    assert isinstance(apply_at(store, registered(nowhere), 3, levels.NETWORKS - 1), Written)
-    assert isinstance(apply_at(store, registered(ON_BLUE), 4, levels.NETWORKS), Written)
+    assert "feature level 3" in apply_at(store, registered(ON_BLUE), 2, feature_levels.NETWORKS - 1).detail
+    assert isinstance(apply_at(store, registered(nowhere), 3, feature_levels.NETWORKS - 1), Written)
+    assert isinstance(apply_at(store, registered(ON_BLUE), 4, feature_levels.NETWORKS), Written)
     assert store.instance("default", "web", "a").spec == ON_BLUE
 
 
 def test_checks_wait_for_their_level_and_so_does_a_backup_of_them():
     checked = msgspec.structs.replace(ON_BLUE, checks=Checks("n1", (Check("tcp", 80),)))
-    assert commands.level_of(registered(checked)) == commands.level_of(Judge(())) == levels.CHECKS
+    assert commands.level_of(registered(checked)) == commands.level_of(Judge(())) == feature_levels.CHECKS
     store = Store()
-    assert isinstance(apply_at(store, registered(checked), 2, levels.CHECKS - 1), Failure)
+    assert isinstance(apply_at(store, registered(checked), 2, feature_levels.CHECKS - 1), Failure)
     assert store.snapshot().level() == 0
-    assert isinstance(apply_at(store, registered(checked), 3, levels.CHECKS), Written)
-    assert store.snapshot().level() == levels.CHECKS
+    assert isinstance(apply_at(store, registered(checked), 3, feature_levels.CHECKS), Written)
+    assert store.snapshot().level() == feature_levels.CHECKS
 
 
 class InstanceBefore(msgspec.Struct, array_like=True):
@@ -113,11 +114,13 @@ def test_older_versions_read_what_names_no_network_and_we_read_theirs():
 
 
 def test_a_part_of_a_backup_has_the_level_of_the_whole():
-    assert commands.level_of(Stage(1, 0, b"")) == levels.BASE
-    assert commands.level_of(Stage(1, 0, b"", levels.NETWORKS)) == levels.NETWORKS
+    assert commands.level_of(Stage(1, 0, b"")) == feature_levels.BASE
+    assert commands.level_of(Stage(1, 0, b"", feature_levels.NETWORKS)) == feature_levels.NETWORKS
 
 
-@pytest.mark.parametrize(("level", "kept_ms"), [(levels.BASE, 600_000), (levels.BOUNDED, limits.IDEMPOTENCY_AGE_MS)])
+@pytest.mark.parametrize(
+    ("level", "kept_ms"), [(feature_levels.BASE, 600_000), (feature_levels.BOUNDED, limits.IDEMPOTENCY_AGE_MS)]
+)
 def test_all_versions_forget_an_idempotency_key_at_the_same_entry(level, kept_ms):
     store = Store()
     first = apply_at(store, Put("k", b"1"), 2, level, key="once")
@@ -128,7 +131,7 @@ def test_all_versions_forget_an_idempotency_key_at_the_same_entry(level, kept_ms
 
 
 def test_results_of_reading_are_kept_below_the_level_as_older_versions_keep_them():
-    for level, revision in ((levels.EXACT - 1, 1), (levels.EXACT, 2)):
+    for level, revision in ((feature_levels.EXACT - 1, 1), (feature_levels.EXACT, 2)):
         store, read = Store(), Txn((), (Get("k"),), ())
         apply_at(store, Put("k", b"1"), 2, level)
         apply_at(store, read, 3, level, key="once")

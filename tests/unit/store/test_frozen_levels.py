@@ -5,11 +5,12 @@ from typing import get_args
 
 import pytest
 
-from discovery import command, levels, limits
+from discovery import command, limits
+from discovery.core import feature_levels
 from discovery.store import Store
-from discovery.testing import level_log
+from harness.checkers import level_log
 
-pytestmark = pytest.mark.parametrize("level", range(levels.BASE, levels.LEVEL + 1))
+pytestmark = pytest.mark.parametrize("level", range(feature_levels.BASE, feature_levels.LEVEL + 1))
 
 
 def logs_of(level):
@@ -40,4 +41,6 @@ def test_frozen_log_applies_every_command_of_its_level(level):
         for entry in logs_of(level)[0].entries
         if not isinstance(store.apply(entry.command, entry.meta).result, command.Failure)
     }
-    assert applied == {kind for kind in get_args(command.Command) if command.SINCE.get(kind, levels.BASE) <= level}
+    assert applied == {
+        kind for kind in get_args(command.Command) if command.SINCE.get(kind, feature_levels.BASE) <= level
+    }

@@ -11,10 +11,11 @@ from unittest import mock
 import pytest
 
 from discovery import command as c
-from discovery import limits, stream
+from discovery import limits
 from discovery.errors import CorruptData
+from discovery.feed import edge_frames
 from discovery.model import Instance, Port, Service
-from discovery.store import Store, following
+from discovery.store import Store, replica
 
 NAMES = [
     (namespace, service, name) for namespace in ("default", "prod") for service in ("web", "db") for name in "abcd"
@@ -205,13 +206,15 @@ def test_an_edge_on_a_long_walk(new_log, naive, seed):
             if walker.random.random() < 0.7:
                 continue
             if edge.revision < one.store.floor or walker.random.random() < 0.05:
-                edge = stream.unpack(stream.pack(one.store.snapshot()))
+                edge = edge_frames.unpack(edge_frames.pack(one.store.snapshot()))
             missed = one.store.changes_since(edge.revision)
             middle = walker.random.randint(0, len(missed))
             for part in (missed[:middle], missed[middle:]):
-                frame = stream.decode(stream.groups_frame(one.store, part)[4:])  # told of what is, not of what was
-                assert edge.follow(following.groups(frame.rows), frame.beside) == part
-                again = stream.unpack(stream.pack(edge.snapshot()))
+                frame = edge_frames.decode(
+                    edge_frames.groups_frame(one.store, part)[4:]
+                )  # told of what is, not of what was
+                assert edge.follow(replica.groups(frame.rows), frame.beside) == part
+                again = edge_frames.unpack(edge_frames.pack(edge.snapshot()))
                 assert shown(again) == shown(edge), "what an edge saves can be read whenever it does"
             assert shown(edge) == shown(one.store), seed
             assert naive.indexes(edge) == naive.indexes(one.store), seed
@@ -222,4 +225,4 @@ def test_an_edge_takes_no_revision_but_the_next(new_log):
     log.register("web-0")
     log.register("web-1")
     with pytest.raises(CorruptData, match="revision 2 came after 0"):
-        Store().follow(log.groups[1:], following.Beside())
+        Store().follow(log.groups[1:], replica.Beside())

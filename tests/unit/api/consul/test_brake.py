@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery.api.consul.warden import Warden
+from discovery.api.consul.backend.check_reaper import Warden
 from discovery.command import Evict, encode
 
 

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import levels, limits, tokens
-from discovery.api.consul import names
-from discovery.api.consul.ending import Ending
+from discovery import limits
+from discovery.api.consul.backend.session_invalidation import Ending
+from discovery.api.consul.protocol import names
 from discovery.command import PutToken
+from discovery.core import feature_levels
+from discovery.security import tokens
 
-pytestmark = [pytest.mark.usefixtures("level"), pytest.mark.parametrize("level", [levels.QUOTAS], indirect=True)]
+pytestmark = [
+    pytest.mark.usefixtures("level"),
+    pytest.mark.parametrize("level", [feature_levels.QUOTAS], indirect=True),
+]
 
 REGISTER = "agent/service/register"
 EXTERNAL = {"Node": "host", "Address": "10.0.0.9", "Service": {"Service": "db"}}

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import levels, limits
-from discovery.api.consul import names
-from discovery.api.consul.records import SessionRecord, encode
+from discovery import limits
+from discovery.api.consul.protocol import names
+from discovery.api.consul.protocol.records import SessionRecord, encode
 from discovery.command import Failure, Grant, Meta, Put, Revoke, Stage
 from discovery.command import encode as encode_command
+from discovery.core import feature_levels
 from discovery.store import Store
 
 pytestmark = pytest.mark.usefixtures("level")
@@ -52,11 +53,11 @@ async def test_session_lives_for_twice_its_ttl(client, registry, ttl: str, expec
 
 async def test_longest_session_is_doubled_and_restorable_once_all_members_allow_it(client, registry, level) -> None:
     session = await create(client, TTL="24h")
-    assert lifetime_ms(registry.store, session) == (48 if level >= levels.ATOMIC else 24) * 3_600_000
+    assert lifetime_ms(registry.store, session) == (48 if level >= feature_levels.ATOMIC else 24) * 3_600_000
     snapshot = registry.store.snapshot()
-    assert snapshot.level() == (levels.ATOMIC if level >= levels.ATOMIC else 0)
+    assert snapshot.level() == (feature_levels.ATOMIC if level >= feature_levels.ATOMIC else 0)
     stage = encode_command(Stage(1, 0, b"".join(snapshot.content())))
-    for target_level in (levels.ATOMIC - 1, levels.ATOMIC):
+    for target_level in (feature_levels.ATOMIC - 1, feature_levels.ATOMIC):
         result = Store().apply(stage, Meta(1, 1, 0, target_level)).result
         assert isinstance(result, Failure) == (target_level < snapshot.level())
 

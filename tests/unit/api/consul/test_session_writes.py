@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import levels, limits
-from discovery.api.consul import names
+from discovery import limits
+from discovery.api.consul.protocol import names
 from discovery.command import Revoke
+from discovery.core import feature_levels
 from discovery.store import Store
 
 pytestmark = pytest.mark.usefixtures("level")
@@ -19,7 +20,7 @@ async def holder(client, *keys: str, value: bytes = b"v", **fields) -> str:
     return session
 
 
-@pytest.mark.parametrize("level", [levels.ATOMIC], indirect=True)
+@pytest.mark.parametrize("level", [feature_levels.ATOMIC], indirect=True)
 async def test_create_and_destroy_are_one_command_each(client, registry) -> None:
     index = registry.index
     session = await holder(client, "a", "b", TTL="10s")

@@ -15,14 +15,14 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, StreamEnded, TrailersReceived
 
-from discovery import rights
-from discovery.api.access import Gate
+from discovery.api.auth import Gate
 from discovery.api.xds import server
 from discovery.api.xds.messages import ENDPOINTS
 from discovery.api.xds.protobuf import fields, message, one, text, words
 from discovery.command import Deregister, Register, SetStatus
+from discovery.core import acl
+from discovery.core.acl import Access
 from discovery.model import Instance, Port
-from discovery.rights import Access
 
 WAIT_S = 30.0
 request = message(
@@ -194,7 +194,7 @@ async def xds(registry: Any) -> AsyncIterator[Xds]:
 @pytest.fixture
 def xds_for(registry: Any) -> Callable[[str], AbstractAsyncContextManager[Xds]]:
     """The same for clients without a token that may do what a rule says, or nothing."""
-    return lambda rule: serving(registry, Gate(registry, Access([found] if (found := rights.rule(rule)) else []), None))
+    return lambda rule: serving(registry, Gate(registry, Access([found] if (found := acl.rule(rule)) else []), None))
 
 
 class Services:

@@ -8,11 +8,12 @@ from typing import Any
 
 import pytest
 
-from discovery import limits, tokens
+from discovery import limits
 from discovery.api.xds import server
 from discovery.api.xds.messages import CLUSTER, ENDPOINTS
 from discovery.command import DropToken, Found, PutToken, SetService, encode
 from discovery.model import Service
+from discovery.security import tokens
 from discovery.store import Store
 
 HEALTHY, UNHEALTHY, DRAINING = 1, 2, 3

@@ -1,0 +1,1 @@
+"""State changes behind the Consul API: plans, writers, and the reapers of checks and sessions."""

@@ -1,0 +1,179 @@
+"""Commit Consul agent and catalog writes: read barrier, plan, validation, one command, lease renewals.
+
+The command is guarded by what the plan read. After a conflict the request is planned again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Callable
+from typing import Final, Protocol, TypeVar
+
+from discovery import limits
+from discovery.api.consul.backend.catalog_plan import Book
+from discovery.api.consul.backend.plan import separate_commands
+from discovery.api.consul.protocol.request import Refusal
+from discovery.command import Batch, Command, TxnDone, Written, encode
+from discovery.core import acl, feature_levels
+from discovery.errors import (
+    ClientError,
+    FieldError,
+    NotFound,
+    OutcomeUnknown,
+    Overloaded,
+    PreconditionFailed,
+    TooLarge,
+    from_code,
+)
+from discovery.model import Lease
+from discovery.raft.protocol.types import RaftStatus
+from discovery.store import Store
+
+BACKOFF_S_MIN: Final = 0.004
+BACKOFF_S_MAX: Final = 0.5
+T = TypeVar("T")
+
+
+class Registry(Protocol):
+    """The part of ``discovery.registry.service.Registry`` that a writer uses."""
+
+    @property
+    def store(self) -> Store:
+        """The local state."""
+
+    def status(self) -> RaftStatus:
+        """Return the members and the feature level."""
+
+    async def barrier(self) -> None:
+        """Wait until the local state includes every acknowledged write."""
+
+    async def write(self, command: Command, *, actor: str = "") -> Written | TxnDone:
+        """Apply a command through Raft."""
+
+    async def renew_lease(self, id: int) -> Lease:
+        """Renew a lease."""
+
+    async def visible(self, result: Written | TxnDone) -> tuple[bool, list[str]]:
+        """Wait until local DNS shows a write."""
+
+
+class Writer:
+    """The executor of one request. An *operation* plans that request in a :class:`Book`, and may run several times."""
+
+    def __init__(self, registry: Registry, actor: str, access: acl.Access = acl.FULL) -> None:
+        self._registry = registry
+        self._actor = actor
+        self._access = access
+        self._renewed: set[int] = set()
+        self._recheck: set[tuple[str, str]] = set()
+        self._resume_after: dict[str, str] = {}
+        self._has_effect = False
+        self._dns_revision = 0
+
+    async def request(self, operation: Callable[[Book], None]) -> None:
+        """Run a client's operation on current state, and wait until this node's DNS shows the result."""
+        await self._registry.barrier()
+        await self.run(operation)
+        await self._registry.visible(Written(self._registry.store.revision, self._has_effect, dns=self._dns_revision))
+
+    async def heartbeat(self, operation: Callable[[Book], None]) -> None:
+        """Run a check report like :meth:`request`, but renew first: a lagging node must not let the check expire.
+
+        This is safe on stale state, because a check that was removed, moved or failed never uses that lease again.
+        """
+        with contextlib.suppress(ClientError, Refusal, Overloaded):  # decided again after the barrier
+            _, book, _ = self._plan(operation)
+            await self._renew(book)
+        await self.request(operation)
+
+    async def run(self, operation: Callable[[Book], T]) -> T:
+        """Plan an operation on local state and commit it; return the operation's result.
+
+        Raises:
+            ClientError, Refusal: nothing was changed.
+            ServerError: the operation may be repeated.
+        """
+        try:
+            result, book = await self._commit(operation)
+            while book.remainder is not None or self._recheck:
+                _, book = await self._commit(book.remainder or (lambda _: None))
+        except (ClientError, Refusal) as error:
+            if self._has_effect:
+                raise OutcomeUnknown("a concurrent change interrupted the request: send it again") from error
+            raise
+        return result
+
+    async def _commit(self, operation: Callable[[Book], T]) -> tuple[T, Book]:
+        clock = asyncio.get_running_loop().time
+        deadline, backoff_s = clock() + limits.WRITE_TIMEOUT_S, BACKOFF_S_MIN
+        while True:
+            result, book, batch = self._plan(operation)
+            try:
+                await self._send(book, batch)
+                await self._renew(book)
+            except (PreconditionFailed, NotFound):
+                pass  # a guard failed, or a lease has just expired
+            except Overloaded as error:
+                if not error.errors:  # only a quota names a field; the next plan takes it into account
+                    raise
+            else:
+                self._resume_after = book.resume_after
+                return result, book
+            if clock() > deadline:
+                raise OutcomeUnknown("timed out waiting for concurrent writes to the same service: try again")
+            await asyncio.sleep(random.uniform(0, backoff_s))  # noqa: S311
+            backoff_s = min(2 * backoff_s, BACKOFF_S_MAX)
+            await self._registry.barrier()
+
+    def _plan(self, operation: Callable[[Book], T], *, outputs: bool = True) -> tuple[T, Book, Batch]:
+        """Plan and validate an operation. If the store is full, try again without outputs and with the reserve."""
+        book = Book(self._registry.store, self._access, outputs=outputs)
+        book.affected |= self._recheck
+        book.resume_after |= self._resume_after
+        result = operation(book)
+        book.finish()
+        book.plan.use_reserve = not outputs and not book.changes_definitions
+        batch = book.plan.batch()
+        try:
+            if not book.plan.empty:
+                self._validate(batch)
+        except Overloaded:
+            if not outputs:
+                raise
+            return self._plan(operation, outputs=False)
+        return result, book, batch
+
+    def _validate(self, batch: Batch) -> None:
+        if len(encode(batch, None, self._actor)) > limits.COMMAND_BYTES_MAX:
+            raise TooLarge(f"the request writes more than {limits.COMMAND_BYTES_MAX} bytes: send fewer checks at once")
+        if failure := self._registry.store.refusal(batch, self._actor, self._registry.status().level):
+            fields = (FieldError(failure.field, failure.rule),) if failure.field else ()
+            raise from_code(failure.code, failure.detail, fields)
+
+    async def _send(self, book: Book, batch: Batch) -> None:
+        """Write the batch, and note the instances whose status its guards do not cover."""
+        self._dns_revision = max([self._dns_revision, *(guard[3] for guard in batch.guards.instances)])
+        if book.plan.empty:
+            self._recheck = set()
+        elif self._registry.status().level >= feature_levels.ATOMIC:
+            await self._write(batch)
+            self._recheck = {(label, node) for label, node in book.affected if not label}
+        else:
+            self._recheck = book.affected
+            for command in separate_commands(batch):
+                await self._write(command)
+
+    async def _write(self, command: Command) -> None:
+        result = await self._registry.write(command, actor=self._actor)
+        if isinstance(result, Written):
+            self._dns_revision = max(self._dns_revision, result.dns)
+        elif not result.succeeded:
+            raise PreconditionFailed("a key changed after it was read")
+        self._has_effect = True
+
+    async def _renew(self, book: Book) -> None:
+        for lease in book.renewals - self._renewed:
+            await self._registry.renew_lease(lease)
+            self._renewed.add(lease)

@@ -1,0 +1,145 @@
+"""Pending changes on top of a store, together with the reads that they depend on. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from discovery import limits
+from discovery.api.consul.protocol import names
+from discovery.command import Batch, Command, Compare, Delete, Deregister, Grant, Guards, Put, Register, SetStatus, Txn
+from discovery.model import InstanceRecord, KeyRecord
+from discovery.store import Store
+from discovery.store.apply.batch import target
+
+_ENTRY_BYTES: Final = 32  # upper bound for the encoding of a guard or a change, without its names and value
+
+
+class Plan:
+    """A :class:`Batch` under construction. Reads become its guards, and reads of keys see its pending changes.
+
+    The store must not change while the plan is built.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self.store = store
+        self.use_reserve = False
+        self._key_guards: dict[str, int] = {}
+        self._prefix_guards: dict[str, tuple[int, int]] = {}
+        self._instance_guards: dict[tuple[str, str, str], int] = {}
+        self._grants: list[Grant] = []
+        self._keys: dict[str, KeyRecord | None] = {}
+        self._instances: dict[tuple[str, str, str], Register | SetStatus | Deregister] = {}
+        self._bytes = 0
+
+    @property
+    def empty(self) -> bool:
+        """Whether the plan changes nothing."""
+        return not (self._keys or self._instances)
+
+    @property
+    def full(self) -> bool:
+        """Whether work of unbounded size should continue in another plan."""
+        return self._bytes > limits.COMMAND_BYTES_MAX // 2
+
+    @property
+    def instance_changes(self) -> int:
+        """The number of instances that the plan changes."""
+        return len(self._instances)
+
+    def _count(self, name: str, value: bytes = b"") -> None:
+        self._bytes += _ENTRY_BYTES + len(name.encode()) + len(value)
+
+    def key(self, key: str) -> KeyRecord | None:
+        """Read a key."""
+        if key in self._keys:
+            return self._keys[key]
+        record = self.store.key(key)
+        if key not in self._key_guards:
+            self._count(key)
+            self._key_guards[key] = record.mod_revision if record else 0
+        return record
+
+    def keys(self, prefix: str) -> list[tuple[str, KeyRecord]]:
+        """Read all keys with a prefix."""
+        stored = self.store.keys(prefix)
+        self._count(prefix)
+        self._prefix_guards[prefix] = (len(stored), max((record.mod_revision for _, record in stored), default=0))
+        merged = dict(stored) | {key: record for key, record in self._keys.items() if key.startswith(prefix)}
+        return [(key, record) for key, record in merged.items() if record is not None]
+
+    def instance(self, label: str, instance_id: str) -> InstanceRecord | None:
+        """Read an instance as it is stored."""
+        record = self.store.instance(names.NAMESPACE, label, instance_id)
+        self._count(label + instance_id)
+        self._instance_guards[names.NAMESPACE, label, instance_id] = record.mod_revision if record else 0
+        return record
+
+    def put(self, key: str, value: bytes, lease: int = 0) -> None:
+        """Write a key."""
+        self._count(key, value)
+        self._keys[key] = KeyRecord(value, lease, 0, 0, 0)
+
+    def ensure(self, key: str, value: bytes, lease: int = 0) -> bool:
+        """Write a key unless it already has this value and lease; return whether it is written."""
+        record = self._keys.get(key, self.store.key(key))
+        if record is not None and (record.value, record.lease) == (value, lease):
+            self.key(key)  # only a skipped write depends on the old value
+            return False
+        self.put(key, value, lease)
+        return True
+
+    def delete(self, key: str) -> None:
+        """Delete a key, whether or not it exists."""
+        self._count(key)
+        self._keys[key] = None
+
+    def grant(self, lease_id: int, ttl_ms: int) -> None:
+        """Grant a lease for a key of this plan."""
+        self._grants.append(Grant(lease_id, ttl_ms))
+
+    def change(self, command: Register | SetStatus | Deregister) -> None:
+        """Change an instance."""
+        self._count("", msgspec.msgpack.encode(command))
+        self._instances[target(command)] = command
+
+    def batch(self) -> Batch:
+        """Return the plan as one command."""
+        guards = Guards(
+            tuple(self._key_guards.items()),
+            tuple((prefix, *summary) for prefix, summary in self._prefix_guards.items()),
+            tuple((*instance, revision) for instance, revision in self._instance_guards.items()),
+        )
+        puts = tuple(Put(key, record.value, record.lease) for key, record in self._keys.items() if record is not None)
+        deletes = tuple(key for key, record in self._keys.items() if record is None)
+        return Batch(guards, tuple(self._grants), puts, deletes, tuple(self._instances.values()), self.use_reserve)
+
+
+def separate_commands(batch: Batch) -> Iterator[Command]:
+    """Split a batch into commands for a cluster below ``levels.ATOMIC``. Only guards on written items are kept.
+
+    Keys are written before their instance and deleted after it, so a client can repeat an interrupted request.
+    """
+    yield from batch.grants
+    yield from (change for change in batch.instances if isinstance(change, Deregister))
+    key_guards = dict(batch.guards.keys)
+    ops: list[Put | Delete] = [*batch.puts, *map(Delete, batch.deletes)]
+    for start in range(0, len(ops), limits.TXN_OPS_MAX):
+        chunk = tuple(ops[start : start + limits.TXN_OPS_MAX])
+        keys = (_guarded_key(op.key) for op in chunk if isinstance(op, Put))
+        yield Txn(
+            tuple(Compare(key, "revision", "==", key_guards[key]) for key in keys if key in key_guards), chunk, ()
+        )
+    revisions = {guard[:3]: guard[3] for guard in batch.guards.instances}
+    for change in batch.instances:
+        if isinstance(change, Register):
+            yield msgspec.structs.replace(change, if_revision=revisions.get(target(change)))
+        elif isinstance(change, SetStatus):
+            yield change
+
+
+def _guarded_key(key: str) -> str:
+    """Return the key whose revision guards a write to ``key``: an output depends on its check."""
+    return names.CHECKS + key.removeprefix(names.OUTPUTS) if key.startswith(names.OUTPUTS) else key

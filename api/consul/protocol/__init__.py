@@ -1,0 +1,1 @@
+"""Consul's wire format: request parsing, filters, names, and the records stored for Consul clients."""

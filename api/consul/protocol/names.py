@@ -1,0 +1,131 @@
+"""From the names that Consul's clients choose to those of the registry, and back. Pure.
+
+Consul takes nearly any text as the name of a service, node or id; here a service is an RFC 1123 label and an instance
+id has its own alphabet. A name that fits is itself, so that both APIs and DNS speak of the same thing; any other
+becomes what it can keep of its letters and a digest, always the same one, and the name itself stands in the record.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import Final
+
+from discovery import limits, model
+from discovery.core import consul_names
+from discovery.core.acl import EVERYTHING, Right, What
+
+NAMESPACE: Final = consul_names.NAMESPACE
+NODE: Final = consul_names.NODE
+
+ALL: Final = consul_names.ALL
+KV: Final = consul_names.KV
+NODES: Final = consul_names.NODES
+SERVICES: Final = "consul/service/"
+SERVICE_IDS: Final = "consul/service-id/"
+CHECKS: Final = "consul/check/"
+CHECK_IDS: Final = "consul/check-id/"
+ALIVE: Final = consul_names.ALIVE
+OUTPUTS: Final = "consul/says/"  # no longer than CHECKS: what fits there fits here
+SESSIONS: Final = "consul/session/"
+LOCKS: Final = "consul/lock/"
+DELAYS: Final = "consul/lock-delay/"
+EVENTS: Final = "consul/event/"
+QUERIES: Final = consul_names.QUERIES
+QUERY_COUNT: Final = "consul/query-count"
+
+_UNFIT_ID: Final = re.compile(r"[^A-Za-z0-9._:-]+")
+_ESCAPED: Final = re.compile(r"[%/\x00]")
+_ESCAPE: Final = re.compile(r"%(25|2F|00|2E)")
+
+
+label: Final = consul_names.label
+
+
+def instance_id(node: str, id: str) -> str:
+    """The registry's instance id for a service of a node; those of our own node keep their id when it fits."""
+    if node == NODE and model.is_instance_id(id):
+        return id
+    text = id if node == NODE else f"{node}.{id}"
+    digest = consul_names.digest(f"{node}/{id}")
+    kept = _UNFIT_ID.sub("-", text)[: limits.INSTANCE_ID_CHARS_MAX - len(digest) - 1]
+    return f"{kept}-{digest}"
+
+
+def service_ids(node: str) -> str:
+    """Return a key prefix that covers the service IDs of a catalog node, and possibly those of similar node names."""
+    return SERVICE_IDS + instance_id(node, "").rpartition("-")[0]
+
+
+def escape(part: str) -> str:
+    """A text as one segment of a key: no slash, no NUL, no ``.`` or ``..``."""
+    text = _ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", part)
+    return f"%2E{text[1:]}" if text in (".", "..") else text
+
+
+def unescape(segment: str) -> str:
+    """What :func:`escape` was given."""
+    return _ESCAPE.sub(lambda found: chr(int(found[1], 16)), segment) if "%" in segment else segment
+
+
+def key(prefix: str, *parts: str) -> str:
+    """A key below ``prefix`` with each part as one segment."""
+    return prefix + "/".join(map(escape, parts))
+
+
+def parts(key: str, prefix: str) -> list[str]:
+    """The parts of such a key."""
+    return list(map(unescape, key.removeprefix(prefix).split("/")))
+
+
+def inner(key: str, prefix: bool) -> bool:
+    """Whether a key, or one that begins with it, is a note of this API's own, and no client's."""
+    return (key.startswith(ALL) and not key.startswith(KV)) or (prefix and ALL.startswith(key))
+
+
+def right_for(right: Right, what: What) -> tuple[Right, What]:
+    """The right that it takes: to write what Consul's API notes for itself, that to operate everything."""
+    if right == "register" and what.key is not None and inner(what.key, what.prefix):
+        return "operate", EVERYTHING
+    return right, what
+
+
+def kv_key(key: str) -> str:
+    """The registry's key for one of Consul's: the same text but for what our keys may not hold."""
+    return KV + "/".join(escape(segment) for segment in key.split("/"))
+
+
+def kv_name(key: str) -> str:
+    """Consul's key for one of the registry's under :data:`KV`."""
+    return "/".join(unescape(segment) for segment in key.removeprefix(KV).split("/"))
+
+
+def kv_prefixes(prefix: str) -> list[str]:
+    """Where the registry keeps Consul's keys that begin with ``prefix``: one place, or two that do not overlap.
+
+    A last segment of only dots is written otherwise than the beginning of a longer one.
+    """
+    *above, last = prefix.split("/")
+    begin = KV + "".join(f"{escape(segment)}/" for segment in above)
+    plain = begin + _ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", last)
+    return [plain, begin + escape(last)] if last in (".", "..") else [plain]
+
+
+def output(check: str) -> str:
+    """Where the latest output of a check is kept, by the key of the check."""
+    return OUTPUTS + check.removeprefix(CHECKS)
+
+
+def locks(session: str) -> str:
+    """Where it stands what a session holds."""
+    return f"{LOCKS}{escape(session)}/"
+
+
+def lock(session: str, stored: str) -> str:
+    """The key that says that a session holds the key ``stored``: what is to be looked at when it ends."""
+    return f"{locks(session)}{hashlib.sha256(stored.encode()).hexdigest()[:32]}"
+
+
+def delay(stored: str) -> str:
+    """The key that keeps ``stored`` from being locked for a while."""
+    return f"{DELAYS}{hashlib.sha256(stored.encode()).hexdigest()[:32]}"

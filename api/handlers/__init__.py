@@ -1,0 +1,1 @@
+"""Request handlers of the native HTTP API, one module per resource."""

@@ -1,0 +1,70 @@
+"""``GET /api/v1/feed``: what edges follow, see :mod:`discovery.feed.edge_frames`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from aiohttp import HttpVersion11, hdrs, web
+
+from discovery.api.handlers import watch
+from discovery.api.http import read_budget
+from discovery.api.request.context import REVISION, Call
+from discovery.api.request.router import Endpoint, Route
+from discovery.api.watch.encoding import Style
+from discovery.errors import Unavailable
+from discovery.feed import edge_frames
+from discovery.registry import topics
+
+QUERY: Final = frozenset({"since", "history"})
+ZONE: Final = "X-Registry-Zone"
+
+
+async def get(call: Call) -> web.StreamResponse:
+    """With ``since`` all that came after it and every change from then on, else the present state as a file."""
+    since = call.number("since")
+    if not call.store.history:
+        raise Unavailable("the cluster is not founded yet")
+    if since is None:
+        return await _state(call)
+    style = Style(sse=False, chunked=call.request.version >= HttpVersion11, feed=True)
+    return await watch.follow(call, topics.ANYTHING, style, since, {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE})
+
+
+async def _state(call: Call) -> web.StreamResponse:
+    files = call.app.watching.files
+    file = files.open(call.store)
+    try:
+        headers = {**call.as_of(file.revision), REVISION: str(file.revision), ZONE: call.app.zone}
+        response = call.app.stream(edge_frames.STATE_TYPE, headers)
+        await response.prepare(call.request)
+        async for piece in file.pieces():
+            await read_budget.checkpoint()
+            await response.write(piece)
+        await response.write_eof()
+    except ConnectionError:
+        return response
+    except BaseException:
+        if call.request.transport is not None:
+            call.request.transport.abort()  # what was sent must not look whole
+        raise
+    finally:
+        files.close(file)
+    return response
+
+
+ROUTES: Final = (
+    Route(
+        "feed",
+        "/api/v1/feed",
+        {
+            "GET": Endpoint(
+                get,
+                "follow",
+                QUERY,
+                answers={200: {edge_frames.STATE_TYPE: bytes, edge_frames.CONTENT_TYPE: bytes}},
+                right="read",
+                over="all",
+            )
+        },
+    ),
+)

@@ -1,0 +1,232 @@
+"""Public keys and transactions."""
+
+from __future__ import annotations
+
+from typing import Any, Final, cast
+
+from aiohttp import web
+
+from discovery import limits
+from discovery.api.request.context import BYTES, Call
+from discovery.api.request.pagination import cut, in_slices, page_of
+from discovery.api.schema import codec, views
+from discovery.api.schema.responses import Deleted, Transacted
+from discovery.api.schema.types import (
+    ANYTHING,
+    BASE64,
+    FLAG,
+    LEASE_ID,
+    TEXT,
+    Body,
+    Field,
+    Kind,
+    choice,
+    list_of,
+    nullable,
+)
+from discovery.command import Compare, Delete, Get, Put, Txn, TxnOp
+from discovery.core import validation
+from discovery.core.acl import Right, What
+from discovery.errors import NotFound, TooLarge
+from discovery.model import lease_text
+
+GET_QUERY: Final = frozenset({"prefix", "limit", "after"})
+PUT_QUERY: Final = frozenset({"lease", "if_revision"})
+DELETE_QUERY: Final = frozenset({"prefix", "if_revision", "limit"})
+
+
+def key_of(call: Call, prefix: bool) -> str:
+    """The key: the rest of the raw path, percent-decoded once."""
+    return checked_key("key", codec.percent_decode("key", call.parameters["key"]), prefix)
+
+
+def checked_key(field: str, key: str, prefix: bool) -> str:
+    """``key`` when it keeps the rules of keys."""
+    codec.refuse_all(codec.fault(field, one.rule, one.value) for one in validation.key(key, prefix=prefix))
+    return key
+
+
+def is_prefix(call: Call) -> bool:
+    """Whether all keys that begin with the one given are meant."""
+    value = call.option("prefix")
+    return value is not None and codec.switch("prefix", value)
+
+
+async def put(call: Call) -> web.StreamResponse:
+    """``PUT /api/v1/kv/{key}``: the body is the value."""
+    key = key_of(call, prefix=False)
+    lease = call.holder()
+    await call.need_lease(lease)
+    result = await call.write(Put(key, call.body, lease, call.number("if_revision")))
+    return await call.written(result, 200, {"revision": result.revision})
+
+
+async def delete(call: Call) -> web.StreamResponse:
+    """``DELETE /api/v1/kv/{key}``: an absent key is 0 deleted, and no revision.
+
+    With ``?prefix=true&limit=N`` the first N go, and the answer says whether there are ``more``.
+    """
+    prefix, limit = is_prefix(call), call.number("limit")
+    if limit is not None and not (prefix and 1 <= limit <= limits.DELETIONS_PER_COMMAND_MAX):
+        rule = f"must be 1..{limits.DELETIONS_PER_COMMAND_MAX}" if prefix else "is only for ?prefix=true"
+        codec.refuse("limit", rule, call.query["limit"])
+    key = key_of(call, prefix)
+    result = await call.write(Delete(key, prefix, call.number("if_revision"), limit or 0))
+    answer: Deleted = {"deleted": result.deleted, "revision": result.revision}
+    if limit is not None:
+        answer["more"] = bool(call.store.keys(key, None, 1))
+    return await call.written(result, 200, answer)
+
+
+async def get(call: Call) -> web.StreamResponse:
+    """``GET /api/v1/kv/{key}``: the bytes, or with ``?prefix=true`` a list."""
+    if is_prefix(call):
+        return await _list(call)
+    for name in ("limit", "after"):
+        if name in call.query:
+            codec.refuse(name, "is only for ?prefix=true", call.query[name])
+    key = key_of(call, prefix=False)
+    store = call.store
+    record, index = store.key(key), store.index_of_key(key)
+    if record is None:
+        return call.absent(NotFound(f"no key {codec.shown(key)}"), index)
+    about = {
+        "X-Key-Revision": str(record.mod_revision),
+        "X-Key-Create-Revision": str(record.create_revision),
+        "X-Key-Version": str(record.version),
+    }
+    if record.lease:
+        about["X-Key-Lease"] = lease_text(record.lease)
+    return call.read_bytes(record.value, index, store.revision, BYTES, about)
+
+
+async def _list(call: Call) -> web.StreamResponse:
+    prefix = key_of(call, prefix=True)
+    store = call.store
+    page = page_of(call)
+    index, revision = store.index_of_prefix(prefix), store.revision
+    found = store.keys(prefix, page.after, page.limit + 1)
+    items, following = await cut(found, page.limit, lambda item: item[0], lambda item: len(item[1].value))
+    shown = [views.key(name, record) async for name, record in in_slices(items)]
+    return call.read(views.page("items", shown, following, revision), index, revision)
+
+
+# Transactions
+
+_TARGETS: Final = ("revision", "create_revision", "version", "value_base64", "lease")
+_OPERATORS: Final = ("==", "!=", "<", ">")
+
+
+def _single(field: str, value: object) -> str:
+    return checked_key(field, codec.text(field, value), prefix=False)
+
+
+def _value(field: str, value: object) -> bytes:
+    decoded = codec.decode_base64(field, value)
+    if len(decoded) > limits.VALUE_BYTES_MAX:
+        raise TooLarge(f"{field} must be at most {limits.VALUE_BYTES_MAX} bytes")
+    return decoded
+
+
+KEY: Final = Kind(_single, TEXT.schema)
+VALUE: Final = Kind(_value, BASE64.schema)
+_PUT: Final = Body(
+    {
+        "key": Field(KEY, required=True),
+        "value_base64": Field(VALUE, required=True),
+        "lease": Field(nullable(LEASE_ID), "the key goes with it"),
+    }
+)
+_RANGE: Final = Body({"key": Field(TEXT, required=True), "prefix": Field(FLAG, "all keys that begin with key")})
+_COMPARE: Final = Body(
+    {
+        "key": Field(KEY, required=True),
+        "target": Field(choice(*_TARGETS), required=True),
+        "op": Field(choice(*_OPERATORS), required=True),
+        "value": Field(ANYTHING, "a number; text for value_base64 and lease; 0 or null: no lease", required=True),
+    }
+)
+
+
+async def transact(call: Call) -> web.StreamResponse:
+    """``POST /api/v1/txn``: if all of ``compare`` hold do ``then``, else ``else``; one revision."""
+    wanted = transaction(call.body)
+    for one in (*wanted.compare, *wanted.then, *wanted.orelse):
+        right: Right = "read" if isinstance(one, Compare | Get) else "register"
+        call.need(right, What(key=one.key, prefix=not isinstance(one, Compare | Put) and one.prefix))
+    for lease in {one.lease for one in (*wanted.then, *wanted.orelse) if isinstance(one, Put)}:
+        await call.need_lease(lease)
+    result = await call.transact(wanted)
+    shown: Transacted = {
+        "succeeded": result.succeeded,
+        "results": [views.operation(one, result.revision) for one in result.results],
+        "revision": result.revision,
+    }
+    return await call.written(result, 200, shown)
+
+
+def transaction(body: bytes) -> Txn:
+    """The body of a ``POST /api/v1/txn``.
+
+    Raises:
+        InvalidInput: names the field at fault.
+        TooLarge: a value above its limit.
+    """
+    fields = TXN.read(body)
+    if not any(fields.values()):
+        codec.refuse("body", "must hold at least one of compare, then and else")
+    return Txn(fields.get("compare", ()), fields.get("then", ()), fields.get("else", ()))
+
+
+def _compare(field: str, value: object) -> Compare:
+    fields = _COMPARE.read_value(field, value)
+    target = fields["target"]
+    operand = _operand(target, f"{field}.value", fields["value"])
+    return Compare(fields["key"], cast(Any, "value" if target == "value_base64" else target), fields["op"], operand)
+
+
+def _operand(target: str, field: str, value: object) -> int | bytes:
+    if target == "value_base64":
+        return _value(field, value)
+    if target == "lease":
+        return 0 if value is None or value == 0 else codec.lease_id(field, value)
+    return codec.integer(field, value, 0, codec.INTEGER_MAX)
+
+
+def _put(field: str, value: object) -> TxnOp:
+    fields = _PUT.read_value(field, value)
+    return Put(fields["key"], fields["value_base64"], fields.get("lease") or 0)
+
+
+def _ranged(field: str, value: object) -> tuple[str, bool]:
+    fields = _RANGE.read_value(field, value)
+    prefix: bool = fields.get("prefix", False)
+    return checked_key(f"{field}.key", fields["key"], prefix), prefix
+
+
+_OPERATIONS: Final = Body(
+    {
+        "put": Field(Kind(_put, _PUT.schema)),
+        "delete": Field(Kind(lambda field, value: Delete(*_ranged(field, value)), _RANGE.schema)),
+        "get": Field(Kind(lambda field, value: Get(*_ranged(field, value)), _RANGE.schema)),
+    },
+    more={"minProperties": 1, "maxProperties": 1},
+)
+
+
+def _operation(field: str, value: object) -> TxnOp:
+    """``{"put": {…}} | {"delete": {…}} | {"get": {…}}``."""
+    operations = list(_OPERATIONS.read_value(field, value).values())
+    if len(operations) != 1:
+        codec.refuse(field, "must be one of put, delete, get", value)
+    return cast(TxnOp, operations[0])
+
+
+_OPS: Final = list_of(Kind(_operation, _OPERATIONS.schema), limits.TXN_OPS_MAX)
+TXN: Final = Body(
+    {
+        "compare": Field(list_of(Kind(_compare, _COMPARE.schema), limits.TXN_OPS_MAX), "all must hold"),
+        "then": Field(_OPS, "done when they do"),
+        "else": Field(_OPS, "done otherwise"),
+    }
+)

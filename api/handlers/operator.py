@@ -1,0 +1,194 @@
+"""Operating: events, cluster, health, readiness, metrics, and DNS answers over HTTP."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from aiohttp import web
+
+from discovery import limits
+from discovery.api.handlers import topics
+from discovery.api.http import read_budget
+from discovery.api.request import blocking
+from discovery.api.request.context import JSON, Call
+from discovery.api.request.pagination import SLICE
+from discovery.api.request.router import Endpoint, Route
+from discovery.api.schema import codec, requests, views
+from discovery.api.schema.responses import Cluster, Health, Member, Quota, Role
+from discovery.core.acl import EVERYTHING, What
+from discovery.errors import FieldError, Unavailable
+from discovery.model import Event
+from discovery.raft.protocol.types import MemberStatus
+from discovery.registry.topics import index_of
+
+EVENTS_QUERY: Final = frozenset({"namespace", "service", "since", "limit"})
+RESOLVE_QUERY: Final = frozenset({"name", "type", "client"})
+READY_FOR: Final = ("dns", "reads", "writes")
+METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+
+_ROLES: Final[dict[str, Role]] = {"leader": "leader", "learner": "learner"}
+_TYPE: Final = re.compile(r"[A-Za-z][A-Za-z0-9]{0,9}")
+_NAME_CHARS_MAX: Final = 1024  # presentation form with escapes; the resolver holds it to 255 octets
+
+
+async def events(call: Call) -> web.StreamResponse:
+    """``GET /api/v1/events``: what happened to instances; with ``since`` what came since, with ``limit`` the last."""
+    namespace, service, since = call.option("namespace"), call.option("service"), call.number("since")
+    namespace = None if namespace is None else requests.label("namespace", namespace)
+    service = None if service is None else requests.label("service", service)
+    limit = codec.decimal("limit", call.option("limit") or str(limits.EVENTS_MAX), 1, limits.EVENTS_MAX)
+    store = call.store
+    if since is not None and since > store.revision:
+        await blocking.reach(call, since, limits.AHEAD_S_MAX)
+        store = call.store
+    index, revision = index_of(store, topics.events(call)), store.revision
+    happened = await _last(call, store.events(since, namespace, service), limit)
+    return call.read({"events": happened}, index, revision)
+
+
+async def _last(call: Call, found: Sequence[Event], limit: int) -> list[views.EventView]:
+    """The last events that may be seen, made in slices, between which the loop turns."""
+    shown: list[views.EventView] = []
+    for number, event in enumerate(reversed(found), 1):
+        if call.sees(event.namespace, event.service):
+            shown.append(views.event(event))
+            if len(shown) == limit:
+                break
+        if number % SLICE == 0:
+            await read_budget.checkpoint()
+    return shown[::-1]
+
+
+async def cluster(call: Call) -> web.StreamResponse:
+    """``GET /api/v1/cluster``: the members as this node sees them."""
+    status, store = call.registry.status(), call.store
+    shown: Cluster = {
+        "node": call.registry.node_id,
+        "leader": status.leader,
+        "term": status.term,
+        "revision": store.revision,
+        "history": store.history,
+        "level": status.level,
+        "braked": len(store.braked_leases()),
+        "processes": [
+            {"name": name, "starts": starts, "held": held} for name, starts, held in call.registry.hub.children
+        ],
+        "dns_workers": [
+            {"worker": worker, "revision": revision, "in_step": in_step}
+            for worker, revision, in_step in call.registry.hub.workers()
+        ],
+        "members": [_member(member) for member in status.members],
+    }
+    return call.read(shown, store.revision, store.revision)
+
+
+def _member(member: MemberStatus) -> Member:
+    return {
+        "id": member.id,
+        "raft": member.raft,
+        "raft_mismatch": member.raft_mismatch or None,
+        "http": member.http,
+        "role": _ROLES.get(member.role, "follower"),  # a candidate leads nobody yet
+        "alive": member.alive,
+        "last_contact_ms": member.last_contact_ms,
+        "applied": member.applied,
+        "problem": member.problem or None,
+        "level": member.level,
+        "version": member.version,
+    }
+
+
+async def quotas(call: Call) -> web.Response:
+    """``GET /api/v1/quotas``: usage and limit of each resource."""
+    is_operator = call.access.may("operate")
+    rows: list[Quota] = [
+        {
+            "resource": usage.resource,
+            "used": usage.used,
+            "limit": usage.limit,
+            "token": usage.token if usage.token and is_operator else None,
+            "token_used": usage.token_used,
+            "token_limit": usage.token_limit,
+        }
+        for usage in call.store.usage(time.time_ns() // 1_000_000, call.registry.status().level)
+    ]
+    return call.app.respond(200, codec.encode({"quotas": rows}), JSON)
+
+
+async def healthz(call: Call) -> web.Response:
+    """``GET /healthz``: the process lives and its loop turns."""
+    return call.app.respond(200, b'{"status":"ok"}', JSON)
+
+
+async def readyz(call: Call) -> web.Response:
+    """``GET /readyz``: 200, or 503 that names what is missing; ``?for=dns|reads|writes`` narrows it."""
+    wanted = dict(part.partition("=")[::2] for part in call.raw_query.split("&")).get("for")
+    if wanted is not None and wanted not in READY_FOR:
+        codec.refuse("for", f"must be one of {', '.join(READY_FOR)}", wanted)
+    missing = [one for one in call.registry.readiness() if wanted is None or wanted in one.areas]
+    if missing:
+        faults = tuple(FieldError(one.name, one.detail) for one in missing)
+        raise Unavailable("not ready: " + "; ".join(one.detail for one in missing), faults)
+    return call.app.respond(200, b'{"status":"ready"}', JSON)
+
+
+async def metrics(call: Call) -> web.Response:
+    """``GET /metrics``: Prometheus exposition."""
+    return call.app.respond(200, call.app.metrics(), METRICS_TYPE)
+
+
+def _client(call: Call) -> str:
+    """Who is thought to ask."""
+    given = call.option("client")
+    try:
+        return str(ipaddress.ip_address(given or (call.request.remote or "").partition("%")[0]))
+    except ValueError:
+        if given is None:
+            return ""  # not by IP
+    codec.refuse("client", "must be an IPv4 or IPv6 address", given)
+
+
+def _about(call: Call, name: str) -> What:
+    """What a domain name tells of: a service or a namespace; of any other one cannot say."""
+    text, suffix = codec.lowered(name).removesuffix("."), f".svc.{call.app.zone.lower()}"
+    if not text.endswith(suffix) or "\\" in text or not text.isascii():
+        return EVERYTHING
+    *_, service, namespace = ["", *text.removesuffix(suffix).split(".")]
+    return What(namespace, None if service.startswith("_") else service or None)
+
+
+async def resolve(call: Call) -> web.StreamResponse:
+    """``GET /api/v1/resolve``: what the DNS answer code says to ``?client=``, else to the requester."""
+    name, kind = call.option("name"), call.option("type") or "A"
+    if not name:
+        codec.refuse("name", "is required", name)
+    if len(name) > _NAME_CHARS_MAX:
+        codec.refuse("name", f"must be at most {_NAME_CHARS_MAX} characters", name)
+    if not _TYPE.fullmatch(kind):
+        codec.refuse("type", "must be the name of a record type, as A or SRV", kind)
+    call.need("read", _about(call, name))
+    store = call.store
+    revision, index = store.revision, store.index_of_catalog()
+    found = call.app.resolver.query(name, kind.upper(), _client(call))
+    for owner in {record["name"] for record in found["answers"]}:  # an alias leads to other services
+        call.need("read", _about(call, owner))
+    return call.read(found, index, revision)
+
+
+HEALTH: Final = (
+    Route("healthz", "/healthz", {"GET": Endpoint(healthz, "plain", answers={200: Health}, right="open")}),
+    Route(
+        "readyz",
+        "/readyz",
+        {"GET": Endpoint(readyz, "plain", frozenset({"for"}), answers={200: Health}, right="open")},
+    ),
+    Route(
+        "metrics",
+        "/metrics",
+        {"GET": Endpoint(metrics, "plain", answers={200: bytes}, media="text/plain", right="read", over="each")},
+    ),
+)

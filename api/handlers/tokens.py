@@ -1,0 +1,118 @@
+"""Tokens: made, listed, revoked. Their secret is in one answer and nowhere else."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from aiohttp import web
+
+from discovery import limits
+from discovery.api.handlers import topics
+from discovery.api.request.context import IDEMPOTENCY_KEY, Call
+from discovery.api.request.pagination import PAGE_QUERY, cut, names_after, page_of
+from discovery.api.request.router import Endpoint, Route
+from discovery.api.schema import codec, views
+from discovery.api.schema.requests import LABEL
+from discovery.api.schema.responses import NewToken, Tokens, TokenView
+from discovery.api.schema.types import DURATION, Body, Field, Kind, described, list_of, nullable
+from discovery.command import DropToken, PutToken
+from discovery.core import acl, validation
+from discovery.errors import NotFound
+from discovery.model import Token
+from discovery.security import tokens
+
+
+def _rule(field: str, value: object) -> str:
+    text = codec.text(field, value)
+    if acl.rule(text) is None:
+        codec.refuse(field, acl.RULE, text)
+    return text
+
+
+RULE: Final = described(Kind(_rule, {"type": "string"}), "a right, and where it holds")
+CREATE: Final = Body(
+    {
+        "name": Field(LABEL, "what it is called; the token begins with it", required=True),
+        "allow": Field(
+            list_of(RULE, limits.TOKEN_RULES_MAX),
+            "such as read, register:default/web, operate:default or read:key:config/*",
+            required=True,
+        ),
+        "ttl": Field(nullable(DURATION), "after which it is worth nothing; null: never"),
+    }
+)
+
+
+async def create(call: Call) -> web.StreamResponse:
+    """``POST /api/v1/tokens``: the answer has the token, this once.
+
+    To repeat it is refused: nobody keeps the secret that the first answer had.
+    """
+    if call.keyed:
+        codec.refuse(IDEMPOTENCY_KEY, "must not be given: an answer with a secret is not kept", None)
+    fields = CREATE.read(call.body)
+    ttl_ms = fields.get("ttl")
+    if ttl_ms is not None and not limits.LEASE_TTL_MS_MIN <= ttl_ms <= limits.TOKEN_TTL_MS_MAX:
+        codec.refuse("ttl", "must be 1s..876000h, 100 years; null: for ever", codec.seconds(ttl_ms))
+    expires_ms = 0 if ttl_ms is None else round(time.time() * 1000) + ttl_ms
+    text, token = tokens.mint(fields["name"], tuple(fields["allow"]), expires_ms)
+    codec.refuse_all(codec.fault(one.field, one.rule, one.value) for one in validation.token(token))
+    result = await call.write(PutToken(token))
+    shown: NewToken = {"token": text, "name": token.name, "allow": list(token.rules), "expires": _expires(token)}
+    return await call.written(result, 201, shown)
+
+
+async def revoke(call: Call) -> web.StreamResponse:
+    """``DELETE /api/v1/tokens/{name}``: worth nothing from now on, on every node that hears of it."""
+    name = codec.lowered(call.parameters["name"])
+    result = await call.write(DropToken(name))
+    if not result.deleted:
+        raise NotFound(f"no token {codec.shown(name)}: `discovery tokens list` shows those there are")
+    return await call.written(result, 204)
+
+
+async def show(call: Call) -> web.StreamResponse:
+    """``GET /api/v1/tokens``: all of them, without their secrets."""
+    store = call.store
+    page = page_of(call)
+    known = {one.name: one for one in store.tokens()}
+    names, following = await cut(names_after(list(known), page.after), page.limit, str)
+    shown = [_shown(known[name]) for name in names]
+    return call.read(views.page("tokens", shown, following, store.revision), store.revision, store.revision)
+
+
+def _shown(token: Token) -> TokenView:
+    created = views.moment(token.created_ms)
+    return {"name": token.name, "allow": list(token.rules), "created": created, "expires": _expires(token)}
+
+
+def _expires(token: Token) -> str | None:
+    return views.moment(token.expires_ms) if token.expires_ms else None
+
+
+ROUTES: Final = (
+    Route(
+        "tokens",
+        "/api/v1/tokens",
+        {
+            "GET": Endpoint(
+                show, "read", PAGE_QUERY, topic=topics.anything, answers={200: Tokens}, right="operate", over="all"
+            ),
+            "POST": Endpoint(
+                create,
+                "write",
+                body_max=limits.HTTP_BODY_BYTES_MAX,
+                body=CREATE,
+                answers={201: NewToken},
+                right="operate",
+                over="all",
+            ),
+        },
+    ),
+    Route(
+        "token",
+        "/api/v1/tokens/{name}",
+        {"DELETE": Endpoint(revoke, "write", answers={204: None}, right="operate", over="all")},
+    ),
+)

@@ -1,0 +1,1 @@
+"""The HTTP server: connections, TLS, request bodies, error responses and back-pressure."""

@@ -1,0 +1,84 @@
+"""The state that a watch without ``since`` begins with: taken in one turn of the loop, made into bytes in many.
+
+While somebody reads a small one, others who come read the same, so that thousands who come at once cost little.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import chain
+from typing import Final
+
+from discovery.api.watch import encoding
+from discovery.api.watch.encoding import Piece, Shown, Style, Thing
+from discovery.registry.topics import Topic
+from discovery.store import Store
+
+SHARED: Final = 2_000  # things of a state whose bytes are kept for others
+LARGE: Final = 100  # things of a state, of which only so many are under way at once
+
+
+class State:
+    """What belongs to a topic, as it was at a revision.
+
+    Attributes:
+        shared: whether its bytes are kept while it is read; then any number may read it, each from the beginning.
+        readers: how many do.
+    """
+
+    def __init__(self, store: Store, topic: Topic, style: Style, shown: Shown) -> None:
+        self.things: Final = _THINGS[topic[0]](store, *topic[1:])
+        self.revision: Final = store.revision
+        self.history: Final = store.history
+        self.large: Final = len(self.things) > LARGE
+        self.readers = 0
+        self.shared: Final = len(self.things) <= SHARED
+        self._making: Final = encoding.packed(encoding.of_state(topic, self.things), style, shown)
+        self._made: Final[list[Piece]] = []
+
+    def pieces(self) -> Iterator[Piece | None]:
+        """All pieces; ``None`` stands for work without a result. The loop may turn after each."""
+        if not self.shared:
+            yield from self._making
+            return
+        position = 0
+        while True:
+            while position < len(self._made):
+                position += 1
+                yield self._made[position - 1]
+            try:
+                piece = next(self._making)
+            except StopIteration:
+                if position == len(self._made):
+                    return
+                continue
+            if piece is None:
+                yield None
+            else:
+                self._made.append(piece)
+
+
+def _service(store: Store, namespace: str, service: str) -> list[Thing]:
+    record = store.service(namespace, service)
+    return [*([] if record is None else [record]), *store.instances(namespace, service).values()]
+
+
+def _namespace(store: Store, namespace: str) -> list[Thing]:
+    return list(chain.from_iterable(_service(store, namespace, name) for name in store.services(namespace)))
+
+
+def _catalog(store: Store) -> list[Thing]:
+    return [*store.all_services(), *store.all_instances()]
+
+
+def _prefix(store: Store, prefix: str) -> list[Thing]:
+    few = store.keys(prefix, None, SHARED + 1)
+    return list(few if len(few) <= SHARED else store.all_keys())
+
+
+_THINGS: Final[dict[str, Callable[..., list[Thing]]]] = {
+    "service": _service,
+    "namespace": _namespace,
+    "catalog": _catalog,
+    "prefix": _prefix,
+}

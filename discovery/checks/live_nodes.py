@@ -1,0 +1,106 @@
+"""Who lives, as the leader sees it: told to all nodes twice a second, so that all divide the checks alike.
+
+A node that hears nothing for a while believes in nobody, itself included: by then the others have its checks, and
+without a leader nothing could be written anyway.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Final, Protocol
+
+import msgspec
+
+from discovery.lease.leadership import Consensus, Leadership
+from discovery.raft.protocol.types import RaftStatus
+
+KIND: Final = "living"
+TELL_S: Final = 0.5
+SILENT_S: Final = 2.0
+"""A node that the leader has not heard for so long does not live."""
+BELIEVED_S: Final = 3.0
+"""For so long a node believes what it was told."""
+
+_names: Final = msgspec.msgpack.Decoder(list[str])
+
+
+class Registry(Protocol):
+    """What is asked of ``discovery.registry.service.Registry``."""
+
+    node_id: str
+    lead: Leadership
+
+    def status(self) -> RaftStatus:
+        """Raft, for who the members are."""
+
+    def consensus(self) -> Consensus:
+        """Raft, to tell the others."""
+
+
+class Living:
+    """Of one node; make it before Raft starts, :meth:`run` is its task.
+
+    Args:
+        needed: whether anybody has to know.
+        changed: is called when others live than before.
+        clock: monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        registry: Registry,
+        needed: Callable[[], bool],
+        changed: Callable[[], object],
+        clock: Callable[[], float],
+    ) -> None:
+        self._registry = registry
+        self._needed = needed
+        self._changed = changed
+        self._clock = clock
+        self._told: tuple[float, frozenset[str]] = (float("-inf"), frozenset())
+        registry.consensus().on_request(KIND, self._on_told)
+
+    def nodes(self) -> frozenset[str]:
+        """The living; nobody when that is not known."""
+        when, nodes = self._told
+        return nodes if self._clock() - when <= BELIEVED_S else frozenset()
+
+    async def run(self) -> None:
+        """While this node leads, tell the others and itself."""
+        while True:
+            if self._registry.lead.ready and self._needed():
+                self._tell()
+            await asyncio.sleep(TELL_S)
+
+    def _tell(self) -> None:
+        status = self._registry.status()
+        heard = [
+            member.id
+            for member in status.members
+            if member.alive and member.last_contact_ms is not None and member.last_contact_ms < SILENT_S * 1000
+        ]
+        nodes = frozenset((*heard, status.node))
+        payload = msgspec.msgpack.encode(sorted(nodes))
+        for node in nodes - {status.node}:
+            self._registry.consensus().request(node, KIND, payload, TELL_S).add_done_callback(_retrieve)
+        self._believe(nodes)
+
+    def _on_told(self, peer: str, payload: bytes) -> bytes:
+        if peer == self._registry.lead.leader:
+            with contextlib.suppress(msgspec.MsgspecError):
+                self._believe(frozenset(_names.decode(payload)))
+        return b""
+
+    def _believe(self, nodes: frozenset[str]) -> None:
+        before = self.nodes()
+        self._told = (self._clock(), nodes)
+        if nodes != before:
+            self._changed()
+
+
+def _retrieve(done: asyncio.Future[bytes]) -> None:
+    """Who cannot be told now is told again."""
+    if not done.cancelled():
+        done.exception()

@@ -1,0 +1,1 @@
+"""Commands that operate a cluster: status, members, snapshots, certificates, tokens and drills."""

@@ -1,0 +1,124 @@
+"""``discovery recover``: turn one surviving node into a new cluster."""
+
+from __future__ import annotations
+
+import os
+import sys
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from discovery.cli.common import output
+from discovery.config.loader import load
+from discovery.errors import ConfigError, CorruptData, DiskFull
+
+if TYPE_CHECKING:
+    from discovery.raft.recovery import Survivor
+
+EPILOG: Final = """\b
+Stop the survivor with the highest revision, then run on its host:
+  discovery recover --data-dir /var/lib/discovery
+Start it with its usual options and add the other nodes again (docs/recovery.md).
+
+\b
+Exit codes: 0 recovered, 1 refused or failed, 2 usage or configuration."""
+WARNING: Final = """
+This node becomes the only member of a new cluster. Writes that had not reached it are lost.
+The other members are fenced off, even if they are still running.
+If a majority can be started with their data directories, do that instead."""
+UNFENCE_WARNING: Final = """\
+This node returns to the cluster it belonged to before the recovery, without the writes made in the recovered cluster.
+Stop every node of the recovered cluster first. Otherwise both clusters accept writes until this one is fenced again."""
+NEXT_STEPS: Final = """\
+Start it with its usual options. Then start each other node on an empty data directory and run:
+  discovery members add ID --raft HOST:PORT"""
+
+
+@click.command(epilog=EPILOG)
+@click.option("--config", type=click.Path(path_type=Path), metavar="FILE", help="The node's TOML configuration file")
+@click.option("--data-dir", metavar="DIR", help="Its data directory  [$STATE_DIRECTORY or ./discovery-data]")
+@click.option(
+    "--copy-to", type=click.Path(path_type=Path), metavar="PATH",
+    help="New directory for the copy of the data directory  [DIR/before-recovery-TIME]",
+)  # fmt: skip
+@click.option("--unfence", is_flag=True, help="Return a node that was fenced off by mistake to its old cluster")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation")
+def recover(config: Path | None, data_dir: str | None, copy_to: Path | None, unfence: bool, yes: bool) -> None:
+    """Turn a stopped node into a cluster of one after a majority is lost.
+
+    Every log entry on the node is kept, and the data directory is copied first. If interrupted, run it again.
+    """
+    from discovery.raft.recovery import open_survivor
+    from discovery.raft.storage.data_dir import InUse  # imported late to keep the client commands quick to start
+
+    if unfence and copy_to:
+        raise click.UsageError("--unfence makes no copy; omit --copy-to")
+    try:
+        path = Path(load(config, os.environ, {}).data_dir if data_dir is None else data_dir).absolute()
+        with open_survivor(path) as survivor:
+            if unfence:
+                _unfence(survivor, yes)
+                return
+            copy = Path(survivor.identity.recovering or _copy_path(path, copy_to))
+            _describe(survivor, path, copy)
+            if not yes:
+                _confirm(WARNING, "Recover?")
+            survivor.recover(copy)
+    except InUse:
+        output.fail(f"{path} is in use by a running node or another recovery; stop it first")
+    except ConfigError as error:
+        click.echo(f"discovery recover: {error.detail}", err=True)
+        sys.exit(2)
+    except CorruptData as error:
+        output.fail(f"cannot recover from damaged data; use another survivor or a backup. {error.detail}")
+    except (DiskFull, OSError) as error:
+        output.fail(f"recovery failed: {error.__cause__ or error}. No data was lost; fix the cause and run it again")
+    click.echo(f"{survivor.identity.node} is now a cluster of one.\n{NEXT_STEPS}")
+
+
+def _unfence(survivor: Survivor, yes: bool) -> None:
+    identity = survivor.identity
+    if identity.recovering:
+        raise ConfigError("a recovery of this node was interrupted; finish it without --unfence")
+    if not identity.fenced_by:
+        raise ConfigError(f"{identity.node} is not fenced off, so there is nothing to undo")
+    if not yes:
+        _confirm(UNFENCE_WARNING, "Remove the fence?")
+    survivor.unfence()
+    click.echo(f"{identity.node} is no longer fenced off. Start it with its usual options.")
+
+
+def _copy_path(path: Path, requested: Path | None) -> Path:
+    copy = (requested or path / f"before-recovery-{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}").absolute()
+    if os.path.lexists(copy):
+        raise ConfigError(f"{copy} already exists; give --copy-to a new path")
+    return copy
+
+
+def _describe(survivor: Survivor, path: Path, copy: Path) -> None:
+    identity, totals = survivor.identity, survivor.store.totals()
+    summary = {
+        "node": identity.node,
+        "data directory": path,
+        "copy": copy,
+        "members": ", ".join(sorted(survivor.configuration.members)),
+        "revision": survivor.store.revision,
+        "last write": output.moment(survivor.store.time_ms / 1000),
+        "contents": f"{totals.instances} instance(s), {totals.keys} key(s), {totals.leases} lease(s)",
+        "uncommitted entries": f"{survivor.uncommitted} (kept)",
+    }
+    click.echo(output.fields(summary.items()))
+    if identity.recovering:
+        click.echo("Resuming an interrupted recovery; the copy was already made.")
+    if not survivor.is_voter:
+        click.echo("warning: this node was not a voting member, so its data may be out of date", err=True)
+
+
+def _confirm(warning: str, question: str) -> None:
+    click.echo(warning)
+    try:
+        click.confirm(question, abort=True)
+    except click.Abort:
+        output.fail("recovery was not confirmed and nothing has changed; use --yes in scripts")

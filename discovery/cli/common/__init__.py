@@ -1,0 +1,1 @@
+"""Options and output formatting shared by all commands."""

@@ -1,0 +1,1 @@
+"""Commands that start, check or upgrade a long-running process."""

@@ -1,0 +1,1 @@
+"""Clients of the HTTP API, used by the command line and the agents."""

@@ -1,0 +1,1 @@
+"""Configuration: the options, their sources, validation and reload."""

@@ -1,0 +1,168 @@
+"""The agent as a process: watchers of engines, the desk, its own small listener.
+
+When it is told to end it leaves everything registered: its successor finds it again, and if none comes the leases run
+out. A task that fails ends the process: whoever supervises it starts it again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import signal
+from collections.abc import Callable
+from typing import Final
+
+from aiohttp import web
+
+from discovery.client.async_http import Registrar
+from discovery.containers.agent.reconciler import FAILURES, Desk, pause_s, told
+from discovery.containers.agent.tasks import Tasks
+from discovery.containers.agent.telemetry import Teller
+from discovery.containers.agent.watcher import Watcher
+from discovery.containers.model import address, desired
+from discovery.containers.model.settings import Settings
+from discovery.system import process
+
+logger: Final = logging.getLogger(__name__)
+
+SWEEP_EVERY_S: Final = 600.0
+
+
+class Agent:
+    """One agent; made within the loop.
+
+    Attributes:
+        listens: address and port of its listener, once it has one.
+
+    Args:
+        ready: called once, when all containers of all engines have been looked at.
+    """
+
+    def __init__(self, settings: Settings, ready: Callable[[], None] = lambda: None) -> None:
+        self._settings = settings
+        self._ready = ready
+        self._told_ready = False
+        self._teller = Teller()
+        self._registrar = Registrar(settings.servers, settings.token, settings.token_file)
+        self._tasks = Tasks()
+        self._desk = Desk(self._registrar, settings.host, self._teller, self._tasks)
+        options = desired.Options(
+            settings.host,
+            address.Options(settings.host_address, settings.network),
+            settings.namespace,
+            None if settings.ttl_s is None else round(settings.ttl_s * 1000),
+        )
+        self.listens: tuple[str, int] | None = None
+        self._listed = asyncio.Event()
+        self._watchers = [
+            Watcher(url, self._desk, options, self._teller, self._tasks, self._on_listed) for url in settings.engines
+        ]
+
+    async def run(self) -> None:
+        """Work until SIGTERM or SIGINT."""
+        loop = asyncio.get_running_loop()
+        stop = asyncio.Event()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, stop.set)
+        async with self._registrar:
+            runner = await self._listen()
+            try:
+                await self._until(stop)
+            finally:
+                self._tasks.close()
+                for watcher in self._watchers:
+                    watcher.close()
+                if runner is not None:
+                    await runner.cleanup()
+        logger.info("ended; what is registered stays until its leases run out or an agent comes back")
+
+    async def _until(self, stop: asyncio.Event) -> None:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(watcher.run()) for watcher in self._watchers]
+            tasks += [group.create_task(self._desk.beat()), group.create_task(self._sweep())]
+            tasks.append(group.create_task(self._tasks.broken()))
+            await stop.wait()
+            for task in tasks:
+                task.cancel()
+
+    def _on_listed(self) -> None:
+        self._listed.set()
+        if not self._told_ready and all(watcher.complete for watcher in self._watchers):
+            self._told_ready = True
+            self._ready()
+
+    async def _sweep(self) -> None:
+        """Remove what an earlier agent registered for containers that died meanwhile: at first, and now and then."""
+        swept: set[str] = set()
+        failures = 0
+        while True:
+            complete = [watcher for watcher in self._watchers if watcher.complete]
+            paths = [watcher.engine.path for watcher in complete]
+            if not set(paths) - swept:
+                await self._next_sweep(swept)
+                continue
+            try:
+                await self._desk.sweep(paths, [one.short for watcher in complete for one in watcher.living.values()])
+                swept.update(paths)
+                failures = 0
+            except FAILURES as problem:
+                failures += 1
+                self._teller.unreachable(told(problem))
+                await asyncio.sleep(pause_s(failures))
+
+    async def _next_sweep(self, swept: set[str]) -> None:
+        """Wait for an engine that was listed, or for the time to begin anew."""
+        self._listed.clear()
+        if len(swept) < len(self._watchers):
+            await self._listed.wait()
+        else:
+            await asyncio.sleep(SWEEP_EVERY_S)
+            swept.clear()
+
+    # The listener
+
+    async def _listen(self) -> web.AppRunner | None:
+        if not self._settings.listen:
+            return None
+        app = web.Application()
+        app.router.add_get("/metrics", self._metrics)
+        app.router.add_get("/healthz", self._healthz)
+        app.router.add_get("/events", self._events)
+        runner = web.AppRunner(app, access_log=None, handle_signals=False)
+        await runner.setup()
+        host, _, port = self._settings.listen.rpartition(":")
+        await web.TCPSite(runner, host.strip("[]"), int(port)).start()
+        self.listens = runner.addresses[0][:2]
+        return runner
+
+    async def _metrics(self, request: web.Request) -> web.Response:
+        return web.Response(body=self._teller.exposition(), headers={"Content-Type": "text/plain; version=0.0.4"})
+
+    async def _healthz(self, request: web.Request) -> web.Response:
+        """200 while the process lives, with what it sees: an engine that is away is no reason to restart the agent."""
+        seen = {
+            watcher.engine.path: {"listed": watcher.complete, "living": len(watcher.living)}
+            for watcher in self._watchers
+        }
+        return _json({"engines": seen, "registered": len(self._desk.book.held), "registry": self._registrar.reachable})
+
+    async def _events(self, request: web.Request) -> web.Response:
+        return _json({"events": list(self._teller.recent)})
+
+
+def _json(value: object) -> web.Response:
+    return web.Response(text=json.dumps(value), content_type="application/json")
+
+
+def run(settings: Settings, ready: Callable[[], None] = lambda: None) -> int:
+    """Run an agent. Returns its exit code."""
+    process.raise_file_limit()  # two descriptors for each container
+
+    async def main() -> None:
+        await Agent(settings, ready).run()
+
+    with contextlib.suppress(KeyboardInterrupt):
+        asyncio.run(main())
+    return 0

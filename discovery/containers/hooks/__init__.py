@@ -1,0 +1,1 @@
+"""State shared by the OCI hook, the CNI plugin and their background process."""

@@ -1,0 +1,1 @@
+"""Linux facilities for observing containers: pidfds, network namespaces and OOM events."""

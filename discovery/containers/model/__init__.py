@@ -1,0 +1,1 @@
+"""Conversion of container labels and addresses to registrations. No I/O."""

@@ -1,0 +1,1 @@
+"""Rules shared by all components: input validation, access control, feature levels and Consul names."""

@@ -1,0 +1,280 @@
+"""The process of an edge: ``python -m discovery.edge``, in the place of the node process under the same supervisor.
+
+It follows the nodes over HTTP, hands what it hears to the DNS workers of this host, and answers what can be read. While
+no node can be reached it goes on with what it knows; that is on the disk too, so that it may be started in an outage.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import gc
+import logging
+import os
+import signal
+import socket
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import uvloop
+
+from discovery import limits
+from discovery.config.schema import Config
+from discovery.edge.feed_client import Follower
+from discovery.edge.replica import Replica
+from discovery.errors import ConfigError, CorruptData, NotApplied
+from discovery.feed import edge_frames
+from discovery.feed.frames import Sample
+from discovery.feed.server import Hub
+from discovery.lease.leadership import Tasks
+from discovery.node.control import Control
+from discovery.node.frontend import Front, beat
+from discovery.raft.driver import end_process
+from discovery.raft.storage.data_dir import DataDirectory, InUse
+from discovery.supervisor.launch import NodeSettings
+from discovery.system import liveness, log
+
+logger: Final = logging.getLogger("discovery.edge")  # not __main__
+
+FILE: Final = "edge.state"
+METADATA_FILE: Final = "edge.json"
+SAVE_EVERY_S: Final = 5.0
+SAVE_PART: Final = 0.01  # of the time at most
+TELL_S: Final = 0.5
+LOCK_S: Final = 1.0
+LOCK_POLL_S: Final = 0.02
+_COLLECT_AFTER: Final = 50_000
+
+
+class Metadata(msgspec.Struct, frozen=True):
+    """The attributes of :class:`Replica` that are saved next to its state."""
+
+    token_required: bool
+    previous_histories: tuple[str, ...] = ()
+
+
+class Kept:
+    """The state on the disk; the file's time says until when it was known to be the latest.
+
+    Raises:
+        ConfigError: another process has the directory, or it is a node's.
+    """
+
+    def __init__(self, config: Config) -> None:
+        self._directory = _locked(Path(config.data_dir))
+        self._path = self._directory.path / FILE
+        if (self._directory.path / "identity.json").exists():
+            raise ConfigError(f"data_dir {config.data_dir}: belongs to a node of a cluster: give --data-dir")
+        self._saved: tuple[str, int, object] = ("", 0, None)
+        self._metadata_path = self._directory.path / METADATA_FILE
+        self._saved_metadata: Metadata | None = None
+        self._has_token = bool(config.edge.token_file)
+
+    def close(self) -> None:
+        """Give the directory free."""
+        self._directory.close()
+
+    def load(self, replica: Replica) -> None:
+        """Begin with what was saved, if it can be read."""
+        metadata = self._load_metadata()
+        replica.token_required = metadata.token_required
+        replica.previous_histories.extend(metadata.previous_histories)
+        try:
+            with self._path.open("rb") as file:
+                store = edge_frames.unpack(iter(lambda: file.read(2**18), b""))
+                age_s = max(0.0, time.time() - os.fstat(file.fileno()).st_mtime)
+        except FileNotFoundError:
+            return
+        except (OSError, CorruptData) as problem:
+            logger.warning("%s cannot be used, so it takes a node to begin: %s", self._path, problem)
+            return
+        self._saved = (store.history, store.revision, store.token_table)
+        replica.install(store, age_s)
+        logger.info("beginning with the state at revision %d, the latest %.0f s ago", store.revision, age_s)
+
+    def _load_metadata(self) -> Metadata:
+        """Read the metadata. Without it, assume a closed cluster if the edge itself uses a token."""
+        try:
+            return msgspec.json.decode(self._metadata_path.read_bytes(), type=Metadata)
+        except FileNotFoundError:
+            return Metadata(token_required=self._has_token)
+        except (OSError, ValueError, msgspec.MsgspecError) as error:
+            logger.warning("cannot read %s, requiring a token until a node answers: %s", self._metadata_path, error)
+            return Metadata(token_required=True)
+
+    async def save(self, replica: Replica) -> None:
+        """Write what has changed since."""
+        store = replica.store
+        now = (store.history, store.revision, store.token_table)  # tokens move no revision
+        if not store.history:
+            return
+        latest_at = time.time() - replica.staleness_ms() / 1000
+        metadata = Metadata(replica.token_required, tuple(replica.previous_histories))
+        snapshot = store.snapshot() if now != self._saved else None
+        try:
+            if metadata != self._saved_metadata:  # first, so that a crash cannot leave private data marked as open
+                await asyncio.to_thread(_write, self._metadata_path, [msgspec.json.encode(metadata)])
+                self._saved_metadata = metadata
+            if snapshot is not None:
+                await asyncio.to_thread(_write, self._path, edge_frames.pack(snapshot))
+                self._saved = now
+            os.utime(self._path, (latest_at, latest_at))
+            self._path.chmod(0o600)  # former versions let everybody read it
+        except OSError as problem:
+            logger.warning(
+                "the state cannot be saved; without a node this edge could not be started again: %s", problem
+            )
+
+
+def _locked(path: Path) -> DataDirectory:
+    """The directory; a predecessor that was killed gets a moment to let go of it."""
+    deadline = time.monotonic() + LOCK_S
+    while True:
+        try:
+            return DataDirectory(path)
+        except InUse:
+            if time.monotonic() >= deadline:
+                raise
+        time.sleep(LOCK_POLL_S)
+
+
+def _write(path: Path, pieces: Iterable[bytes]) -> None:
+    """Replace the file whole; only its owner may read it, for it holds the values of all keys."""
+    fresh = path.with_suffix(".new")
+    fresh.unlink(missing_ok=True)  # one that was left behind would keep its mode
+    with os.fdopen(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
+        for piece in pieces:
+            file.write(piece)
+        file.flush()
+        os.fsync(file.fileno())
+    fresh.replace(path)
+
+
+class Edge:
+    """The parts of a running edge. Raises ConfigError."""
+
+    def __init__(self, settings: NodeSettings, control: Control) -> None:
+        config = settings.config
+        self._settings = settings
+        self._control = control
+        self._stop = asyncio.Event()
+        self._tasks = Tasks(self._end)
+        self._kept = Kept(config)
+        self._hub = Hub(nodes=bool(config.dns.consul_zone))
+        self._replica = Replica(config.id, self._hub)
+        self._front = Front(settings, self._replica)
+        self._follower = Follower(
+            self._replica, config.edge.follow, config.edge.token_file, config.zone, config.edge.accept_history
+        )
+        self._replica.samples.append(self._samples)
+
+    def _end(self, what: str, error: BaseException) -> None:
+        if isinstance(error, ConfigError):
+            self._control.fatal(2, error.detail)
+        end_process(what, error)
+
+    async def run(self) -> None:
+        """Serve until SIGTERM."""
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._stop.set)
+        await self._hub.start(self._settings.feed)
+        self._hub.on_serving(self._control.serving)
+        self._control.listen(self._set_workers, self._reload)
+        self._kept.load(self._replica)
+        self._tasks.spawn("pulse", beat(liveness.Pulse(self._settings.pulse)))  # loading takes as long as it takes
+        if self._front.served is not None:
+            self._tasks.spawn("certificate", self._front.served.run())
+        self._tasks.spawn("feed", self._follower.run())
+        self._tasks.spawn("freshness", self._tell())
+        self._tasks.spawn("api", self._open())
+        self._tasks.spawn("saving", self._save())
+        gc.collect()
+        gc.freeze()
+        gc.set_threshold(_COLLECT_AFTER, 50, 100)
+        await self._stop.wait()
+        await self._drain()
+
+    def _set_workers(self, workers: list[tuple[int, int]]) -> None:
+        self._hub.children = self._control.children
+        self._hub.set_workers(workers)
+
+    def _reload(self, settings: dict[str, Any]) -> None:
+        if self._front.served is not None:
+            self._front.served.ask()
+        self._front.reload(settings, "edge")
+
+    def _node(self) -> str:
+        """The node that takes what an edge does not. Raises NotApplied."""
+        if not self._follower.following:
+            urls = ", ".join(self._settings.config.edge.follow)
+            raise NotApplied(f"this is an edge, and it reaches none of the nodes that could do this: {urls}")
+        return self._follower.url
+
+    def _samples(self) -> Iterator[Sample]:
+        follower = self._follower
+        for url in self._settings.config.edge.follow:
+            yield Sample("edge_following", (("url", url),), follower.following and follower.url == url)
+        yield Sample("edge_switches_total", (), follower.switches)
+        yield Sample("edge_states_total", (), follower.states)
+
+    async def _tell(self) -> None:
+        while True:
+            self._replica.tell()
+            await asyncio.sleep(TELL_S)
+
+    async def _save(self) -> None:
+        took_s = 0.0
+        while True:
+            await asyncio.sleep(max(SAVE_EVERY_S, took_s / SAVE_PART))
+            begun = time.monotonic()
+            await self._kept.save(self._replica)
+            took_s = time.monotonic() - begun
+
+    async def _open(self) -> None:
+        """Serve the API, and tell when DNS answers: then an edge is ready, in an outage too.
+
+        What was saved is older than what clients have seen: it is shown only if no node tells the latest at once.
+        """
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(limits.STALE_AFTER_S):
+                await self._follower.begun.wait()
+        await self._front.start(elsewhere=self._node)
+        while missing := [one.detail for one in self._replica.readiness() if "dns" in one.areas]:
+            nodes = ", ".join(self._settings.config.edge.follow)
+            known = self._replica.store.history
+            self._control.waiting("; ".join(missing) if known else f"a node that tells the state: {nodes}")
+            await asyncio.sleep(0.02)
+        self._control.ready()
+
+    async def _drain(self) -> None:
+        logger.info("draining")
+        await self._front.refuse()
+        self._tasks.cancel()
+        await self._front.finish()
+        await self._kept.save(self._replica)
+        await self._hub.stop()
+        self._control.close()
+        self._kept.close()
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the process of an edge. Returns its exit code."""
+    parser = argparse.ArgumentParser(prog="discovery.edge", description="The process of a discovery edge.")
+    parser.add_argument("--settings", required=True, help="JSON, see discovery/supervisor/launch.py")
+    settings = msgspec.json.decode(parser.parse_args(arguments).settings, type=NodeSettings)
+    log.setup(settings.config.log.format, settings.config.log.level, process="edge")
+    control = Control(socket.socket(fileno=settings.control_fd))
+    try:
+        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            runner.run(_run(settings, control))
+    except ConfigError as error:
+        control.fatal(2, error.detail)
+        return 2
+    return 0
+
+
+async def _run(settings: NodeSettings, control: Control) -> None:
+    await Edge(settings, control).run()

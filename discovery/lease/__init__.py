@@ -1,0 +1,1 @@
+"""Lease expiry: TTL clocks, heartbeats, evictions and checkpoints."""

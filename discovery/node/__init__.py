@@ -1,0 +1,1 @@
+"""The node process: one cluster member with its HTTP API, Raft and registry."""

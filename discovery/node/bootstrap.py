@@ -1,0 +1,195 @@
+"""Give a new cluster its first state: an empty one, or the backup of ``serve --restore``.
+
+A node serves no data while its state has no history. Before the leader starts an empty history, it asks every member
+whether it was given a backup. If any was, the one with the lowest id restores it through the log, and the restore
+starts the first history. A cluster that has a history is never changed here.
+
+A member that does not answer is waited for, unless the handshakes showed that no member has a backup.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import secrets
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from discovery.command import Failure, Meta, Stage, Switch, encode
+from discovery.core import feature_levels
+from discovery.errors import ConfigError, CorruptData, NotApplied, NotFound, RegistryError
+from discovery.raft.node import Raft
+from discovery.registry.service import Registry
+from discovery.store import Store
+from discovery.store.snapshot import backup
+from discovery.system import backup_file
+
+logger: Final = logging.getLogger(__name__)
+
+REQUEST: Final = "bootstrap"
+REQUEST_TIMEOUT_S: Final = 1.0
+RETRY_S: Final = 0.25
+BAD_FILE_RETRY_S: Final = 5.0
+PENDING_FILE: Final = "restore-pending"
+"""File in the data directory with the backup's path, so that a restart without ``--restore`` resumes the restore."""
+
+
+class Offer(msgspec.Struct, frozen=True):
+    """A member's answer to the bootstrap request.
+
+    Args:
+        pending: whether the member was given a backup.
+        backup: the state in that backup; empty until the file is verified.
+    """
+
+    pending: bool = False
+    backup: str = ""
+
+
+def choose_source(offers: Mapping[str, Offer]) -> str | None:
+    """Return the member that restores its backup, or ``None`` to start empty. Raises NotApplied to keep waiting."""
+    backups = {node: offer.backup for node, offer in sorted(offers.items()) if offer.pending}
+    if unverified := [node for node, name in backups.items() if not name]:
+        raise NotApplied(f"the backup on {', '.join(unverified)} has not been verified: see the log there")
+    if len(set(backups.values())) > 1:
+        found = ", ".join(f"{node} has {name}" for node, name in backups.items())
+        raise NotApplied(f"the nodes were given different backups ({found}): restart them with the same --restore file")
+    return min(backups, default=None)
+
+
+def _commands(file: Path, splitter: backup.Splitter) -> Iterator[Stage | Switch]:
+    """Yield the commands that restore a file. Blocks; raises CorruptData."""
+    restore_id, position = secrets.randbits(62) + 1, 0
+    for position, part in enumerate(_parts(file, splitter)):
+        yield Stage(restore_id, position, part, max(splitter.header.level, feature_levels.RECOVERY))
+    serial = backup.restored_serial(splitter.header.serial, time.time_ns() // 1_000_000)
+    yield Switch(restore_id, position + 1, secrets.token_hex(8), splitter.header.revision, serial)
+
+
+def _parts(file: Path, splitter: backup.Splitter) -> Iterator[bytes]:
+    try:
+        if file.exists() and not file.is_file():  # it is read twice
+            raise CorruptData("not a regular file")
+        for data in backup_file.read_blocks(file):
+            yield from splitter.push(data)
+    except OSError as error:
+        raise CorruptData(error.strerror or str(error)) from error
+    yield splitter.finish()
+
+
+def verify(file: Path) -> backup.Header:
+    """Restore a file into a scratch store and return its header. Blocks; raises ConfigError."""
+    store, splitter = Store(), backup.Splitter()
+    try:
+        for command in _commands(file, splitter):
+            if isinstance(result := store.apply(encode(command), Meta(0, 0, 0)).result, Failure):
+                raise CorruptData(result.detail)
+    except CorruptData as error:
+        raise ConfigError(f"cannot restore {file}: {error.detail}; give --restore a readable, intact backup") from error
+    return splitter.header
+
+
+class Bootstrap:
+    """One node's part in the bootstrap. Create it before Raft starts.
+
+    Args:
+        file: the value of ``--restore``, or empty. If the data directory already belongs to a cluster, the file is
+            read only if that cluster turns out to have no state.
+
+    Raises:
+        ConfigError: the node is new and the backup cannot be restored.
+    """
+
+    def __init__(self, registry: Registry, raft: Raft, data_dir: Path, file: str) -> None:
+        self._registry, self._raft = registry, raft
+        is_new = not raft.cluster
+        self._marker = data_dir / PENDING_FILE
+        self._header: backup.Header | None = None
+        try:
+            if not file and self._marker.exists():
+                file = os.fsdecode(self._marker.read_bytes())
+            self._file = Path(file).absolute() if file else None
+            if self._file is not None and is_new:
+                self._header = verify(self._file)
+            if self._file is not None and (is_new or self._marker.exists()):
+                backup_file.write_atomically(self._marker, self._marker.with_suffix(".part"), [bytes(self._file)])
+        except OSError as error:
+            raise ConfigError(f"cannot access {self._marker}: {error.strerror}; check the data directory") from error
+        if self._file is not None:
+            raft.announce_backup()
+        raft.on_request(REQUEST, self._offer)
+        registry.before_founding = self._require_no_backup
+
+    async def run(self) -> None:
+        """Restore this node's backup if it is chosen. Return once the cluster has a state."""
+        if self._file is None:
+            return
+        registry = self._registry
+        while not registry.store.history:
+            try:
+                await self._attempt(self._file)
+            except RegistryError as error:
+                registry.bootstrap_status = error.detail
+                await asyncio.sleep(BAD_FILE_RETRY_S if isinstance(error, ConfigError) else RETRY_S)
+        if self._header is None or not registry.store.restored:
+            logger.warning("ignoring --restore %s: the cluster already has a state", self._file)
+        with contextlib.suppress(OSError):  # a leftover marker has no effect once there is a history
+            self._marker.unlink()
+
+    async def _attempt(self, file: Path) -> None:
+        await self._registry.barrier()  # after a restart, the history may still be on its way from the log
+        if self._registry.store.history:
+            return
+        if self._header is None:
+            self._header = await asyncio.to_thread(verify, file)
+        if (source := await self._source()) != self._registry.node_id:
+            raise NotApplied(f"{source} is restoring a backup")
+        try:
+            await self._restore(file)
+        except CorruptData:
+            self._header = None
+            raise
+
+    async def _restore(self, file: Path) -> None:
+        registry, splitter = self._registry, backup.Splitter()
+        registry.bootstrap_status = f"{registry.node_id} is restoring a backup"
+        commands = _commands(file, splitter)
+        while command := await asyncio.to_thread(lambda: next(commands, None)):
+            if registry.store.history:  # the switch of an attempt that timed out was applied after all
+                return
+            if splitter.header != self._header:
+                raise CorruptData(f"{file} changed after it was verified")
+            await registry.write(command, actor=registry.node_id)
+        logger.info("restored %s: %s", file, _describe(splitter.header))
+
+    async def _require_no_backup(self) -> None:
+        if (source := await self._source()) is not None:
+            raise NotApplied(f"{source} is restoring a backup")
+
+    async def _source(self) -> str | None:
+        members = self._registry.status().members
+        return choose_source({member.id: await self._request_offer(member.id) for member in members})
+
+    async def _request_offer(self, node: str) -> Offer:
+        try:
+            answer = await self._raft.request(node, REQUEST, b"", REQUEST_TIMEOUT_S)
+            return msgspec.msgpack.decode(answer, type=Offer)
+        except NotFound:  # version 0.1.0 has neither this request nor --restore
+            return Offer()
+        except (RegistryError, msgspec.MsgspecError) as error:
+            if self._raft.starts_empty():
+                return Offer()
+            raise NotApplied(f"{node} does not answer, and it may have a backup to restore: start it") from error
+
+    def _offer(self, peer: str, payload: bytes) -> bytes:
+        return msgspec.msgpack.encode(Offer(self._file is not None, _describe(self._header) if self._header else ""))
+
+
+def _describe(header: backup.Header) -> str:
+    return f"revision {header.revision} of history {header.history!r}"

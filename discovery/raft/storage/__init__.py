@@ -1,0 +1,1 @@
+"""Raft's files: the write-ahead log, snapshots and the data directory."""

@@ -1,0 +1,1 @@
+"""Connections between Raft peers: handshake, TLS and RPC."""

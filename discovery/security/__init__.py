@@ -1,0 +1,1 @@
+"""Certificates, TLS contexts, API tokens and TSIG key files."""

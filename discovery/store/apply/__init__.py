@@ -1,0 +1,1 @@
+"""The effect of each replicated command on the state."""

@@ -1,0 +1,154 @@
+"""The Batch command: leases, keys and instances change in one revision, or nothing changes.
+
+There is no rollback. Every rule and limit is checked in :func:`refusal`, before the first change.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from discovery import limits
+from discovery.command import Batch, Deregister, Failure, Guards, Register, Result, SetStatus
+from discovery.core import feature_levels, validation
+from discovery.errors import FieldError
+from discovery.store.apply import catalog as registrations
+from discovery.store.apply.context import Work, full, invalid, unknown_lease
+from discovery.store.apply.kv import over_former_limits
+from discovery.store.apply.quotas import Growth
+from discovery.store.tables.state import Tables
+
+
+def apply(work: Work, batch: Batch) -> Result:
+    """Apply all changes of a batch, or none."""
+    if failure := refusal(work, batch):
+        return failure
+    for grant in batch.grants:
+        work.start_lease(grant.id, grant.ttl_ms, own=True)
+    for key in batch.deletes:
+        if key in work.tables.keys.records:
+            work.remove_key(key, "deleted")
+    for put in batch.puts:
+        work.put_key(put.key, put.value, put.lease)
+    for change in batch.instances:
+        if isinstance(change, Register):
+            registrations.put_permanent(work, change)
+        elif isinstance(change, SetStatus):
+            registrations.set_status(work, change)
+        else:
+            registrations.deregister(work, change)
+    return work.written()
+
+
+def refusal(work: Work, batch: Batch) -> Failure | None:
+    """Return the reason why a batch cannot be applied, or ``None``. Changes nothing."""
+    if errors := _errors(batch):
+        return invalid(errors)
+    if not _unchanged(work.tables, batch.guards):
+        return Failure("precondition_failed", "the state changed after it was read: read it again and retry")
+    return _instance_refusal(work, batch) or _lease_refusal(work, batch) or _capacity_refusal(work, batch)
+
+
+def target(change: Register | SetStatus | Deregister) -> tuple[str, str, str]:
+    """Return the namespace, service and id of the instance that a command changes."""
+    named = change.instance if isinstance(change, Register) else change
+    return named.namespace, named.service, named.id
+
+
+def _errors(batch: Batch) -> list[FieldError]:
+    errors: list[FieldError] = []
+    for grant in batch.grants:
+        errors += validation.lease_id(grant.id, "id") + validation.stored_ttl(grant.ttl_ms)
+    for put in batch.puts:
+        errors += validation.key(put.key) + validation.value(put.value)
+    for change in batch.instances:
+        errors += validation.names(*target(change))
+    if any(put.if_revision is not None for put in batch.puts) or not all(map(_is_plain, batch.instances)):
+        errors.append(FieldError("batch", "must not use if_revision, a holder or an instance lease"))
+    targets = [*(grant.id for grant in batch.grants), *(put.key for put in batch.puts), *batch.deletes]
+    if len({*targets, *map(target, batch.instances)}) < len(targets) + len(batch.instances):
+        errors.append(FieldError("batch", "must change each lease, key and instance at most once"))
+    if not {grant.id for grant in batch.grants} <= {put.lease for put in batch.puts}:
+        errors.append(FieldError("grants", "must each have a key attached"))
+    return errors
+
+
+def _is_plain(change: Register | SetStatus | Deregister) -> bool:
+    if isinstance(change, Register) and (change.ttl_ms is not None or not change.ttl_given or change.join):
+        return False
+    return not change.holder and (isinstance(change, SetStatus) or change.if_revision is None)
+
+
+def _unchanged(tables: Tables, guards: Guards) -> bool:
+    records = tables.keys.records
+    for key, revision in guards.keys:
+        if (records[key].mod_revision if key in records else 0) != revision:
+            return False
+    for prefix, count, newest in guards.prefixes:
+        revisions = [records[key].mod_revision for key in islice(tables.keys.with_prefix(prefix), count + 1)]
+        if (len(revisions), max(revisions, default=0)) != (count, newest):
+            return False
+    for namespace, service, instance_id, revision in guards.instances:
+        record = tables.catalog.instance(namespace, service, instance_id)
+        if (record.mod_revision if record else 0) != revision:
+            return False
+    return True
+
+
+def _instance_refusal(work: Work, batch: Batch) -> Failure | None:
+    for change in batch.instances:
+        if isinstance(change, Register) and (failure := registrations.permanent_refusal(work, change)):
+            return failure
+        if isinstance(change, SetStatus) and work.tables.catalog.instance(*target(change)) is None:
+            return Failure("not_found", f"instance {change.id} does not exist: register it first", "id", "must exist")
+    return None
+
+
+def _lease_refusal(work: Work, batch: Batch) -> Failure | None:
+    held = work.tables.leases.held
+    attached: dict[int, list[str]] = {}
+    for put in batch.puts:
+        if put.lease:
+            attached.setdefault(put.lease, []).append(put.key)
+    for grant in batch.grants:
+        if grant.id in held:
+            return registrations.taken(grant.id)
+        if len(attached.pop(grant.id)) > limits.LEASE_ATTACHMENTS_MAX:
+            return invalid([FieldError("lease", f"must carry at most {limits.LEASE_ATTACHMENTS_MAX} keys")])
+    for lease_id, keys in attached.items():
+        if failure := registrations.crowded(work, lease_id, keys) if lease_id in held else unknown_lease(lease_id):
+            return failure
+    return None
+
+
+def _capacity_refusal(work: Work, batch: Batch) -> Failure | None:
+    """Check the net growth against the quotas."""
+    if work.level < feature_levels.QUOTAS:
+        return _former_capacity_refusal(work, batch)
+    growth = Growth(work)
+    growth.add_leases(len(batch.grants))
+    for key in batch.deletes:
+        growth.delete_key(key)
+    for put in batch.puts:
+        growth.put_key(put.key, put.value)
+    for change in batch.instances:
+        if isinstance(change, Register):
+            growth.put_instance(change.instance)
+        elif isinstance(change, Deregister) and (record := work.tables.catalog.instance(*target(change))):
+            growth.delete_instance(record)
+    return growth.refusal(use_reserve=batch.use_reserve)
+
+
+def _former_capacity_refusal(work: Work, batch: Batch) -> Failure | None:
+    """Check a dry run against the limits of levels 1 to 6, where deletions earn no credit."""
+    catalog = work.tables.catalog
+    registered = [target(change) for change in batch.instances if isinstance(change, Register)]
+    instances = [names for names in registered if catalog.instance(*names) is None]
+    services = {names[:2] for names in instances if catalog.find(*names[:2]) is None}
+    for what, added, present, limit in (
+        ("leases", len(batch.grants), len(work.tables.leases.held), limits.LEASES_MAX),
+        ("instances", len(instances), catalog.instances, limits.INSTANCES_MAX),
+        ("services", len(services), catalog.services, limits.SERVICES_MAX),
+    ):
+        if added and present + added > limit:
+            return full(what, limit)
+    return over_former_limits(work, batch.puts)

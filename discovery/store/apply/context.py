@@ -1,0 +1,333 @@
+"""One command at work: what it changes, what followers and clocks must hear of it, and the refusals.
+
+A handler first judges and refuses, then changes; after its first change it can no longer refuse. That is what keeps
+``apply`` all or nothing without any rollback.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from discovery import limits
+from discovery.command import Failure, LeaseEffect, Written
+from discovery.core import feature_levels
+from discovery.core.validation import summary
+from discovery.errors import FieldError
+from discovery.model import (
+    OWN_SERVICE,
+    Change,
+    Event,
+    EventKind,
+    Group,
+    Instance,
+    InstanceRecord,
+    KeyRecord,
+    Lease,
+    ServiceRecord,
+    lease_text,
+)
+from discovery.store.tables.brakes import dependent_instances
+from discovery.store.tables.catalog import settings_size
+from discovery.store.tables.keyspace import key_scope
+from discovery.store.tables.leases import sorted_things
+from discovery.store.tables.ledger import LEASES, owner_of
+from discovery.store.tables.state import Tables
+
+
+class Work:
+    """The changes of one command, made through these methods only.
+
+    Args:
+        term, level: of the log entry, and the feature level in force there.
+        time_ms: the log time of the command, Unix ms.
+
+    ``revision`` is the one that the changes get, ``effects`` what happened to leases, for the leader's clocks.
+    ``owner`` is the token that new records are charged to, or empty.
+    """
+
+    __slots__ = (
+        "_actor",
+        "_catalog",
+        "_changes",
+        "_events",
+        "_leases",
+        "_ledger",
+        "_loose",
+        "_shown",
+        "_touches_dns",
+        "effects",
+        "level",
+        "owner",
+        "revision",
+        "tables",
+        "term",
+        "time_ms",
+    )
+
+    def __init__(self, tables: Tables, term: int, time_ms: int, actor: str, level: int) -> None:
+        self.tables = tables
+        self.revision: Final = tables.revision + 1
+        self.term: Final = term
+        self.level: Final = level
+        self.time_ms: Final = time_ms
+        self.effects: list[LeaseEffect] = []
+        self._actor = actor[: limits.ACTOR_CHARS_MAX]
+        self.owner: Final = owner_of(self._actor, tables.tokens) if level >= feature_levels.QUOTAS else ""
+        self._ledger = tables.ledger
+        self._catalog = tables.catalog
+        self._leases = tables.leases
+        self._changes: list[Change] = []
+        self._events: list[Event] = []
+        self._loose: dict[int, None] = {}
+        self._shown: set[tuple[str, str]] = set()
+        self._touches_dns = False
+
+    # Instances and services
+
+    def is_own_registration(self, spec: Instance) -> bool:
+        """Return whether a node is registering itself, which no quota may prevent."""
+        return self._actor == spec.id and (spec.namespace, spec.service) == OWN_SERVICE
+
+    def put_instance(self, record: InstanceRecord, kind: EventKind, detail: str = "") -> None:
+        """Add or replace an instance, with the event that says so."""
+        spec = record.spec
+        if self.level >= feature_levels.EXACT and spec.status == "ready" and self.tables.brakes.services:
+            old = self._catalog.instance(spec.namespace, spec.service, spec.id)
+            if old is None or old.spec.status == "not_ready":  # who was drained was no loss
+                self.tables.brakes.returned((spec.namespace, spec.service))
+        if self.owner and self._catalog.find(spec.namespace, spec.service) is None:
+            self._ledger.add(("services", spec.namespace, ""), spec.service, self.owner)
+        before, after = self._catalog.put_instance(record)
+        if self.owner or self._ledger.owners:
+            self._ledger.put(("instances", spec.namespace, spec.service), spec.id, self.owner, before, after)
+        self._changes.append(Change("put", "instance", spec.namespace, spec.service, spec.id, record))
+        self._tell(kind, spec, None, detail)
+        self._touches_dns = True
+
+    def remove_instance(
+        self, record: InstanceRecord, kind: EventKind, heard_ms: int | None = None, detail: str = ""
+    ) -> None:
+        """Remove an instance; its lease, if any, must be detached or dropped by the caller."""
+        spec = record.spec
+        size = self._catalog.remove_instance(record, self.revision)
+        self.tables.drains.on_removal((spec.namespace, spec.service, spec.id), kind, self.time_ms)
+        if self._ledger.owners:
+            self._ledger.remove(("instances", spec.namespace, spec.service), spec.id, size)
+            if self._catalog.find(spec.namespace, spec.service) is None:
+                self._ledger.remove(("services", spec.namespace, ""), spec.service)
+        if self.tables.brakes.services:
+            self._prune_brake((spec.namespace, spec.service))
+        self._changes.append(Change("delete", "instance", spec.namespace, spec.service, spec.id, None, kind))
+        self._tell(kind, spec, heard_ms, detail)
+        self._touches_dns = True
+
+    def _tell(self, kind: EventKind, spec: Instance, heard_ms: int | None, detail: str) -> None:
+        self._events.append(
+            Event(
+                kind,
+                spec.namespace,
+                spec.service,
+                spec.id,
+                self.revision,
+                self.time_ms,
+                self._actor,
+                heard_ms,
+                detail[: limits.EVENT_DETAIL_CHARS_MAX],
+            )
+        )
+
+    def put_service(self, record: ServiceRecord) -> None:
+        """Add or replace the settings of a service."""
+        spec = record.spec
+        before = self._catalog.service_size(spec.namespace, spec.name)
+        self._ledger.put(("services", spec.namespace, ""), spec.name, self.owner, before, settings_size(spec))
+        self._catalog.put_service(record)
+        self._changes.append(Change("put", "service", spec.namespace, spec.name, "", record))
+        self._touches_dns = True
+
+    def remove_service(self, namespace: str, service: str) -> None:
+        """Remove the settings of a service."""
+        self._ledger.remove(("services", namespace, ""), service, self._catalog.service_size(namespace, service) or 0)
+        self._catalog.remove_service(namespace, service, self.revision)
+        self.tables.brakes.forget((namespace, service))
+        self._changes.append(Change("delete", "service", namespace, service, "", None, "deleted"))
+        self._touches_dns = True
+
+    # Keys
+
+    def put_key(self, key: str, value: bytes, lease: int) -> None:
+        """Write a key and hang it on the lease, if any."""
+        old = self.tables.keys.records.get(key)
+        if old is not None and old.lease and old.lease != lease:
+            self.detach(old.lease, key)
+        created, version = (self.revision, 1) if old is None else (old.create_revision, old.version + 1)
+        record = KeyRecord(value, lease, created, self.revision, version)
+        self._ledger.put(key_scope(key), key, self.owner, self.tables.keys.size(key), len(key) + len(value))
+        self.tables.keys.put(key, record)
+        if lease:
+            self._leases.attach(lease, key)
+        self._changes.append(Change("put", "key", "", "", key, record))
+
+    def remove_key(self, key: str, reason: str) -> None:
+        """Remove a key that is there."""
+        lease = self.tables.keys.records[key].lease
+        if lease:
+            self.detach(lease, key)
+        self._drop_key(key, reason)
+
+    def _drop_key(self, key: str, reason: str) -> None:
+        self._ledger.remove(key_scope(key), key, self.tables.keys.size(key) or 0)
+        self.tables.keys.remove(key, self.revision)
+        self._changes.append(Change("delete", "key", "", "", key, None, reason))
+
+    # Leases
+
+    def start_lease(self, lease_id: int, ttl_ms: int, *, own: bool) -> None:
+        """Grant a lease, or begin its TTL anew under a new version."""
+        ttl_ms = self.tables.shared.ttls.admit(ttl_ms, [])
+        if self.owner and lease_id not in self._leases.held:
+            self._ledger.add(LEASES, lease_id, self.owner)
+        held = self._leases.replace(lease_id, ttl_ms, own=own)
+        self.unbrake(lease_id)
+        self.effects.append(LeaseEffect("started", lease_id, held.version, ttl_ms))
+
+    def attach(self, lease_id: int, spec: Instance) -> None:
+        """Hang an instance on a lease."""
+        self._leases.attach(lease_id, spec)
+
+    def detach(self, lease_id: int, what: Instance | str) -> None:
+        """Take an instance or a key off its lease; a lease of its own goes at the end when nothing came instead."""
+        self._leases.detach(lease_id, what)
+        self._loose[lease_id] = None
+
+    def drop_lease(self, lease_id: int, kind: EventKind, heard_ms: int | None = None, detail: str = "") -> None:
+        """Remove a lease and all that hangs on it."""
+        held = self._leases.held.pop(lease_id)
+        self._ledger.remove(LEASES, lease_id)
+        self._release(lease_id)
+        self.effects.append(LeaseEffect("gone", lease_id))
+        if isinstance(held.attached, Instance):
+            spec = held.attached
+            state = self._catalog.namespaces[spec.namespace].services[spec.service]
+            self.remove_instance(state.instances[spec.id], kind, heard_ms, detail)
+            return
+        instances, keys = sorted_things(held)
+        for namespace, service, instance_id in instances:
+            record = self._catalog.namespaces[namespace].services[service].instances[instance_id]
+            self.remove_instance(record, kind, heard_ms, detail)
+        for key in keys:
+            self._drop_key(key, kind)
+
+    def brake(self, lease_id: int, key: tuple[str, str], heard_ms: int | None, detail: str) -> None:
+        """Hold a lease back that has expired; its instances of that service stay, with an event that says so."""
+        self.tables.brakes.hold(lease_id, key, self.time_ms)
+        self._show_brake(key, lease_id)
+        for record in self._dependents(lease_id, key):
+            self._tell("braked", record.spec, heard_ms, detail)
+
+    def _dependents(self, lease_id: int, key: tuple[str, str]) -> list[InstanceRecord]:
+        records = dependent_instances(self._leases.held[lease_id], self._catalog, self.level)
+        return [record for record in records if (record.spec.namespace, record.spec.service) == key]
+
+    def unbrake(self, lease_id: int) -> None:
+        """Hold a lease back no longer: it was renewed."""
+        key = self._release(lease_id)
+        if key is not None:
+            self._show_brake(key, lease_id)
+
+    def _show_brake(self, key: tuple[str, str], lease_id: int) -> None:
+        """A brake is part of how a service is shown: who follows the service hears of it, DNS answers stay."""
+        if key in self._shown:
+            return
+        self._shown.add(key)
+        record = self._catalog.note_change(*key, self.revision)
+        if record is not None:
+            self._changes.append(Change("put", "service", *key, "", record))
+        elif (
+            self.level >= feature_levels.RETENTION
+            and (state := self._catalog.find(*key))
+            and state.changed != self.revision
+        ):
+            # A service under the default brake has no settings to publish again, so one instance carries the change.
+            carrier = (self._dependents(lease_id, key) or [state.instances[min(state.instances)]])[0]
+            carrier = msgspec.structs.replace(carrier, mod_revision=self.revision)
+            self._catalog.put_instance(carrier)
+            self._changes.append(Change("put", "instance", *key, carrier.spec.id, carrier))
+
+    def _release(self, lease_id: int) -> tuple[str, str] | None:
+        """Stop holding a lease back, and return the service that held it."""
+        key = self.tables.brakes.release(lease_id)
+        if key is not None:
+            self._prune_brake(key)
+        return key
+
+    def _prune_brake(self, key: tuple[str, str]) -> None:
+        if self.level >= feature_levels.RETENTION and self._catalog.find(*key) is None:
+            self.tables.brakes.forget(key)
+
+    def _drop_loose(self) -> None:
+        for lease_id in self._loose:
+            held = self._leases.held.get(lease_id)
+            if held is not None and held.own and held.attached is None:
+                del self._leases.held[lease_id]
+                self._ledger.remove(LEASES, lease_id)
+                self._release(lease_id)
+                self.effects.append(LeaseEffect("gone", lease_id))
+            elif held is not None and held.attached is None and self.level >= feature_levels.RETENTION:
+                self.unbrake(lease_id)  # it no longer keeps an instance in DNS
+
+    # The end
+
+    def written(self, created: bool = False, dns: int = 0, deleted: int = 0, **things: object) -> Written:
+        """The result so far; ``things`` are further fields of :class:`Written`.
+
+        ``dns`` is for a command that changed nothing: the revision that DNS must have reached all the same.
+        """
+        revision, changed = self.tables.revision, bool(self._changes)
+        if changed:
+            revision = self.revision
+            dns = revision if self._touches_dns else 0
+        return Written(revision, changed, created, dns, deleted, **things)  # type: ignore[arg-type]
+
+    def finish(self) -> Group | None:
+        """Move the revision if anything changed, and note it for followers and readers of events."""
+        if self._loose:
+            self._drop_loose()
+        if not self._changes:
+            return None
+        tables = self.tables
+        group = Group(self.revision, tables.serial + self._touches_dns, self.time_ms, tuple(self._changes))
+        tables.events.extend(self._events)
+        tables.note(group)
+        return group
+
+    def brief(self, lease_id: int) -> Lease | None:
+        """The lease for a result (without what hangs on it), ``None`` for 0."""
+        return self._leases.brief(lease_id) if lease_id else None
+
+
+def invalid(errors: list[FieldError]) -> Failure:
+    """The refusal of bad input; field and rule are those of the first error, the text names all."""
+    return Failure("invalid_input", summary(errors), errors[0].field, errors[0].rule)
+
+
+def moved(expected: int | None, actual: int) -> Failure | None:
+    """The refusal when a thing no longer stands at the revision expected (0: must not exist)."""
+    if expected is None or expected == actual:
+        return None
+    state = f"it stands at {actual}" if actual else "it does not exist"
+    text = f"if_revision is {expected}, but {state}: read it again and decide anew"
+    return Failure("precondition_failed", text, "if_revision", f"must be {actual}")
+
+
+def unknown_lease(lease_id: int) -> Failure:
+    """The refusal of a lease that does not exist."""
+    text = f"lease {lease_text(lease_id)} does not exist (any more): grant a new one"
+    return Failure("not_found", text, "lease", "must exist")
+
+
+def full(what: str, most: int) -> Failure:
+    """The refusal when a limit of the whole state is reached."""
+    return Failure("overloaded", f"the registry holds {most} {what}, its limit: remove some first", what)

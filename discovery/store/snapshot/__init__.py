@@ -1,0 +1,1 @@
+"""Serialization of the state for Raft snapshots and backups."""

@@ -1,0 +1,1 @@
+"""In-memory tables and indexes of the replicated state."""

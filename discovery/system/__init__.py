@@ -1,0 +1,1 @@
+"""Logging, files and Linux process facilities."""

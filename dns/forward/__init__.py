@@ -1,0 +1,1 @@
+"""Forwarding of queries for other zones to upstream servers."""

@@ -1,0 +1,1 @@
+"""Resolution of a name and type to records of the zone."""

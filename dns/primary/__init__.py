@@ -1,0 +1,1 @@
+"""Primary server functions: zone transfers, NOTIFY and dynamic updates."""

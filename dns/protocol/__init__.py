@@ -1,0 +1,1 @@
+"""The DNS wire format: names, messages, EDNS, cookies and TSIG."""

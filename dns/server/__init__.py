@@ -1,0 +1,1 @@
+"""Query processing: the responder, its caches and rate limiting."""

@@ -1,0 +1,1 @@
+"""DNS over UDP, TCP, TLS and HTTPS, and the worker's event loop."""

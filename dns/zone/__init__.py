@@ -1,0 +1,1 @@
+"""A DNS worker's in-memory copy of the registry."""

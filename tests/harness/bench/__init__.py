@@ -1,0 +1,1 @@
+"""Load generators and reporting for the benchmarks."""

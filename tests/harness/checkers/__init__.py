@@ -1,0 +1,1 @@
+"""Checkers that compare recorded client histories with the guarantees."""

@@ -1,0 +1,1 @@
+"""Clusters of real processes, on loopback or in network namespaces."""

@@ -1,0 +1,1 @@
+"""Real container engines, runtimes and images for tests."""

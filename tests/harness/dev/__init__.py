@@ -1,0 +1,1 @@
+"""Development tools: the Procfile runner behind ``make run``, and screenshots."""

@@ -1,0 +1,1 @@
+"""A deterministic simulator that runs a cluster in virtual time with seeded faults."""

@@ -1,0 +1,101 @@
+"""Subclasses that report what the production registry does to the simulator's invariants. They decide nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from discovery.command import Envelope, Meta, decode
+from discovery.feed.server import Hub
+from discovery.lease.lessor import Lessor, Timed
+from discovery.model import Group
+from discovery.raft.protocol.types import Role
+from discovery.registry.service import Registry
+from discovery.store import Outcome, Store
+
+if TYPE_CHECKING:
+    from harness.sim.node import SimNode
+
+
+class ProbedRegistry(Registry):
+    """The daemon's registry in a simulated process, without DNS workers."""
+
+    def __init__(self, node: SimNode) -> None:
+        clock = node.loop.time
+        hub = Hub(lambda pid: None, clock)
+        super().__init__(node.name, hub, history=lambda: node.name, clock=clock, wall_ms=node.wall_ms, fatal=_raise)
+        self.node = node
+        self.lead.lessor = _ProbedLessor(node)
+        self._position = (0, 0)
+
+    def apply(self, command: bytes, meta: Meta) -> object:
+        """Apply a command, and record any exception: the engine would take it for the command's result (hazard 13)."""
+        try:
+            return super().apply(command, meta)
+        except Exception as error:
+            self.node.watch.broken = self.node.watch.broken or error
+            raise
+
+    def _apply_to_store(self, command: bytes, meta: Meta) -> Outcome:
+        index, position = self._position
+        watch, name = self.node.watch, self.node.name
+        if index == meta.index:
+            position += 1
+        else:
+            position = 0
+            watch.same.state(name, meta.index, self.store)
+        self._position = (meta.index, position)
+        watch.same.command(name, command, meta, position)
+        outcome = super()._apply_to_store(command, meta)
+        envelope = decode(command)
+        assert isinstance(envelope, Envelope)
+        watch.applied(name, envelope, outcome, meta, position)
+        if outcome.group is not None:
+            self._report_group(outcome.group)
+        return outcome
+
+    def _report_group(self, group: Group) -> None:
+        self.node.follower.published(group, self.node.watch.groups)
+
+    def install(self, state: Store) -> None:
+        """Report an installed snapshot."""
+        super().install(state)
+        self.node.watch.installed(self.node.follower, state)
+
+    def role(self, role: Role, term: int, leader: str | None, ready: bool) -> None:
+        """Report a change of role."""
+        self.node.watch.role(self.node.name, role, term)
+        super().role(role, term, leader, ready)
+
+
+class _ProbedLessor(Lessor):
+    def __init__(self, node: SimNode) -> None:
+        super().__init__()
+        self._node, self._lateness = node, node.watch.lateness
+
+    def promote(self, now: float, leases: Mapping[int, Timed]) -> None:
+        super().promote(now, leases)
+        self._lateness.promoted(self._node, self._node.registry.store)
+
+    def start(self, id: int, version: int, ttl_ms: int, now: float) -> None:
+        self._lateness.heard(id, self._node)
+        super().start(id, version, ttl_ms, now)
+
+    def renew(self, id: int, now: float) -> int | None:
+        self._lateness.heard(id, self._node)
+        return super().renew(id, now)
+
+    def renew_all(self, ids: Sequence[int], now: float) -> list[int] | None:
+        for id in ids:
+            self._lateness.heard(id, self._node)
+        return super().renew_all(ids, now)
+
+    def hold(self, ids: Iterable[int]) -> None:
+        ids = list(ids)
+        for id in ids:
+            self._lateness.evicting(id, self._node)
+        super().hold(ids)
+
+
+def _raise(task: str, error: BaseException) -> None:
+    raise error

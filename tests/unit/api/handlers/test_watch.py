@@ -1,0 +1,384 @@
+"""``GET /api/v1/watch`` over HTTP: what comes, in which order, and how it goes on."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import aiohttp
+import pytest
+
+from discovery import limits
+from discovery.api.watch.encoding import Shown
+from discovery.api.watch.group import Channel
+from discovery.command import Delete, Found, Meta, Put, Txn, TxnOp, encode
+from discovery.store import Store
+
+WEB = "/api/v1/namespaces/default/services/web"
+OF_WEB = "?namespace=default&service=web"
+SSE = {"Accept": "text/event-stream"}
+
+
+async def register(client: Any, id: str, service: str = "web") -> int:
+    path = f"/api/v1/namespaces/default/services/{service}/instances/{id}"
+    answer = await client.ask("PUT", path, {"address": "10.0.0.7"})
+    return int(answer.json["revision"])
+
+
+async def put(client: Any, key: str, value: bytes = b"1") -> int:
+    answer = await client.ask("PUT", f"/api/v1/kv/{key}", value)
+    return int(answer.json["revision"])
+
+
+async def test_the_present_state_comes_first_then_synced_then_every_change(client: Any) -> None:
+    await register(client, "web-1")
+    await register(client, "web-0")
+    await register(client, "db-0", "db")
+    async with client.watch(OF_WEB) as watch:
+        state = await watch.take(3)
+        assert [(one["kind"], one["revision"], one.get("id")) for one in state] == [
+            ("put", 1, "web-1"),
+            ("put", 2, "web-0"),
+            ("synced", 3, None),
+        ]
+        await register(client, "db-1", "db")
+        await register(client, "web-2")
+        await client.ask("DELETE", f"{WEB}/instances/web-1")
+        put, delete = await watch.take(2)
+    assert (put["kind"], put["revision"], put["id"]) == ("put", 5, "web-2")
+    shown = (await client.ask("GET", f"{WEB}/instances/web-2")).json
+    assert put["instance"] == {**shown, "lease": {**shown["lease"], "remaining": None}}
+    assert delete == {
+        "kind": "delete",
+        "revision": 6,
+        "resource": "instance",
+        "namespace": "default",
+        "service": "web",
+        "id": "web-1",
+        "reason": "deregistered",
+    }
+
+
+async def test_keys_are_watched_by_prefix(client: Any) -> None:
+    await put(client, "config/a")
+    async with client.watch("?key_prefix=config/") as watch:
+        first, synced = await watch.take(2)
+        assert first == {
+            "kind": "put",
+            "revision": 1,
+            "resource": "key",
+            "key": "config/a",
+            "value_base64": "MQ==",
+            "lease": None,
+            "create_revision": 1,
+            "version": 1,
+        }
+        assert synced == {"kind": "synced", "revision": 1}
+        await put(client, "other")
+        await client.ask("DELETE", "/api/v1/kv/config/a")
+        gone = await watch.next()
+    assert (gone["kind"], gone["revision"], gone["key"], gone["reason"]) == ("delete", 3, "config/a", "deleted")
+
+
+async def test_changes_of_one_revision_stand_together_and_only_the_last_has_an_id(client: Any, registry: Any) -> None:
+    async with client.watch("?key_prefix=", SSE) as watch:
+        assert await watch.next() == {"kind": "synced", "revision": 0, "#": 0}
+        await registry.write(Txn((), (Put("a", b""), Put("b", b""), Put("c", b"")), ()))
+        found = await watch.take(3)
+    assert [(one["key"], one["revision"], one.get("more"), one.get("#")) for one in found] == [
+        ("a", 1, True, None),
+        ("b", 1, True, None),
+        ("c", 1, None, 1),
+    ]
+
+
+async def test_settings_of_a_service_are_changes_of_it(client: Any) -> None:
+    async with client.watch(OF_WEB) as watch:
+        await watch.next()
+        await client.ask("PUT", WEB, {"dns_ttl": 7})
+        await client.ask("DELETE", WEB)
+        put, delete = await watch.take(2)
+    assert (put["kind"], put["resource"], put["service"], put["settings"]["dns_ttl"]) == ("put", "service", "web", 7)
+    assert (delete["kind"], delete["resource"], "id" in delete) == ("delete", "service", False)
+
+
+@pytest.mark.parametrize("query", ["", "?namespace=default", OF_WEB])
+async def test_a_watch_may_be_of_a_service_of_a_namespace_or_of_all(client: Any, query: str) -> None:
+    async with client.watch(query) as watch:
+        await watch.next()
+        await put(client, "key")
+        await register(client, "web-0")
+        assert (await watch.next())["id"] == "web-0"
+
+
+async def test_since_brings_what_came_after_it_and_no_state(client: Any) -> None:
+    for number in range(3):
+        await register(client, f"web-{number}")
+        await register(client, f"db-{number}", "db")
+    async with client.watch(f"{OF_WEB}&since=2") as watch:
+        assert [(one["kind"], one["revision"]) for one in await watch.take(3)] == [
+            ("put", 3),
+            ("put", 5),
+            ("synced", 6),
+        ]
+
+
+async def test_a_browser_that_reconnects_resumes_by_its_header(client: Any) -> None:
+    for number in range(3):
+        await register(client, f"web-{number}")
+    async with client.watch(f"{OF_WEB}&since=0", {**SSE, "Last-Event-ID": "2"}) as watch:
+        assert [one["revision"] for one in await watch.until("synced")] == [3, 3]
+
+
+async def test_who_has_part_of_the_state_goes_on_from_it(client: Any) -> None:
+    """The state comes in the order of revisions: each revision that was whole is one to resume after."""
+    for number in (1, 0, 2):
+        await register(client, f"web-{number}")
+    await client.ask("PUT", f"{WEB}/instances/web-1/status", {"status": "draining"})
+    async with client.watch(OF_WEB) as watch:
+        first = await watch.next()
+    assert (first["id"], first["revision"]) == ("web-0", 2)
+    async with client.watch(f"{OF_WEB}&since=2") as watch:
+        rest = await watch.until("synced")
+    assert [one.get("id") for one in rest] == ["web-2", "web-1", None]
+
+
+async def test_a_compacted_revision_is_410(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 8)
+    for number in range(12):
+        await put(client, f"k{number}")
+    answer = await client.ask("GET", f"/api/v1/watch{OF_WEB}&since=1")
+    assert (answer.status, answer.json["type"]) == (410, "/problems/compacted")
+    assert "was compacted" in answer.json["detail"]
+
+
+async def test_another_history_is_410_and_the_same_is_not(client: Any) -> None:
+    answer = await client.ask("GET", "/api/v1/watch?since=0&history=h0")
+    assert (answer.status, answer.json["type"]) == (410, "/problems/compacted")
+    async with client.watch("?since=0&history=h1") as watch:
+        assert (await watch.next())["kind"] == "synced"
+    async with asyncio.timeout(limits.AHEAD_S_MAX / 2):  # it would be waited for, for nothing
+        assert (await client.ask("GET", "/api/v1/watch?since=5000&history=h0")).status == 410
+
+
+async def test_a_revision_that_this_node_has_not_reached_is_waited_for(
+    client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def first_change() -> Any:
+        async with client.watch("?key_prefix=&since=2") as watch:
+            found = await watch.until("put")
+            assert all(one["kind"] == "synced" for one in found[:-1])
+            return found[-1]
+
+    task = asyncio.ensure_future(first_change())
+    async with asyncio.timeout(30):
+        while not client.server.pages.followers.count:
+            await asyncio.sleep(0.002)
+    for _ in range(3):
+        assert not task.done()
+        await put(client, "a")
+    assert (await asyncio.wait_for(task, 30))["revision"] == 3
+    monkeypatch.setattr(limits, "AHEAD_S_MAX", 0.01)
+    assert (await client.ask("GET", "/api/v1/watch?since=9")).status == 503
+
+
+@pytest.mark.parametrize(
+    ("query", "headers", "field"),
+    [
+        ("?key_prefix=a&namespace=default", {}, "namespace"),
+        ("?key_prefix=a&service=web", {}, "service"),
+        ("?service=web", {}, "service"),
+        ("?namespace=_", {}, "namespace"),
+        ("?namespace=default&service=_", {}, "service"),
+        ("?key_prefix=a/../b", {}, "key_prefix"),
+        ("?since=-1", {}, "since"),
+        ("?since=soon", {}, "since"),
+        ("?index=1", {}, "index"),
+        ("?wait=1s", {}, "wait"),
+        ("", {"Last-Event-ID": "soon"}, "Last-Event-ID"),
+        ("", {"Last-Event-ID": ""}, "Last-Event-ID"),
+    ],
+)
+async def test_a_bad_watch_names_the_parameter(client: Any, query: str, headers: dict[str, str], field: str) -> None:
+    answer = await client.ask("GET", f"/api/v1/watch{query}", headers=headers)
+    assert answer.status == 400
+    assert answer.faults[0][0] == field
+
+
+async def test_a_watch_has_no_head(client: Any) -> None:
+    answer = await client.ask("HEAD", "/api/v1/watch")
+    assert (answer.status, answer.headers["Allow"]) == (405, "GET, OPTIONS")
+    assert (await client.ask("OPTIONS", "/api/v1/watch")).headers["Allow"] == "GET, OPTIONS"
+
+
+async def test_a_client_of_http_1_0_gets_lines_without_chunks(client: Any) -> None:
+    await put(client, "a")
+    reader, writer = await asyncio.open_connection("127.0.0.1", client.port)
+    writer.write(b"GET /api/v1/watch?key_prefix= HTTP/1.0\r\n\r\n")
+    head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), 30)
+    assert b"chunked" not in head
+    assert (await asyncio.wait_for(reader.readline(), 30)).startswith(b'{"kind":"put"')
+    assert await asyncio.wait_for(reader.readline(), 30) == b'{"kind":"synced","revision":1}\n'
+    writer.close()
+
+
+async def test_after_some_quiet_the_revision_is_told(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.0)
+    async with client.watch(OF_WEB, SSE) as watch:
+        await watch.next()
+        await put(client, "a")
+        told = await watch.next()
+        if told["revision"] == 0:  # the clock struck before the change
+            told = await watch.next()
+    assert told == {"kind": "progress", "revision": 1, "#": 1}
+
+
+async def test_when_the_node_ends_a_watch_says_so_and_where_to_resume(client: Any, registry: Any) -> None:
+    await register(client, "web-0")
+    async with client.watch(OF_WEB) as watch:
+        await watch.until("synced")
+        registry.waiting.close()
+        last = await watch.next()
+        assert (last["kind"], last["revision"], last["reason"]) == ("end", 1, "shutdown")
+        assert await watch.next() is None
+    assert (await client.ask("GET", "/api/v1/watch")).status == 503
+
+
+async def test_another_state_of_the_same_history_goes_on_without_a_gap(client: Any, registry: Any) -> None:
+    """As after a snapshot from the leader: groups that did not come by are read from its change log."""
+    async with client.watch("?key_prefix=") as watch:
+        await put(client, "a")
+        assert [one["revision"] for one in await watch.take(2)] == [0, 1]
+        registry.store = Store.load(jumped(registry.store, 5).snapshot().chunks())
+        registry.waiting.replaced()
+        await put(client, "b")
+        assert [one["revision"] for one in await watch.take(6)] == [2, 3, 4, 5, 6, 7]
+
+
+def jumped(store: Store, count: int) -> Store:
+    """The state that came by so many more writes."""
+    later = Store.load(store.snapshot().chunks())
+    for number in range(count):
+        later.apply(encode(Put("a", b"%d" % number)), Meta(100 + number, 1, 1_000))
+    return later
+
+
+async def test_a_state_beyond_what_the_log_remembers_ends_a_watch(
+    client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 8)
+    async with client.watch("?key_prefix=") as watch:
+        await watch.next()
+        registry.store = Store.load(jumped(registry.store, 20).snapshot().chunks())
+        registry.waiting.replaced()
+        last = await watch.next()
+    assert (last["kind"], last["revision"], last["reason"]) == ("end", 0, "compacted")
+
+
+async def test_another_history_ends_a_watch(client: Any, registry: Any) -> None:
+    async with client.watch() as watch:
+        await watch.next()
+        registry.store = Store()
+        registry.store.apply(encode(Found("h2")), Meta(1, 1, 1_000))
+        registry.waiting.replaced()
+        last = await watch.next()
+    assert (last["kind"], last["reason"]) == ("end", "history")
+
+
+async def test_a_deletion_of_thousands_is_one_group(client: Any, registry: Any) -> None:
+    ops: list[TxnOp] = []
+    for number in range(3_000):
+        ops.append(Put(f"k{number:04}", b""))
+        if len(ops) == 100:
+            await registry.write(Txn((), tuple(ops), ()))
+            ops = []
+    async with client.watch("?key_prefix=k") as watch:
+        state = await watch.until("synced")
+        assert len(state) == 3_001
+        await registry.write(Delete("k", True))
+        group = await watch.take(3_000)
+    assert {one["revision"] for one in group} == {31}
+    assert [one.get("more", False) for one in group] == [True] * 2_999 + [False]
+
+
+async def test_a_watcher_is_handed_only_what_he_watches(
+    client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """When thousands die at once, nobody looks through all of them for each service that is watched."""
+    handed, add = [], Channel.add
+    monkeypatch.setattr(Channel, "add", lambda self, group: (handed.append(len(group.changes)), add(self, group)))
+    async with client.watch("?key_prefix=a/") as watch:
+        await watch.next()
+        await registry.write(Txn((), tuple(Put(f"{name}/{n}", b"") for name in "abc" for n in range(9)), ()))
+        assert [one["key"] for one in await watch.take(9)] == [f"a/{n}" for n in range(9)]
+    assert handed == [9]
+
+
+async def test_a_client_that_goes_is_forgotten(client: Any) -> None:
+    app = client.server.pages
+    async with client.watch(OF_WEB) as watch:
+        await watch.next()
+        assert (app.watching.count, app.followers.count) == (1, 1)
+    async with asyncio.timeout(30):
+        while app.watching.count or app.followers.count:
+            await asyncio.sleep(0.005)
+    assert not app.watching._channels
+    assert not app.watching._topics
+
+
+async def test_a_client_that_goes_before_it_begins_is_no_defect(
+    client: Any, registry: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    waiting, gone = asyncio.Event(), asyncio.Event()
+
+    async def barrier() -> None:
+        waiting.set()
+        await gone.wait()
+
+    registry.barrier = barrier
+    _, writer = await asyncio.open_connection("127.0.0.1", client.port)
+    writer.write(b"GET /api/v1/watch?consistency=strong HTTP/1.1\r\nHost: localhost\r\n\r\n")
+    await asyncio.wait_for(waiting.wait(), 30)
+    writer.transport.abort()
+    async with asyncio.timeout(30):
+        while client.server.connection_count:
+            await asyncio.sleep(0.005)
+    gone.set()
+    async with asyncio.timeout(30):
+        while not (counted := client.server.pages.counters.requests):
+            await asyncio.sleep(0.005)
+    assert list(counted) == [("watch", "GET", 400)]
+    assert not caplog.records
+
+
+async def test_a_defect_while_a_change_is_sent_loses_none(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    failures = [ValueError("a defect")]
+
+    def line(self: Any, *arguments: Any) -> bytes:
+        if failures:
+            raise failures.pop()
+        return shown(self, *arguments)
+
+    shown = Shown.line
+    async with client.watch("?key_prefix=") as watch:
+        await watch.next()
+        monkeypatch.setattr(Shown, "line", line)
+        await put(client, "a")
+        await put(client, "b")
+        assert [(one["key"], one["revision"]) for one in await watch.take(2)] == [("a", 1), ("b", 2)]
+    assert not failures
+
+
+async def test_a_defect_that_stays_ends_the_connection_and_not_as_if_all_were_said(
+    client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def line(self: Any, *arguments: Any) -> bytes:
+        raise ValueError("a defect")
+
+    async with client.watch("?key_prefix=") as watch:
+        await watch.next()
+        monkeypatch.setattr(Shown, "line", line)
+        await put(client, "a")
+        with pytest.raises(aiohttp.ClientError):
+            await watch.next()
+    assert (await client.ask("GET", "/api/v1/kv/a")).body == b"1"

@@ -1,0 +1,55 @@
+"""Registrations are read in two ways; both must say the same."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from discovery.api.schema import requests
+from discovery.errors import InvalidInput
+
+PORTS = st.dictionaries(st.sampled_from(["http", "HTTP", "a:b", "9", "grpc"]), st.sampled_from([0, 1, 80, 80.0, 70000]))
+ANYTHING = st.sampled_from([None, True, 0, 1, -1, 10, 10.5, 1e3, 10**30, "10s", "a", "10.0.0.7", "é", [], ["v1"], {}])
+FIELDS = {
+    "address": st.sampled_from(["10.0.0.7", "10.0.0.07", "0.0.0.0", "::1", "224.0.0.1", ""]),
+    "ports": PORTS | ANYTHING,
+    "ttl": st.sampled_from([0, 1, 15, 86_400, 86_401, 1.0]) | ANYTHING,
+    "tags": st.lists(st.sampled_from(["", "v1", "a:b", 7]), max_size=2) | ANYTHING,
+    "weight": st.sampled_from([0, 65_535, 65_536]) | ANYTHING,
+    "status": st.just("draining"),
+    "unknown": ANYTHING,
+}
+PAIRS = st.lists(
+    st.sampled_from(sorted(FIELDS)).flatmap(lambda name: st.tuples(st.just(name), FIELDS[name])), max_size=5
+)
+NAMES = st.sampled_from(["web", "Web", "-web", "w" * 64, "\N{KELVIN SIGN}"])
+
+
+@given(NAMES, NAMES, st.sampled_from(["web-0", "", "a b"]), PAIRS)
+@example("default", "web", "web-0", [("address", "10.0.0.7"), ("ttl", 5), ("ttl", 6)])
+@example("default", "web", "web-0", [("address", "10.0.0.7"), ("ports", {"http": 80}), ("ttl", 5)])
+def test_the_short_way_reads_as_the_strict_one_or_leaves_it_to_that(
+    namespace: str, service: str, id: str, pairs: list[tuple[str, object]]
+) -> None:
+    for colon in (":", " : "):
+        body = "{" + ",".join(f"{json.dumps(name)}{colon}{json.dumps(value)}" for name, value in pairs) + "}"
+        try:
+            expected = requests._strict(namespace, service, id, body.encode(), "n1")
+        except InvalidInput:
+            expected = None
+        found = requests._usual(namespace, service, id, body.encode())
+        assert found is None or found == expected
+
+
+def test_the_usual_registration_takes_the_short_way() -> None:
+    body = b'{"address": "10.0.0.7", "ports": {"http": 8080}, "ttl": 10, "tags": ["v2"]}'
+    assert requests._usual("default", "web", "web-0", body) == requests._strict("default", "web", "web-0", body, "n1")
+    assert requests._usual("default", "web", "web-0", body) is not None
+
+
+@pytest.mark.parametrize("body", [b"", b"[]", b"{", b"\xff", b'{"address": "\\ud800"}'])
+def test_what_is_no_json_is_left_to_the_strict_way(body: bytes) -> None:
+    assert requests._usual("default", "web", "web-0", body) is None

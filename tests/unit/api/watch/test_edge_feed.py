@@ -1,0 +1,309 @@
+"""An edge and the nodes that it follows, all in one process: what it takes from whom, and what it leaves to them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+from collections.abc import AsyncIterator, Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from discovery import limits
+from discovery.api.consul import routes as consul
+from discovery.api.routes import ROUTES
+from discovery.api.watch import edge_feed
+from discovery.command import Found, Meta, Put, PutToken, encode
+from discovery.edge.feed_client import Follower
+from discovery.edge.main import Kept
+from discovery.edge.replica import Replica
+from discovery.errors import ConfigError
+from discovery.feed import edge_frames
+from discovery.feed.frames import Splitter
+from discovery.feed.server import Hub
+from discovery.model import Token
+from discovery.security import tokens
+from discovery.store import Store
+from discovery.store.recovery import with_new_history
+
+INSTANCE = "/api/v1/namespaces/default/services/web/instances/web-0"
+
+
+async def until(condition: Callable[[], object]) -> None:
+    """Return once it holds."""
+    async with asyncio.timeout(30):
+        while not condition():
+            await asyncio.sleep(0.005)
+
+
+@dataclasses.dataclass
+class Edge:
+    """An edge without processes."""
+
+    replica: Replica
+    follower: Follower
+    task: asyncio.Task[None]
+
+    def knows(self, key: str) -> bool:
+        return self.replica.store.key(key) is not None
+
+
+@contextlib.asynccontextmanager
+async def following(
+    *nodes: Any, zone: str = "", token_file: str = "", store: Store | None = None, accept_history: str = ""
+) -> AsyncIterator[Edge]:
+    """An edge of nodes given by their clients."""
+    urls = [f"http://127.0.0.1:{one.port}" for one in nodes]
+    replica = Replica("e1", Hub())
+    if store is not None:
+        replica.install(store, 0.0)
+    follower = Follower(replica, urls, token_file, zone, accept_history)
+    task = asyncio.create_task(follower.run())
+    try:
+        yield Edge(replica, follower, task)
+    finally:
+        task.cancel()
+        with contextlib.suppress(asyncio.CancelledError, ConfigError):
+            await task
+
+
+def copy(registry: Any) -> Store:
+    """The state of a registry, as another node has it."""
+    return Store.load(registry.store.snapshot().chunks())
+
+
+async def test_it_reads_the_state_once_and_then_every_change(registry, client) -> None:
+    await registry.write(Put("before", b""))
+    async with following(client) as edge:
+        await until(lambda: edge.knows("before"))
+        assert (await client.ask("PUT", INSTANCE, {"address": "10.0.0.1", "ttl": 30})).status == 201
+        await until(lambda: edge.replica.store.revision == registry.store.revision)
+        assert edge.follower.states == 1
+        record = edge.replica.store.instance("default", "web", "web-0")
+        assert record == registry.store.instance("default", "web", "web-0")
+        assert edge.replica.store.brief_lease(record.lease).ttl_ms == 30_000
+
+
+async def test_it_hears_of_tokens_which_move_no_revision(registry, client) -> None:
+    await registry.write(PutToken(Token("first", bytes(32), ("read",))))
+    async with following(client) as edge:
+        await until(lambda: edge.replica.store.token("first"))
+        await registry.write(PutToken(Token("second", bytes(32), ("read",))))
+        await until(lambda: edge.replica.store.token("second"))
+
+
+async def test_it_resumes_at_another_node_and_never_takes_an_older_state(registry, node) -> None:
+    await registry.write(Put("old", b""))
+    behind = type(registry)()
+    behind.store = copy(registry)
+    await registry.write(Put("new", b""))
+    async with node(registry) as good, node(behind) as bad, following(bad, good, store=copy(registry)) as edge:
+        await until(lambda: edge.follower.following)
+        await registry.write(Put("newest", b""))
+        await until(lambda: edge.knows("newest"))
+        assert edge.follower.states == 0
+        assert edge.follower.url.endswith(str(good.port))
+
+
+@pytest.mark.parametrize("stale", [False, True])
+async def test_another_history_counts_only_where_a_leader_is_known(registry, node, stale: bool) -> None:
+    other = type(registry)()
+    other.store = Store()
+    other._apply(encode(Found("h2")))
+    other.stale_ms = 60_000 * stale
+    await other.write(Put("restored", b""))
+    async with node(other) as client, following(client, store=copy(registry), accept_history="h2") as edge:
+        if stale:
+            await until(lambda: client.server.requests_count >= 4)
+        else:
+            await until(lambda: edge.knows("restored"))
+        assert edge.replica.store.history == ("h1" if stale else "h2")
+
+
+async def test_edge_does_not_take_the_previous_history_of_a_node_that_is_catching_up(registry, node) -> None:
+    """Taking it would mark the cluster's current history as replaced, and the edge would refuse that for good."""
+    lagging = type(registry)()
+    lagging.store = with_new_history(copy(registry), "h0", 0)  # as after an earlier restore
+
+    async def catch_up() -> None:
+        lagging.store = copy(registry)
+
+    lagging.barrier = catch_up
+    async with node(lagging) as client, following(client, store=copy(registry)) as edge:
+        await until(lambda: edge.follower.following)
+        assert (edge.replica.store.history, edge.follower.states) == ("h1", 0)
+
+
+@pytest.mark.parametrize("closed", [False, True])
+async def test_unrelated_cluster_changes_neither_state_nor_access(registry, node, closed: bool) -> None:
+    other = type(registry)()
+    other.store = Store()
+    other._apply(encode(Found("h3")))
+    async with (
+        node(other, "operate" if closed else "none") as client,
+        following(client, store=copy(registry), accept_history="h2") as edge,
+    ):
+        edge.replica.token_required = closed
+        await until(lambda: client.server.requests_count >= 3)
+        assert (edge.replica.store.history, edge.replica.token_required) == ("h1", closed)
+
+
+async def test_closing_a_cluster_closes_a_chain_of_edges(registry, node) -> None:
+    first = Replica("e0", Hub())
+    first.install(copy(registry))
+    async with node(first, "inherit") as client, following(client) as second:
+        await until(lambda: second.follower.following)
+        assert not second.replica.token_required
+        first.token_required = True
+        await until(lambda: second.replica.token_required)
+
+
+async def test_what_is_compacted_is_read_anew(registry, client, monkeypatch) -> None:
+    monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 4)
+    store = copy(registry)
+    for number in range(20):
+        await registry.write(Put(f"k{number}", b""))
+    async with following(client, store=store) as edge:
+        await until(lambda: edge.knows("k19"))
+        assert edge.follower.states == 1
+
+
+async def test_it_leaves_a_node_without_a_leader_and_says_how_old_its_state_is(registry, node) -> None:
+    lonely = type(registry)()
+    lonely.store, lonely.stale_ms = copy(registry), 60_000
+    async with node(registry) as good, node(lonely) as bad:
+        async with following(bad, good) as edge:
+            await until(lambda: edge.follower.following and edge.follower.url.endswith(str(good.port)))
+            await until(lambda: not edge.replica.stale)
+        async with following(bad, store=copy(registry)) as edge:
+            edge.replica.install(copy(registry), 90.0)
+            await until(lambda: edge.follower.following)
+            assert edge.replica.staleness_ms() >= 60_000
+            assert edge.replica.status().leader is None
+            assert {"reads", "writes"} in [problem.areas for problem in edge.replica.readiness()]
+
+
+async def test_a_cluster_of_another_zone_is_refused(client) -> None:
+    async with following(client, zone="corp.example") as edge:
+        with pytest.raises(ConfigError, match=r"give --zone cluster\.local"):
+            await asyncio.wait_for(edge.task, 30)
+
+
+async def test_it_shows_the_token_that_its_file_holds_now(registry, node, tmp_path) -> None:
+    text, token = tokens.mint("edges", ("read",))
+    await registry.write(PutToken(token))
+    file = tmp_path / "token"
+    file.write_text("edges.wrong\n")
+    async with node(registry, "none") as client, following(client, token_file=str(file)) as edge:
+        await until(lambda: client.server.requests_count >= 2)
+        assert not edge.follower.following
+        file.write_text(text + "\n")
+        await until(lambda: edge.follower.following)
+
+
+@pytest.mark.parametrize("headers", [b"", b"X-Registry-Zone: cluster.local\r\n"])
+async def test_a_page_that_says_200_is_no_node(registry, client, headers: bytes) -> None:
+    """Such as that of a proxy while the nodes behind it are away."""
+    asked = asyncio.Event()
+
+    async def page(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\n" + headers + b"\r\nback soon")
+        writer.close()
+        asked.set()
+
+    async with await asyncio.start_server(page, "127.0.0.1", 0) as server:
+        [socket] = server.sockets
+        async with following(SimpleNamespace(port=socket.getsockname()[1])) as edge:
+            await asyncio.wait_for(asked.wait(), 30)
+            edge.follower._urls.append(f"http://127.0.0.1:{client.port}")
+            await until(lambda: edge.follower.following)
+
+
+async def test_a_token_is_known_at_an_edge_once_it_was_made(registry, client, node) -> None:
+    async with following(client) as edge:
+        await until(lambda: edge.follower.following)
+        async with node(edge.replica, "none") as own:
+            for number in range(3):
+                text, token = tokens.mint(f"one{number}", ("read",))
+                await registry.write(PutToken(token))
+                answer = await own.ask("GET", "/api/v1/namespaces", headers={"Authorization": f"Bearer {text}"})
+                assert answer.status == 200
+
+
+def test_what_an_edge_keeps_is_as_young_as_its_tokens(tmp_path) -> None:
+    """They move no revision: one that was revoked would be good again after a restart."""
+    config = SimpleNamespace(data_dir=str(tmp_path), edge=SimpleNamespace(token_file=""))
+    replica = Replica("e1", Hub())
+    replica.store.apply(encode(Found("h1")), Meta(1, 1, 0))
+    kept = Kept(config)
+    for known in ((Token("one", bytes(32), ("read",)),), ()):
+        replica.store.follow_tokens(known)
+        asyncio.run(kept.save(replica))
+        again = Replica("e1", Hub())
+        kept.load(again)
+        assert again.store.tokens() == list(known)
+    kept.close()
+
+
+# What a node sends
+
+
+async def test_a_state_that_nobody_reads_any_more_is_let_go(registry, client, monkeypatch) -> None:
+    monkeypatch.setattr(edge_feed, "YOUNG_S", 0.05)
+    files = client.server.pages.watching.files
+    await client.ask("GET", "/api/v1/feed")
+    await until(lambda: not files._files)
+
+
+async def test_the_feed_refuses_what_it_cannot_go_on_from(registry, client) -> None:
+    assert (await client.ask("GET", "/api/v1/feed?since=0&history=other")).status == 410
+    assert (
+        await client.ask("GET", "/api/v1/feed?since=9999999&history=other")
+    ).status == 410  # at once, not after 10 s
+    assert (await client.ask("GET", "/api/v1/feed?namespace=default")).status == 400
+    registry.store = Store()
+    assert (await client.ask("GET", "/api/v1/feed")).status == 503
+
+
+async def test_many_who_come_at_once_share_one_state(client) -> None:
+    answers = await asyncio.gather(*(client.ask("GET", "/api/v1/feed") for _ in range(20)))
+    assert len({answer.body for answer in answers}) == 1
+    assert edge_frames.unpack([answers[0].body]).history == "h1"
+    assert answers[0].headers["X-Registry-Zone"] == "cluster.local"
+
+
+async def test_the_last_frame_says_why(registry, client) -> None:
+    async with client.session.get(f"http://127.0.0.1:{client.port}/api/v1/feed?since=0") as response:
+        splitter, frames = Splitter(), []
+        registry.waiting.close()
+        async for data in response.content.iter_any():
+            frames += map(edge_frames.decode, splitter.push(data))
+    assert isinstance(frames[0], edge_frames.State)
+    assert frames[0].leader == "n1"
+    assert frames[-1] == edge_frames.End("shutdown", "this node is ending: go on at another")
+
+
+# What an edge leaves to a node
+
+
+async def test_an_edge_serves_its_copy_and_sends_on_the_rest(registry, client, node) -> None:
+    await registry.write(Put("a", b"1"))
+    async with following(client) as edge:
+        await until(lambda: edge.follower.following)
+        async with node(edge.replica, elsewhere=lambda: edge.follower.url) as own:
+            assert (await own.ask("GET", "/api/v1/kv/a")).body == b"1"
+            await registry.write(Put("a", b"2"))
+            assert (await own.ask("GET", "/api/v1/kv/a?consistency=strong")).body == b"2"
+            assert registry.barriers == 1
+            for route in (*ROUTES, *consul.ROUTES):
+                for method, endpoint in route.methods.items():
+                    if endpoint.right in ("register", "operate"):
+                        path = route.pattern.replace("{", "").replace("}", "").replace("*", "") + "?x=%2F"
+                        answer = await own.ask(method, path, b"{}" if method in ("PUT", "POST") else None)
+                        assert answer.status == 307, (method, path)
+                        assert answer.headers["Location"] == edge.follower.url + path
+            async with following(own) as second:  # an edge of an edge
+                await until(lambda: second.knows("a"))

@@ -1,0 +1,40 @@
+"""Where checks may go: private networks by default, and never where something trusts whoever reaches it."""
+
+from __future__ import annotations
+
+import pytest
+
+from discovery.checks.allowlist import Allowed
+
+EVERYWHERE = ("0.0.0.0/0", "::/0")
+
+
+@pytest.mark.parametrize("address", ["10.0.0.7", "172.31.0.1", "192.168.1.1", "fd12::7"])
+def test_private_networks_are_allowed_by_default(address):
+    assert Allowed().rule(address) is None
+
+
+@pytest.mark.parametrize("address", ["8.8.8.8", "172.32.0.1", "100.64.0.1", "2001:db8::1"])
+def test_others_must_be_named(address):
+    assert "checks.allow" in Allowed().rule(address)
+    assert Allowed(EVERYWHERE).rule(address) is None
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "169.254.169.254", "169.254.1.1", "fe80::1", "fd00:ec2::254", "fd20:ce::254", "100.100.100.200",
+        "168.63.129.16", "192.0.0.192", "0.0.0.7", "255.255.255.255", "::a9fe:a9fe",
+        "64:ff9b::a9fe:a9fe", "2002:a9fe:a9fe::1",
+    ],
+)  # fmt: skip
+@pytest.mark.parametrize("loopback", [False, True])
+def test_nobody_can_allow_where_secrets_are_given_to_whoever_asks(address, loopback):
+    assert "must not be checked" in Allowed((*EVERYWHERE, "169.254.0.0/16"), loopback=loopback).rule(address)
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "127.8.8.8", "::1"])
+def test_loopback_is_for_nodes_that_are_on_loopback_themselves(address):
+    assert "loopback" in Allowed(EVERYWHERE).rule(address)
+    assert Allowed(loopback=True).rule(address) is None
+    assert "checks.allow" in Allowed(("10.0.0.0/8",), loopback=True).rule(address)

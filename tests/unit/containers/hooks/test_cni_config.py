@@ -1,0 +1,152 @@
+"""The configuration of a network with our plugin: what it says, and what is said about mistakes."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from discovery.containers.hooks import cni_config
+from discovery.containers.hooks.cni_config import CniError
+from discovery.containers.model import labels
+
+CONFIG: dict[str, Any] = {"cniVersion": "1.0.0", "name": "pods", "type": "discovery-cni"}
+
+
+def test_a_network_that_says_nothing_asks_the_local_node_and_waits_a_second() -> None:
+    assert cni_config.network(CONFIG) == cni_config.Network([], "", "", 1.0, False)
+
+
+def test_everything_that_a_network_can_say() -> None:
+    config = CONFIG | {
+        "servers": ["http://10.0.0.1:8500"],
+        "wait": "250ms",
+        "required": True,
+        "directory": "/run/x",
+        "service": "web",
+        "namespace": "shop",
+        "ports": {"http": 8080, "dns": "53/udp"},
+        "ttl": 10,
+        "tags": ["v2", "canary"],
+        "meta": {"version": "2.1"},
+        "weight": 5,
+        "args": {"cni": {"labels": [{"key": "discovery.hostname", "value": "w0"}, {"key": "app", "value": "x"}]}},
+    }
+    assert cni_config.network(config) == cni_config.Network(["http://10.0.0.1:8500"], "", "/run/x", 0.25, True)
+    assert cni_config.instance_labels(config, {}) == {
+        "discovery.service": "web",
+        "discovery.namespace": "shop",
+        "discovery.port.http": "8080",
+        "discovery.port.dns": "53/udp",
+        "discovery.ttl": "10",
+        "discovery.tags": "v2,canary",
+        "discovery.meta.version": "2.1",
+        "discovery.weight": "5",
+        "discovery.hostname": "w0",
+    }
+
+
+@pytest.mark.parametrize(
+    ("config", "args", "service"),
+    [
+        ({}, "", None),
+        ({}, "IgnoreUnknown=1;K8S_POD_NAME=web", "web"),
+        ({"service": "shop"}, "K8S_POD_NAME=web", "shop"),
+        ({"args": {"cni": {"labels": [{"key": "discovery.service", "value": "b"}]}}, "service": "a"}, "", "b"),
+        ({"service": "a"}, "DISCOVERY_SERVICE=c;x", "c"),
+    ],
+)
+def test_where_the_name_of_the_service_comes_from(config: dict[str, Any], args: str, service: str | None) -> None:
+    assert cni_config.instance_labels(CONFIG | config, cni_config.arguments(args)).get("discovery.service") == service
+
+
+@pytest.mark.parametrize(
+    ("config", "said"),
+    [
+        ({"sevice": "web"}, "unknown key sevice"),
+        ({"servers": "http://n1"}, "servers must be of type list"),
+        ({"servers": ["n1:8500"]}, "servers must be URLs"),
+        ({"wait": "soon"}, "wait must be"),
+        ({"wait": "11s"}, "wait must be 0 to 10 s"),
+        ({"required": "yes"}, "required must be of type bool"),
+        ({"token_file": 1}, "token_file must be of type str"),
+    ],
+)
+def test_a_mistake_in_the_network_is_named(config: dict[str, Any], said: str) -> None:
+    with pytest.raises(CniError, match=said) as caught:
+        cni_config.network(CONFIG | config)
+    assert caught.value.code == cni_config.INVALID
+    assert caught.value.result("1.0.0")["code"] == cni_config.INVALID
+
+
+@pytest.mark.parametrize(
+    ("config", "said"),
+    [
+        ({"service": "not a name"}, "discovery.service"),
+        ({"service": ["web"]}, "service must be a text"),
+        ({"service": "web", "ports": {"http": 0}}, "discovery.port.http"),
+        ({"service": "web", "ports": 8080}, "ports must be"),
+        ({"service": "web", "ttl": "none"}, "discovery.ttl"),
+        ({"service": "web", "ttl": True}, "ttl must be a text or a number"),
+        ({"service": "web", "tags": "v2"}, "tags must be of type list"),
+        ({"service": "web", "meta": {"a": {}}}, "meta must be a text"),
+        ({"args": {"cni": {"labels": {"discovery.service": "web"}}}}, "args.cni.labels"),
+    ],
+)
+def test_a_mistake_in_the_instance_is_named(config: dict[str, Any], said: str) -> None:
+    with pytest.raises(CniError, match=said):
+        cni_config.instance_labels(CONFIG | config, {})
+
+
+@pytest.mark.parametrize("version", ["0.3.1", "1.1.0", "", None, 1])
+def test_other_versions_are_refused(version: object) -> None:
+    with pytest.raises(CniError) as caught:
+        cni_config.check_version({"cniVersion": version})
+    assert caught.value.code == cni_config.INCOMPATIBLE
+
+
+@pytest.mark.parametrize(
+    ("previous", "found"),
+    [
+        ({"ips": [{"version": "4", "address": "10.0.0.7/24"}, {"address": "fd00::7/64"}]}, ["10.0.0.7", "fd00::7"]),
+        ({"ips": []}, []),
+        ({}, []),
+        ({"ips": [{}, 3]}, []),
+        (None, []),
+    ],
+)
+def test_addresses_come_from_the_plugins_before(previous: Any, found: list[str]) -> None:
+    assert cni_config.addresses(previous) == found
+
+
+json_values = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=8),
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=8), inner, max_size=3),
+    max_leaves=8,
+)
+
+
+@given(st.dictionaries(st.sampled_from(sorted(cni_config.KEYS)), json_values))
+def test_whatever_the_configuration_is_the_answer_is_one_of_the_protocol(config: dict[str, Any]) -> None:
+    for judge in (lambda: cni_config.network(config), lambda: cni_config.instance_labels(config, {})):
+        with contextlib.suppress(CniError):
+            judge()
+
+
+def test_the_page_shows_configurations_that_are_taken() -> None:
+    page = (Path(__file__).parents[4] / "docs/guides/hooks.md").read_text()
+    shown = [json.loads(block) for block in re.findall(r"^```json\n(.*?)^```$", page, re.M | re.S)]
+    [network] = [one for one in shown if "plugins" in one]
+    ours = network["plugins"][-1]
+    assert ours["type"] == "discovery-cni"
+    cni_config.network(ours)
+    assert cni_config.instance_labels(ours, {})["discovery.port.http"] == "8080"
+    [bundle] = [one for one in shown if "annotations" in one]
+    assert labels.wanted(bundle["annotations"]) is not None
+    assert len(shown) == 3

@@ -1,0 +1,83 @@
+"""Addresses of a network namespace, as the kernel lists them and as bytes that are no list."""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+import subprocess
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from discovery.containers.linux import netns
+from harness.cluster.requirements import require_root, require_tool
+
+SCRIPT = """
+ip link set lo up
+ip link add eth0 type veth peer name eth1
+ip address add 10.0.0.7/24 dev eth0
+ip address add 10.0.1.7/24 dev eth1
+ip address add fd00::7/64 dev eth0 nodad
+ip link set eth0 up
+ip link set eth1 up
+echo; exec sleep 60
+"""
+
+
+def test_addresses_of_another_network_are_found_and_ours_is_not_left() -> None:
+    require_root()
+    require_tool("ip", "iproute2")
+    process = subprocess.Popen(["unshare", "--net", "sh", "-ec", SCRIPT], stdout=subprocess.PIPE)
+    assert process.stdout is not None
+    process.stdout.readline()
+    home = os.stat("/proc/thread-self/ns/net").st_ino
+    path = f"/proc/{process.pid}/ns/net"
+    *four, six = netns.addresses(path)
+    assert (sorted(four), six) == (["10.0.0.7", "10.0.1.7"], "fd00::7")
+    assert netns.addresses(path, "eth1") == ["10.0.1.7"]
+    assert netns.addresses(path, "nothere") == []
+    assert os.stat("/proc/thread-self/ns/net").st_ino == home
+    process.kill()
+    process.communicate()
+
+
+def test_a_network_that_is_gone_is_an_error() -> None:
+    with pytest.raises(OSError, match="nonexistent"):
+        netns.addresses("/nonexistent")
+
+
+def address(text: str, scope: int = 0, flags: int = 0) -> bytes:
+    family = socket.AF_INET6 if ":" in text else socket.AF_INET
+    packed = socket.inet_pton(family, text)
+    body = struct.pack("=BBBBI", family, 24, flags, scope, 3) + struct.pack("=HH", 4 + len(packed), 1) + packed
+    return struct.pack("=IHHII", 16 + len(body), 20, 2, 1, 0) + body
+
+
+def test_only_addresses_of_global_scope_that_work_are_read() -> None:
+    link_local, failed = address("fe80::1", scope=253), address("fd00::1", flags=0x08)
+    data = address("10.0.0.7") + link_local + failed + address("fd00::7")
+    assert list(netns.parse(data)) == [(3, "10.0.0.7"), (3, "fd00::7")]
+    assert not netns.over(data)
+    assert netns.over(data + struct.pack("=IHHIIi", 20, 3, 2, 1, 0, 0))
+
+
+def test_a_refusal_of_the_kernel_is_an_error() -> None:
+    with pytest.raises(PermissionError):
+        netns.over(struct.pack("=IHHIIi", 20, 2, 2, 1, 0, -1))
+
+
+def test_loopback_and_what_comes_twice_is_left_out_and_ipv4_comes_first() -> None:
+    assert netns.order(iter(["fd00::7", "127.0.0.1", "10.0.0.7", "::1", "10.0.0.7"])) == ["10.0.0.7", "fd00::7"]
+
+
+@given(st.binary(max_size=200))
+def test_bytes_that_are_no_list_are_read_to_an_end(data: bytes) -> None:
+    list(netns.parse(data))
+    list(netns.parse(address("10.0.0.7") + data))
+
+
+def test_towards_this_host_itself_there_is_no_address_of_our_own() -> None:
+    assert netns.own_address("127.0.0.1", 8500) is None
+    assert netns.own_address("", 8500) is None

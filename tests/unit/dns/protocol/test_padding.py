@@ -1,0 +1,93 @@
+"""Padding, and how long a reply may be kept."""
+
+from __future__ import annotations
+
+import dns.message
+import dnslib
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from discovery.dns.protocol import codes, edns, padding
+from discovery.dns.protocol import message as wire
+from discovery.dns.protocol.message import Query
+from discovery.dns.protocol.sections import Answer, RRSet
+from harness.fakes.dns_case import question
+
+QUESTION = question("web.default.svc.cluster.local")
+
+
+def address(ttl: int, count: int = 1) -> RRSet:
+    return RRSet(codes.A, ttl, [b"\0\4\n\0\0" + bytes((n,)) for n in range(count)])
+
+
+def soa(ttl: int, minimum: int) -> RRSet:
+    return RRSet(codes.SOA, ttl, [b"\0\x16\0\0" + bytes(16) + minimum.to_bytes(4, "big")])
+
+
+def reply(answer: Answer, *, with_opt: bool = True, options: bytes = b"") -> bytes:
+    query = wire.read(QUESTION)
+    assert isinstance(query, Query)
+    opt = edns.write(1232, answer.rcode, False, None, options) if with_opt else b""
+    return wire.compose(query, answer, wire.TCP_BYTES_MAX, opt)
+
+
+@given(st.integers(1, 250), st.binary(max_size=600))
+def test_a_padded_reply_says_the_same_in_whole_blocks(count: int, nsid: bytes) -> None:
+    plain = reply(Answer(answer=[address(5, count)]), options=edns.option(edns.NSID, nsid))
+    padded = padding.padded(plain)
+    assert len(padded) % padding.BLOCK_BYTES == 0
+    assert 4 <= len(padded) - len(plain) < padding.BLOCK_BYTES + 4
+    before, after = dns.message.from_wire(plain), dns.message.from_wire(padded)
+    assert after.answer == before.answer
+    first, last = after.options
+    assert first == before.options[0]
+    assert (last.otype, set(last.to_wire() or b"")) in ((edns.PADDING, {0}), (edns.PADDING, set()))
+
+
+@given(st.integers(65535 - 2 * padding.BLOCK_BYTES, 65535))
+def test_no_reply_is_padded_beyond_what_a_frame_holds(size: int) -> None:
+    bare = len(reply(Answer()))
+    plain = reply(Answer(), options=edns.option(edns.NSID, bytes(size - bare - 4)))
+    assert len(plain) == size
+    padded = padding.padded(plain)
+    assert len(plain) <= len(padded) <= wire.TCP_BYTES_MAX
+    dnslib.DNSRecord.parse(padded)
+
+
+def test_a_reply_without_opt_or_with_a_signature_behind_it_stays() -> None:
+    for plain in (reply(Answer(answer=[address(5)]), with_opt=False), reply(Answer(), with_opt=False)):
+        assert padding.padded(plain) == plain
+    signed = dnslib.DNSRecord.parse(reply(Answer()))
+    signed.add_ar(dnslib.RR("key", codes.TSIG, 255, 0, dnslib.RD(b"mac")))
+    packed = bytes(signed.pack())
+    assert padding.padded(packed) == packed
+
+
+@pytest.mark.parametrize(
+    ("answer", "fresh_s"),
+    [
+        (Answer(answer=[address(5)]), 5),
+        (Answer(answer=[RRSet(codes.CNAME, 3, [b"\0\1\0"]), address(5)]), 3),
+        (Answer(answer=[address(5)], authority=[soa(1, 1)]), 5),
+        (Answer(codes.NXDOMAIN, authority=[soa(30, 1)]), 1),
+        (Answer(authority=[soa(2, 60)]), 2),
+        (Answer(codes.NXDOMAIN), 0),
+        (Answer(codes.SERVFAIL, answer=[address(5)]), 0),
+        (Answer(codes.REFUSED), 0),
+        (Answer(answer=[address(5)], truncated=True), 0),
+    ],
+)
+def test_a_reply_is_fresh_as_long_as_its_records(answer: Answer, fresh_s: int) -> None:
+    assert padding.fresh_s(reply(answer)) == fresh_s
+
+
+def test_transfers_are_told_from_questions() -> None:
+    assert padding.is_transfer(question("cluster.local", "AXFR"))
+    assert padding.is_transfer(question("cluster.local", "IXFR"))
+    assert not padding.is_transfer(QUESTION)
+
+
+@given(st.binary(min_size=12))
+def test_any_bytes_are_a_transfer_or_none(message: bytes) -> None:
+    padding.is_transfer(message)

@@ -1,0 +1,179 @@
+"""Signatures, held against those of dnspython in both directions."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import time
+from collections.abc import Callable
+
+import dns.exception
+import dns.message
+import dns.name
+import dns.rcode
+import dns.rdataclass
+import dns.tsig
+import dns.tsigkeyring
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from discovery.dns.protocol import codes, tsig
+from discovery.security.tsig_keyfile import ALGORITHMS, Key
+
+SECRET = bytes(range(32))
+KEY = Key("transfer.example", "hmac-sha256", SECRET)
+KEYS = tsig.Keys({KEY.name: KEY})
+
+
+def now() -> int:
+    return int(time.time())
+
+
+def ring(secret: bytes = SECRET, name: str = "transfer.example") -> dict[dns.name.Name, dns.tsig.Key]:
+    return dns.tsigkeyring.from_text({name: base64.b64encode(secret).decode()})
+
+
+def asked(
+    algorithm: str = "hmac-sha256", *, secret: bytes = SECRET, name: str = "transfer.example"
+) -> dns.message.Message:
+    query = dns.message.make_query("Web.default.svc.cluster.local", "A")
+    query.use_tsig(ring(secret, name), algorithm=algorithm)
+    query.to_wire()
+    return query
+
+
+def opened(packet: bytes, keys: tsig.Keys = KEYS, shift_s: int = 0) -> tsig.Signer:
+    record = tsig.split(packet)
+    assert record is not None
+    return keys.open_request(record, now() + shift_s)
+
+
+def answer_to(query: dns.message.Message, rcode: dns.rcode.Rcode = dns.rcode.NOERROR) -> bytes:
+    """A reply that nobody has signed."""
+    reply = dns.message.make_response(dns.message.from_wire(tsig.split(query.wire).message))  # type: ignore[union-attr]
+    reply.set_rcode(rcode)
+    return reply.to_wire()
+
+
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+def test_what_a_foreign_client_signs_holds_and_he_accepts_what_we_sign(algorithm: str) -> None:
+    key = Key("transfer.example", algorithm, SECRET)
+    query = asked(algorithm)
+    signer = opened(query.wire, tsig.Keys({key.name: key}))
+    reply = answer_to(query)
+    signed = signer.sign(reply, now())
+    assert len(signed) - len(reply) <= signer.size
+    parsed = dns.message.from_wire(signed, keyring=ring(), request_mac=query.mac)
+    assert parsed.had_tsig
+
+
+def test_many_messages_are_chained_so_that_none_can_be_left_out_or_moved() -> None:
+    query = asked()
+    signer = opened(query.wire)
+    signed = [signer.sign(answer_to(query), now()) for _ in range(3)]
+
+    def read(parts: list[bytes]) -> None:
+        context = None
+        for part in parts:
+            message = dns.message.from_wire(
+                part, keyring=ring(), request_mac=query.mac, xfr=True, tsig_ctx=context, multi=True
+            )
+            context = message.tsig_ctx
+
+    read(signed)
+    with pytest.raises(dns.tsig.BadSignature):
+        read([signed[0], signed[2]])
+
+
+@pytest.mark.parametrize(
+    ("ask", "shift_s", "error"),
+    [
+        (lambda: asked(name="other.example"), 0, tsig.BADKEY),
+        (lambda: asked("hmac-sha512"), 0, tsig.BADKEY),
+        (lambda: asked(secret=b"x" * 32), 0, tsig.BADSIG),
+        (asked, 301, tsig.BADTIME),
+        (asked, -302, tsig.BADTIME),
+    ],
+)
+def test_what_does_not_hold_is_refused_in_the_words_of_the_protocol(
+    ask: Callable[[], dns.message.Message], shift_s: int, error: int
+) -> None:
+    query = ask()
+    with pytest.raises(tsig.Refused) as refused:
+        opened(query.wire, shift_s=shift_s)
+    assert refused.value.error == error
+    signed = refused.value.signer.sign(answer_to(query, dns.rcode.NOTAUTH), now() + shift_s, error)
+    expected = {
+        tsig.BADKEY: dns.tsig.PeerBadKey,
+        tsig.BADSIG: dns.tsig.PeerBadSignature,
+        tsig.BADTIME: dns.tsig.PeerBadTime,
+    }[error]
+    with pytest.raises(expected):
+        dns.message.from_wire(signed, keyring=query.keyring, request_mac=query.mac)
+    told = tsig.split(signed)
+    assert told is not None
+    assert (told.error, bool(told.mac)) == (error, error == tsig.BADTIME), "who has shown no key gets no signature"
+
+
+def test_a_shortened_mac_is_no_forgery_but_too_little_for_us() -> None:
+    record = tsig.split(asked().wire)
+    assert record is not None
+    for size, expected in ((16, tsig.Refused), (15, tsig.Malformed), (0, tsig.Malformed)):
+        short = tsig.append(record.message, tsig.Record(*_with(record, record.mac[:size])))
+        with pytest.raises(expected):
+            opened(short)
+
+
+def _with(record: tsig.Record, mac: bytes) -> list[object]:
+    values = [getattr(record, field) for field in record.__struct_fields__]
+    values[record.__struct_fields__.index("mac")] = mac
+    return values
+
+
+def holds(packet: bytes) -> bool:
+    with contextlib.suppress(tsig.Malformed, tsig.Refused):
+        if (record := tsig.split(packet)) is not None:
+            KEYS.open_request(record, now())
+            return True
+    return False
+
+
+def test_no_byte_can_be_changed_but_the_case_of_names_in_the_record() -> None:
+    wire = asked().wire
+    names = {wire.index(word) + at for word in (b"transfer", b"example", b"hmac", b"sha") for at in range(len(word))}
+    for at in range(2, len(wire)):  # the id itself is replaced by the one that was signed
+        taken = [bits for bits in range(256) if holds(wire[:at] + bytes([wire[at] ^ bits]) + wire[at + 1 :])]
+        assert taken == ([0, 0x20] if at in names else [0]), at
+
+
+PACKET = asked().wire
+TSIG_AT = PACKET.index(b"\x08transfer")
+
+
+@given(st.binary(max_size=200))
+def test_any_bytes_are_read_or_refused(noise: bytes) -> None:
+    for packet in (PACKET[:12] + noise, PACKET[:TSIG_AT] + noise, noise.rjust(12, b"\1")):
+        with contextlib.suppress(tsig.Malformed):
+            tsig.split(packet)
+
+
+def test_a_message_without_a_signature_has_none() -> None:
+    plain = dns.message.make_query("web.default.svc.cluster.local", "A").to_wire()
+    assert tsig.split(plain) is None
+    assert not tsig.is_signed(plain[2:])
+    assert tsig.is_signed(PACKET[2:])
+
+
+def test_a_signature_that_is_not_last_is_malformed() -> None:
+    opt = b"\0\0\x29\x04\xd0\0\0\0\0\0\0"
+    packet = PACKET[:11] + b"\2" + PACKET[12:] + opt
+    with pytest.raises(tsig.Malformed):
+        tsig.split(packet)
+
+
+def test_our_own_requests_hold_elsewhere() -> None:
+    query = dns.message.make_query("cluster.local", "SOA")
+    signed = tsig.request(query.to_wire(), KEY, now())
+    assert dns.message.from_wire(signed, keyring=ring()).had_tsig
+    assert codes.TSIG == 250

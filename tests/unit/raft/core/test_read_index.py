@@ -1,0 +1,32 @@
+"""Leadership confirmation rounds across membership changes."""
+
+from __future__ import annotations
+
+from discovery.raft.core.read_index import Confirmation, Rounds
+
+WAITER = Confirmation("token")
+
+
+def round_answered_by(peer: str, majority: int) -> Rounds:
+    rounds = Rounds(majority)
+    rounds.wait(WAITER)
+    assert rounds.begin(commit=7)
+    rounds.answer(peer, rounds.number)
+    return rounds
+
+
+def test_members_changed_discards_the_answer_of_a_removed_voter():
+    """Without d, b and c are a majority: they could have elected a leader that d knows nothing about."""
+    rounds = round_answered_by("d", majority=3)
+    rounds.members_changed(frozenset("bc"), majority=2)
+    assert rounds.finish() is None
+    rounds.answer("b", rounds.number)
+    assert rounds.finish() == (7, [WAITER])
+
+
+def test_members_changed_keeps_other_answers_and_applies_the_new_majority():
+    rounds = round_answered_by("b", majority=2)
+    rounds.members_changed(frozenset("bcd"), majority=3)
+    assert rounds.finish() is None
+    rounds.answer("d", rounds.number)
+    assert rounds.finish() == (7, [WAITER])

@@ -1,0 +1,42 @@
+"""Address mismatches, and the configuration change that corrects them."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from discovery.raft.protocol.addresses import is_mismatch
+from discovery.raft.protocol.configuration import Update
+from harness.fakes.raft_network import Rig
+
+
+@pytest.mark.parametrize(
+    ("stored", "advertised", "expected"),
+    [
+        ("10.0.0.1:8300", "10.0.0.1:8300", False),
+        ("10.0.0.1:8300", "10.0.1.1:8300", True),
+        ("10.0.0.1:8300", "10.0.0.1:8301", True),
+        ("[fd00:0::1]:8300", "[FD00::1]:8300", False),
+        ("n1.example:8300", "10.0.0.1:8300", False),
+        ("n1.example:8300", "N1.example:8300", False),
+        ("n1.example:8300", "n1.test:8300", True),
+        ("10.0.0.1:8300", "n1.example:8300", True),
+        ("10.0.0.1:8300", "127.0.0.1:8300", False),
+        ("127.0.0.1:8300", "10.0.0.1:8300", True),
+    ],
+)
+def test_is_mismatch(stored, advertised, expected):
+    assert is_mismatch(stored, advertised) is expected
+
+
+@pytest.mark.parametrize("name", ["a", "b"])
+def test_update_changes_only_the_addresses_and_survives_a_restart(name):
+    rig = Rig(3)
+    rig.elect("a")
+    before = rig["a"].engine.members()[0].members
+    after = rig.change("a", Update(name, "10.0.1.1:8300", "http://10.0.1.1:8500"))
+    assert after.members == {**before, name: replace(before[name], raft="10.0.1.1:8300", http="http://10.0.1.1:8500")}
+    assert rig.change("a", Update(name, "10.0.1.1:8300", "")) == after
+    rig["c"].restart(power=True)
+    assert rig["c"].engine.members()[0] == after
+    assert rig.leaders() == ["a"]
