@@ -23,8 +23,7 @@ from discovery.api.consul.protocol import names, parsing
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CHECK, SERVICE
 from discovery.api.consul.protocol.records import MAINTENANCE, CheckRecord, Status, encode, worst
-from discovery.api.consul.protocol.request import DATACENTER, Ask, fields_of, refuse, text_of
-from discovery.api.consul.status import own_address
+from discovery.api.consul.protocol.request import DATACENTER, Ask, fields_of, own_address, refuse, text_of
 from discovery.api.request.pagination import in_slices
 
 OUTPUT_CHARS_MAX: Final = 4096  # Consul's own for the output of a check

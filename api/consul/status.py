@@ -6,7 +6,6 @@ what is registered, passed or locked at one of our nodes is known at each, and o
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -14,8 +13,8 @@ from aiohttp import web
 
 import discovery
 from discovery.api.consul.protocol import names
-from discovery.api.consul.protocol.request import DATACENTER, Ask, refuse
-from discovery.api.http.server import Connection
+from discovery.api.consul.protocol.names import node_id
+from discovery.api.consul.protocol.request import DATACENTER, Ask, own_address, refuse
 from discovery.config.validation import split_address
 from discovery.raft.protocol.types import MemberStatus
 from discovery.registry import topics
@@ -29,19 +28,6 @@ _VERSIONS: Final = {
     for name, number in zip((f"{kind}Min", f"{kind}Max", f"{kind}Cur"), numbers, strict=True)
 }
 _ALIVE, _FAILED = 1, 4  # serf's numbers for the state of a member
-
-
-def node_id(name: str) -> str:
-    """A UUID for a node, always the same one: Consul's nodes have one each."""
-    digest = hashlib.sha256(f"node {name}".encode()).hexdigest()
-    return "-".join((digest[:8], digest[8:12], digest[12:16], digest[16:20], digest[20:32]))
-
-
-def own_address(ask: Ask) -> str:
-    """The address of our node that was asked, as the client reached it."""
-    connection = ask.call.request.protocol
-    assert isinstance(connection, Connection)
-    return connection.local or "127.0.0.1"
 
 
 def _leader(ask: Ask) -> str:

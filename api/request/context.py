@@ -19,7 +19,6 @@ from aiohttp import hdrs, web
 from multidict import istr
 
 from discovery import limits
-from discovery.api.consul.protocol import names
 from discovery.api.http.body import Bodies
 from discovery.api.request.coalescing import Sharing
 from discovery.api.request.list_cache import Lists
@@ -27,7 +26,7 @@ from discovery.api.schema import codec
 from discovery.api.watch.manager import Watching
 from discovery.checks.allowlist import Allowed
 from discovery.command import Command, Delete, Deregister, Idempotency, Put, Register, SetService, TxnDone, Written
-from discovery.core import acl
+from discovery.core import acl, consul_names
 from discovery.core.acl import Access, Right, What
 from discovery.errors import Forbidden, RegistryError, Unauthorized
 from discovery.lease.heartbeats import Beat, Heartbeats, Records
@@ -210,7 +209,7 @@ class Call:
         """Refuse who has not got the right over ``what``. Raises Unauthorized, Forbidden."""
         if self.access is acl.FULL:
             return
-        right, what = names.right_for(right, what)
+        right, what = consul_names.right_for(right, what)
         if not self.access.may(right, what):
             raise refusal(self.access, right, str(what))
 
@@ -225,7 +224,7 @@ class Call:
         if (held := self.store.lease(lease_id)) is None:
             return
         hanging = [*(What(one[0], one[1]) for one in held.instances), *(What(key=key) for key in held.keys)]
-        if not all(self.access.may(*names.right_for("register", one)) for one in hanging):
+        if not all(self.access.may(*consul_names.right_for("register", one)) for one in hanging):
             raise refusal(self.access, "register", "what hangs on this lease")
 
     # Query

@@ -18,7 +18,6 @@ import aiohttp
 import msgspec
 from yarl import URL
 
-from discovery.containers.model.desired import Key
 from discovery.security import client_tls
 
 CONNECT_S_MAX: Final = 1.0
@@ -60,7 +59,7 @@ def _origin(location: str) -> str:
         raise aiohttp.ClientPayloadError(f"it leads to {location!r}, which is no server: {problem}") from None
 
 
-def instance_path(key: Key) -> str:
+def instance_path(key: tuple[str, str, str]) -> str:
     """The path of an instance."""
     namespace, service, id = (quote(part, safe="") for part in key)
     return f"{API}/namespaces/{namespace}/services/{service}/instances/{id}"

@@ -15,8 +15,8 @@ from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
 from discovery import limits
-from discovery.cli.common import output
 from discovery.client.http import Answer, Unreachable, with_query
+from discovery.client.problem import format_problem
 
 HEARTBEATS_PER_TTL: Final = 3
 HEARTBEAT_S_MAX: Final = 5.0  # for one server's answer; then the next is tried
@@ -183,8 +183,8 @@ class Registration:
         At the usual pace when it would not (4xx).
         """
         if answer.status >= 500 or answer.status == 412:
-            return self._failed(f"{what}: {output.problem(answer)}")
-        self._tell(f"{what}: {output.problem(answer)}")
+            return self._failed(f"{what}: {format_problem(answer)}")
+        self._tell(f"{what}: {format_problem(answer)}")
         return self.interval_s
 
     def _failed(self, text: str) -> float:
@@ -230,7 +230,7 @@ class Registration:
             self._tell(f"{problem}\nthe registration ends with its lease")
             return 0
         if answer.status not in OVER:
-            self._tell(f"{output.problem(answer)}\nthe registration ends with its lease")
+            self._tell(f"{format_problem(answer)}\nthe registration ends with its lease")
         return answer.status
 
 

@@ -11,6 +11,7 @@ from urllib.parse import unquote
 import msgspec
 
 from discovery import limits, model
+from discovery.core.acl import EVERYTHING, Right, What
 
 DATACENTER: Final = "dc1"
 """The only one."""
@@ -106,3 +107,15 @@ def label(name: str) -> str:
         return name
     kept = _UNFIT.sub("-", name).strip("-")[: limits.LABEL_CHARS_MAX - _DIGEST_CHARS - 1].rstrip("-")
     return f"{kept}-{digest(name)}" if kept else f"x-{digest(name)}"
+
+
+def inner(key: str, prefix: bool) -> bool:
+    """Whether a key, or one that begins with it, is a note of this API's own, and no client's."""
+    return (key.startswith(ALL) and not key.startswith(KV)) or (prefix and ALL.startswith(key))
+
+
+def right_for(right: Right, what: What) -> tuple[Right, What]:
+    """The right that it takes: to write what Consul's API notes for itself, that to operate everything."""
+    if right == "register" and what.key is not None and inner(what.key, what.prefix):
+        return "operate", EVERYTHING
+    return right, what

@@ -15,8 +15,9 @@ from discovery.core import feature_levels
 from discovery.errors import ConfigError
 from discovery.raft.protocol.addresses import is_mismatch, same_address
 from discovery.raft.protocol.bootstrap import REJOIN, Announced, adopt, found, is_foreign, judge
-from discovery.raft.protocol.configuration import Configuration
-from discovery.raft.storage.data_dir import DataDirectory, Identity, Member, check_level
+from discovery.raft.protocol.configuration import Configuration, Member
+from discovery.raft.protocol.identity import Identity
+from discovery.raft.storage.data_dir import DataDirectory, check_level
 from discovery.raft.transport.handshake import Refused, decode_announced, encode_announced
 
 _log: Final = logging.getLogger(__name__)

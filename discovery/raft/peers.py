@@ -19,7 +19,8 @@ from discovery.raft.membership import Membership
 from discovery.raft.protocol import messages
 from discovery.raft.protocol.bootstrap import Announced, is_foreign
 from discovery.raft.protocol.configuration import Configuration
-from discovery.raft.storage.data_dir import DataDirectory, Identity
+from discovery.raft.protocol.identity import Identity
+from discovery.raft.storage.data_dir import DataDirectory
 from discovery.raft.transport.handshake import encode_announced
 from discovery.raft.transport.pool import Transport
 from discovery.raft.transport.rpc import Rpc

@@ -12,9 +12,10 @@ from typing import Final
 
 from discovery import limits
 from discovery.dns.lookup import consul, dnssd, svcb
+from discovery.dns.lookup.records import ABSENT, EMPTY, Found, host_records, records, targets
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Kind, Labels, Place
-from discovery.dns.protocol.sections import ABSENT, EMPTY, Answer, Found, RRSet, host_records, records, targets
+from discovery.dns.protocol.sections import Answer, RRSet
 from discovery.dns.zone import catalog, reverse
 from discovery.dns.zone.catalog import Catalogue, Origin
 from discovery.dns.zone.instance import rdata, srv

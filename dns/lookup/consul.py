@@ -15,9 +15,10 @@ from collections.abc import Callable
 from typing import Final
 
 from discovery.core import consul_names
+from discovery.dns.lookup.records import ABSENT, EMPTY, Found, host_records, records
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
-from discovery.dns.protocol.sections import ABSENT, EMPTY, Found, RRSet, host_records, records
+from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import Catalogue
 from discovery.dns.zone.instance import Crowd, Member, rdata, srv
 from discovery.dns.zone.service import ServiceView

@@ -13,9 +13,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from discovery.dns.lookup.records import ABSENT, EMPTY, Found, targets
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Place
-from discovery.dns.protocol.sections import ABSENT, EMPTY, Found, RRSet, targets
+from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import Catalogue
 from discovery.dns.zone.instance import Crowd, Member, rdata, srv
 from discovery.dns.zone.service import VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, ServiceView, Type

@@ -12,8 +12,9 @@ import struct
 from collections.abc import Iterable
 from typing import Final
 
+from discovery.dns.lookup.records import Found, targets
 from discovery.dns.protocol import codes
-from discovery.dns.protocol.sections import Found, RRSet, targets
+from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone import catalog
 from discovery.dns.zone.instance import Member, rdata
 from discovery.dns.zone.service import ServiceView

@@ -14,9 +14,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.dns.lookup import answer, dnssd, svcb
+from discovery.dns.lookup.records import targets
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Kind, Labels, Place
-from discovery.dns.protocol.sections import RRSet, targets
+from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone import catalog
 from discovery.dns.zone.catalog import Origin, Zone
 from discovery.dns.zone.instance import Crowd, Member, rdata, srv

@@ -6,15 +6,14 @@ Pure.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from discovery.dns.protocol import codes
-from discovery.dns.zone import catalog
-from discovery.dns.zone.instance import Addresses, Crowd, Member
-from discovery.dns.zone.service import ServiceView
-from discovery.dns.zone.settings import Settings
+
+if TYPE_CHECKING:
+    from discovery.dns.zone.service import ServiceView
 
 
 class RRSet(msgspec.Struct, gc=False):
@@ -49,54 +48,3 @@ class Answer(msgspec.Struct):
     view: ServiceView | None = None
     negative: bool = False
     truncated: bool = False
-
-
-class Found(msgspec.Struct):
-    """What stands at one name: whether it exists, records of the type asked for, or the name it is an alias of.
-
-    ``refused``: we cannot say.
-    """
-
-    exists: bool = True
-    rrset: RRSet | None = None
-    additional: list[RRSet] = []
-    alias: str | None = None
-    alias_ttl: int = 0
-    refused: bool = False
-    view: ServiceView | None = None
-
-
-ABSENT: Final = Found(exists=False)
-EMPTY: Final = Found()
-
-
-def member_addresses(member: Member, rtype: int, ttl_cap: int, owner: bytes | None) -> RRSet:
-    """A or AAAA records of one instance."""
-    size = catalog.ADDRESS_SIZES.get(rtype, 0)
-    own = member.spec.dns_ttl
-    ttl = ttl_cap if own is None else min(own, ttl_cap)
-    return RRSet(rtype, ttl, [data for data in member.addresses if len(data) == size], owner)
-
-
-def records(settings: Settings, addresses: Addresses, rtype: int, ttl_cap: int, view: ServiceView | None) -> Found:
-    """A or AAAA records of a name; nothing for another type."""
-    rotor = addresses.of(rtype)
-    if rotor is None:
-        return Found(view=view)
-    rrset = RRSet(rtype, rotor.ttls.least(ttl_cap), rotor.deal(settings.max_answers))
-    if rotor.mixed and len(rrset.data) == len(rotor):
-        rrset.by_priority = rotor.deal_best
-    return Found(rrset=rrset, view=view)
-
-
-def host_records(settings: Settings, there: Member | Crowd, rtype: int, ttl_cap: int, view: ServiceView) -> Found:
-    """The same of an instance, or of those that share its name."""
-    if isinstance(there, Crowd):
-        return records(settings, there.addresses, rtype, ttl_cap, view)
-    return Found(rrset=member_addresses(there, rtype, ttl_cap, None), view=view)
-
-
-def targets(member: Member, ttl_cap: int, owner: bytes) -> list[RRSet]:
-    """The addresses of ``owner``, a name of ``member``, for the additional section."""
-    sets = [member_addresses(member, rtype, ttl_cap, owner) for rtype in catalog.ADDRESS_TYPES]
-    return [rrset for rrset in sets if rrset.data]

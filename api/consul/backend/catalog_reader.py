@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.api.consul.protocol import names
+from discovery.api.consul.protocol.names import node_id
 from discovery.api.consul.protocol.records import (
     CheckRecord,
     NodeRecord,
@@ -23,8 +24,7 @@ from discovery.api.consul.protocol.records import (
     service_at,
     worst,
 )
-from discovery.api.consul.protocol.request import DATACENTER, Ask
-from discovery.api.consul.status import node_id, own_address
+from discovery.api.consul.protocol.request import DATACENTER, Ask, own_address
 from discovery.config.validation import split_address
 from discovery.core import acl, consul_names
 from discovery.model import InstanceRecord

@@ -13,7 +13,6 @@ from typing import Final
 
 from discovery import limits, model
 from discovery.core import consul_names
-from discovery.core.acl import EVERYTHING, Right, What
 
 NAMESPACE: Final = consul_names.NAMESPACE
 NODE: Final = consul_names.NODE
@@ -78,18 +77,6 @@ def parts(key: str, prefix: str) -> list[str]:
     return list(map(unescape, key.removeprefix(prefix).split("/")))
 
 
-def inner(key: str, prefix: bool) -> bool:
-    """Whether a key, or one that begins with it, is a note of this API's own, and no client's."""
-    return (key.startswith(ALL) and not key.startswith(KV)) or (prefix and ALL.startswith(key))
-
-
-def right_for(right: Right, what: What) -> tuple[Right, What]:
-    """The right that it takes: to write what Consul's API notes for itself, that to operate everything."""
-    if right == "register" and what.key is not None and inner(what.key, what.prefix):
-        return "operate", EVERYTHING
-    return right, what
-
-
 def kv_key(key: str) -> str:
     """The registry's key for one of Consul's: the same text but for what our keys may not hold."""
     return KV + "/".join(escape(segment) for segment in key.split("/"))
@@ -129,3 +116,9 @@ def lock(session: str, stored: str) -> str:
 def delay(stored: str) -> str:
     """The key that keeps ``stored`` from being locked for a while."""
     return f"{DELAYS}{hashlib.sha256(stored.encode()).hexdigest()[:32]}"
+
+
+def node_id(name: str) -> str:
+    """A UUID for a node, always the same one: Consul's nodes have one each."""
+    digest = hashlib.sha256(f"node {name}".encode()).hexdigest()
+    return "-".join((digest[:8], digest[8:12], digest[12:16], digest[16:20], digest[20:32]))

@@ -22,6 +22,7 @@ from discovery.api.http import read_budget
 from discovery.api.http.body import read_body
 from discovery.api.http.problem import ReadRejected
 from discovery.api.http.raw_response import is_shared
+from discovery.api.http.server import Connection
 from discovery.api.request.coalescing import Key, Made, Told
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
@@ -395,3 +396,10 @@ def text_of(fields: Mapping[str, Any], name: str, default: str = "") -> str:
     if not isinstance(value, str):
         refuse(f"Request decode failed: {name} must be a string")
     return value
+
+
+def own_address(ask: Ask) -> str:
+    """The address of our node that was asked, as the client reached it."""
+    connection = ask.call.request.protocol
+    assert isinstance(connection, Connection)
+    return connection.local or "127.0.0.1"

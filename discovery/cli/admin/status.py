@@ -15,8 +15,8 @@ import click
 import msgspec
 
 from discovery import limits
-from discovery.cli.admin.diagnosis import Finding, Samples, Seen, View, findings, verdict
 from discovery.cli.common import options, output
+from discovery.cli.common.diagnosis import Finding, Samples, Seen, View, findings, verdict
 from discovery.client.http import API, Answer, Client, Unreachable
 
 PATH: Final = f"{API}cluster"

@@ -10,8 +10,8 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from discovery.cli.admin.diagnosis import CERTIFICATE_EXPIRED, RENEW
 from discovery.cli.common import output
+from discovery.cli.common.diagnosis import CERTIFICATE_EXPIRED, RENEW
 from discovery.client.http import API, DEFAULT_SERVER, TIMEOUT_S, Answer, BadServer, Client, Unreachable
 from discovery.security import client_tls
 

@@ -11,11 +11,12 @@ from typing import Any, NoReturn
 import click
 
 from discovery.client.http import Answer
+from discovery.client.problem import format_problem, printable
 
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     """Columns under headings, as wide as they must be; ``None`` is shown as ``-``."""
-    cells = [list(headings), *([_cell(value) for value in row] for row in rows)]
+    cells = [list(headings), *([printable(value) for value in row] for row in rows)]
     widths = [max(len(row[column]) for row in cells) for column in range(len(headings))]
     lines = ("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) for row in cells)
     return "\n".join(line.rstrip() for line in lines)
@@ -23,18 +24,12 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
 
 def row(values: Iterable[object]) -> str:
     """One line of a table that never ends; ``None`` is shown as ``-``."""
-    return "  ".join(map(_cell, values)).rstrip()
-
-
-def _cell(value: object) -> str:
-    """One cell. Control characters are escaped: a name or value must not steer the reader's terminal."""
-    text = "-" if value is None or value == "" else str(value)
-    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
+    return "  ".join(map(printable, values)).rstrip()
 
 
 def fields(pairs: Iterable[tuple[str, object]]) -> str:
     """One thing, a field a line."""
-    shown = [(name, _cell(value)) for name, value in pairs]
+    shown = [(name, printable(value)) for name, value in pairs]
     width = max(len(name) for name, _ in shown)
     return "\n".join(f"{name.ljust(width)}  {value}" for name, value in shown)
 
@@ -71,32 +66,12 @@ def show_json(value: object) -> None:
 def checked(answer: Answer) -> Answer:
     """``answer`` when the request succeeded; else its problem goes to stderr and the program ends with 1."""
     if not answer.ok:
-        fail(problem(answer))
+        fail(format_problem(answer))
     if answer.headers.get("x-registry-visible") == "false":
         click.echo("warning: written, but a DNS worker does not show it yet", err=True)
     if missing := answer.headers.get("x-registry-missing"):
         click.echo(f"warning: written, but not shown yet by {missing}", err=True)
     return answer
-
-
-def problem(answer: Answer) -> str:
-    """The problem of an answer (RFC 9457) as text: the detail, then each field with its rule."""
-    try:
-        body = answer.json()
-        lines = [f"{body.get('detail') or body.get('title')} ({answer.status} from {answer.server})"]
-        for error in body.get("errors", ()):
-            lines.append(f"  {error['field']}: {error['rule']}{_found(error)}")
-    except (ValueError, AttributeError, KeyError, TypeError):
-        return f"{answer.server} answered {answer.status}"
-    return "\n".join(_line(line) for line in lines)
-
-
-def _line(text: str) -> str:
-    return text[: len(text) - len(text.lstrip())] + _cell(text.lstrip())
-
-
-def _found(error: dict[str, Any]) -> str:
-    return f" (got {json.dumps(error['value'], ensure_ascii=False)})" if error.get("value") is not None else ""
 
 
 def fail(text: str) -> NoReturn:

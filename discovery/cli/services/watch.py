@@ -10,6 +10,7 @@ import click
 
 from discovery.cli.common import options, output
 from discovery.client.http import Unreachable
+from discovery.client.problem import format_problem
 from discovery.client.watch import Follow, Refused
 
 
@@ -44,7 +45,7 @@ def watch(
     except Unreachable as problem:
         output.fail(str(problem))
     except Refused as refusal:
-        output.fail(output.problem(refusal.answer))
+        output.fail(format_problem(refusal.answer))
     except KeyboardInterrupt:
         return
 

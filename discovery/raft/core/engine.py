@@ -18,6 +18,7 @@ from typing import Any, Final
 from discovery.core import feature_levels
 from discovery.raft.core import read_index, syncobj_patch
 from discovery.raft.core.member import Member
+from discovery.raft.core.read_index import Waiter
 from discovery.raft.core.syncobj import CANDIDATE, LEADER, Core
 from discovery.raft.core.syncobj_patch import instant
 from discovery.raft.protocol import messages
@@ -222,7 +223,7 @@ class Engine(Member):
                 return
             self._replication.round = self._rounds.number
 
-    def _serve(self, waiter: read_index.Waiter, index: int) -> None:
+    def _serve(self, waiter: Waiter, index: int) -> None:
         if isinstance(waiter, read_index.Confirmation):
             self._confirmed.append((waiter.token, self._core.term))
         elif isinstance(waiter, read_index.LocalRead):

@@ -15,7 +15,8 @@ from typing import Final, Literal
 import msgspec
 
 from discovery.core import feature_levels
-from discovery.raft.storage.data_dir import Identity, Member
+from discovery.raft.protocol.configuration import Member
+from discovery.raft.protocol.identity import Identity
 
 
 class Announced(msgspec.Struct, frozen=True, array_like=True):

@@ -10,9 +10,9 @@ from discovery.core import feature_levels, validation
 from discovery.errors import FieldError
 from discovery.model import OWN_SERVICE, Instance, InstanceRecord, ServiceRecord, Status, lease_text
 from discovery.store.apply.context import Work, full, invalid, moved, unknown_lease
-from discovery.store.apply.drains import Drain
 from discovery.store.apply.quotas import Growth, fits_any_registration
 from discovery.store.tables.catalog import ServiceState
+from discovery.store.tables.drains import Drain
 
 
 def register(work: Work, command: Register) -> Result:

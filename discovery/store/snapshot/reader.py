@@ -11,7 +11,6 @@ import msgspec
 
 from discovery.errors import CorruptData
 from discovery.model import Change, Event, Group, InstanceRecord, Token
-from discovery.store.apply.drains import Drain
 from discovery.store.snapshot.writer import (
     FORMAT,
     LENGTH,
@@ -28,6 +27,7 @@ from discovery.store.snapshot.writer import (
 )
 from discovery.store.tables.catalog import NamespaceState, ServiceState, instance_size, settings_size
 from discovery.store.tables.changelog import ChangeLog
+from discovery.store.tables.drains import Drain
 from discovery.store.tables.leases import Held
 from discovery.store.tables.ledger import OwnerRow, Scope
 from discovery.store.tables.state import Staged, Tables

@@ -18,7 +18,7 @@ import msgspec
 from discovery import limits
 from discovery.core import feature_levels
 from discovery.model import Event, Group, InstanceRecord, KeyRecord, ServiceRecord, Token
-from discovery.store.apply.drains import Drain
+from discovery.store.tables.drains import Drain
 from discovery.store.tables.idempotency import Kept
 from discovery.store.tables.leases import Held
 from discovery.store.tables.ledger import OwnerRow, owner_rows

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from discovery.model import Group, Token
-from discovery.store.apply.drains import Drains
 from discovery.store.tables.brakes import Brakes
 from discovery.store.tables.catalog import Catalog
 from discovery.store.tables.changelog import ChangeLog, EventLog
+from discovery.store.tables.drains import Drains
 from discovery.store.tables.idempotency import Dedup
 from discovery.store.tables.interning import Shared
 from discovery.store.tables.keyspace import Keyspace

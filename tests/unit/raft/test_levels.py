@@ -11,7 +11,8 @@ from discovery.errors import ConfigError, Conflict, NotApplied
 from discovery.raft.membership import Membership
 from discovery.raft.protocol.bootstrap import Announced, adopt, judge
 from discovery.raft.protocol.configuration import Add, Configuration, Electorate, Member, Remove, entry, founding
-from discovery.raft.storage.data_dir import FORMAT, DataDirectory, Identity
+from discovery.raft.protocol.identity import Identity
+from discovery.raft.storage.data_dir import FORMAT, DataDirectory
 from harness.fakes.raft_network import Rig
 
 D = Add("d", "10.0.0.4:8300", "http://d")

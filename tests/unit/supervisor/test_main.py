@@ -17,7 +17,8 @@ import pytest
 
 from discovery.config.loader import load
 from discovery.core.feature_levels import LEVEL
-from discovery.raft.storage.data_dir import FORMAT, DataDirectory, Identity
+from discovery.raft.protocol.identity import Identity
+from discovery.raft.storage.data_dir import FORMAT, DataDirectory
 from discovery.supervisor import launch, upgrade
 from discovery.supervisor.child import Child
 from discovery.supervisor.main import Supervisor, serve

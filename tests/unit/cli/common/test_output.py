@@ -4,6 +4,7 @@ import json
 
 from discovery.cli.common import output
 from discovery.client.http import Answer
+from discovery.client.problem import format_problem
 
 
 def answer(status: int, body: object) -> Answer:
@@ -29,17 +30,17 @@ def test_a_problem_names_every_field_with_its_rule() -> None:
         "detail": "2 fields break a rule",
         "errors": [{"field": "ports[0].port", "rule": "must be 1..65535", "value": 70000}, {"field": "x", "rule": "y"}],
     }
-    assert output.problem(answer(400, body)) == (
+    assert format_problem(answer(400, body)) == (
         "2 fields break a rule (400 from http://n1)\n  ports[0].port: must be 1..65535 (got 70000)\n  x: y"
     )
 
 
 def test_an_answer_that_is_no_problem_document_is_told_by_its_status() -> None:
     for body in (b"<html>", [], {"errors": 3}, {"errors": [{}]}):
-        assert output.problem(answer(502, body)).endswith("502") or "502" in output.problem(answer(502, body))
+        assert format_problem(answer(502, body)).endswith("502") or "502" in output.problem(answer(502, body))
 
 
 def test_a_problem_cannot_steer_the_terminal() -> None:
     body = {"detail": "\x1b]0;x\x07", "errors": [{"field": "a\nb", "rule": "r"}]}
-    assert "\x1b" not in output.problem(answer(400, body))
-    assert "\n  a\\nb: r" in output.problem(answer(400, body))
+    assert "\x1b" not in format_problem(answer(400, body))
+    assert "\n  a\\nb: r" in format_problem(answer(400, body))

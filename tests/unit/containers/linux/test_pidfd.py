@@ -111,6 +111,7 @@ LONG_AGO, NOW = "2020-01-01T00:00:00.123456789Z", datetime.now(UTC).isoformat()
         ("0::/user.slice/x.scope", LONG_AGO, False),
         ("0::/", LONG_AGO, False),
     ],
+    ids=lambda value: {LONG_AGO: "long-ago", NOW: "now"}.get(value),
 )
 def test_a_younger_process_in_the_group_of_another_container_has_a_reused_pid(
     groups: str, started_at: str, foreign: bool, monkeypatch: pytest.MonkeyPatch

@@ -13,7 +13,9 @@ from hypothesis import strategies as st
 
 from discovery.errors import ConfigError, CorruptData
 from discovery.raft.protocol.bootstrap import Announced, adopt, cluster_id, found, judge
-from discovery.raft.storage.data_dir import FORMAT, DataDirectory, Identity, Member
+from discovery.raft.protocol.configuration import Member
+from discovery.raft.protocol.identity import Identity
+from discovery.raft.storage.data_dir import FORMAT, DataDirectory
 
 IDS = ("n1", "n2", "n3")
 CONFIGURED = {node: f"10.0.0.{node[1]}:8300" for node in IDS}

@@ -37,8 +37,8 @@ from discovery.core import feature_levels
 from discovery.model import Check, Checks, Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord, Token
 from discovery.store import Store
 from discovery.store.apply import restore
-from discovery.store.apply.drains import Drain
 from discovery.store.snapshot.writer import CONTENT, OWN
+from discovery.store.tables.drains import Drain
 
 LEASE_IDS = count(1)
 FORMER = feature_levels.QUOTAS - 1

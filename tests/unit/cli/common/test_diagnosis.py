@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery.cli.admin.diagnosis import Finding, Seen, View, findings, verdict
+from discovery.cli.common.diagnosis import Finding, Seen, View, findings, verdict
 
 NOW = 1_800_000_000.0
 DAY_S = 86_400.0

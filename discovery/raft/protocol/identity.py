@@ -1,0 +1,50 @@
+"""The identity of a node and its cluster, as stored in ``identity.json``."""
+
+from __future__ import annotations
+
+import msgspec
+
+from discovery.core import feature_levels
+from discovery.raft.protocol.configuration import Configuration, Former, Member
+
+
+class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The content of ``identity.json``. ``cluster`` is empty and ``members`` too until the cluster is founded.
+
+    Args:
+        members, former: as this node applied them last; what snapshot and log say goes before them.
+        index: of the log entry that says so, 0 for the founding.
+        told: index of the entry by which, as others told, this node is no member any more; 0: never.
+        level: the feature level in force, as this node applied it last.
+        supersedes: ids of the clusters that this one replaced through ``discovery recover``.
+        fenced_by: the node that reported that this node's cluster was replaced; empty if it was not.
+        copies: ids of clusters that were recovered from a copy of a running member; they cannot fence off this node.
+        recovering: the path of the copy, while ``discovery recover`` rewrites the directory.
+    """
+
+    format: int
+    node: str
+    zone: str
+    incarnation: str
+    cluster: str = ""
+    members: dict[str, Member] = {}
+    former: tuple[Former, ...] = ()
+    index: int = 0
+    told: int = 0
+    level: int = feature_levels.BASE
+    supersedes: tuple[str, ...] = ()
+    fenced_by: str = ""
+    copies: tuple[str, ...] = ()
+    recovering: str = ""
+
+    @property
+    def founded(self) -> bool:
+        """Whether the directory belongs to a cluster."""
+        return bool(self.cluster)
+
+    def configuration(self) -> Configuration:
+        """Return the configuration that applies until the log or a snapshot holds one.
+
+        It has the base level: entries before the one that raised the level were applied that way on every node.
+        """
+        return Configuration(dict(sorted(self.members.items())), self.former, self.index)
