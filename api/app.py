@@ -22,33 +22,33 @@ from aiohttp import HttpVersion10, HttpVersion11, hdrs, web
 from multidict import istr
 
 from discovery import limits
-from discovery.api.auth import audited, gate
+from discovery.api.auth import audited, make_authorizer
 from discovery.api.consul import routes as consul
 from discovery.api.consul.protocol.request import TEXT, problem_text
-from discovery.api.edge_redirect import Where, passed_on
+from discovery.api.edge_redirect import NodeUrl, edge_routes
 from discovery.api.http import problem, read_budget
 from discovery.api.http.accepting import listeners
-from discovery.api.http.body import Bodies, read_body
+from discovery.api.http.body import Uploads, read_body
 from discovery.api.http.chunked import Transfers, is_large
-from discovery.api.http.compression import Zipper
+from discovery.api.http.compression import Compressor
 from discovery.api.http.problem import BadRequest, ReadRejected
-from discovery.api.http.raw_response import Heads, is_plain
-from discovery.api.http.request_guard import Guard, Rate
+from discovery.api.http.raw_response import RawEncoder, is_keep_alive
+from discovery.api.http.request_guard import RequestGuard, RateLimiter
 from discovery.api.http.server import Connection, Server
 from discovery.api.request import blocking
-from discovery.api.request.coalescing import Sharing
+from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.context import JSON, REVISION, Call, Registry, Resolver
-from discovery.api.request.list_cache import Lists
-from discovery.api.request.reads import Reading
+from discovery.api.request.list_cache import ListCache
+from discovery.api.request.reads import ReadPipeline
 from discovery.api.request.router import Endpoint, Route, Router
 from discovery.api.routes import ROUTES
-from discovery.api.schema.codec import parse_query, refuse
+from discovery.api.schema.codec import parse_query, reject
 from discovery.api.startup import require_state
-from discovery.api.watch.manager import Watching
-from discovery.checks.allowlist import Allowed
+from discovery.api.watch.manager import WatchManager
+from discovery.checks.allowlist import Allowlist
 from discovery.errors import Forbidden, MethodNotAllowed, NotFound, RegistryError, Unauthorized
 from discovery.model import Token
-from discovery.registry.metrics import Exposition, HttpCounters, ReadCounts, Streams
+from discovery.registry.metrics import Exposition, HttpCounters, ReadCounts, XdsStats
 
 log: Final = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ _ABSOLUTE: Final = re.compile(r"https?://([^/?#]*)(.*)", re.IGNORECASE)
 _CONSISTENCY: Final = frozenset({"consistency"})
 _READ: Final = _CONSISTENCY | blocking.QUERY
 _VISIBLE: Final = frozenset({"visible"})
-_KIND_QUERY: Final = {"read": _READ, "follow": _CONSISTENCY, "write": _VISIBLE, "plain": frozenset[str]()}
+_QUERY_BY_KIND: Final = {"read": _READ, "follow": _CONSISTENCY, "write": _VISIBLE, "plain": frozenset[str]()}
 
 
 class Settings(msgspec.Struct, frozen=True):
@@ -83,8 +83,8 @@ class Settings(msgspec.Struct, frozen=True):
     anonymous: str = "operate"
     own: Token | None = None
     rate_limit: int = 0
-    allowed: Allowed = Allowed()
-    elsewhere: Where | None = None
+    allowed: Allowlist = Allowlist()
+    elsewhere: NodeUrl | None = None
     names: frozenset[str] = frozenset()
 
 
@@ -97,32 +97,32 @@ class App:
         self.zone: Final = settings.zone
         self._is_member: Final = settings.elsewhere is None
         self.allowed: Final = settings.allowed
-        self.bodies: Final = Bodies()
+        self.bodies: Final = Uploads()
         self.backups = 0
         self.restoring = False
-        self.followers: Final = blocking.Followers()
-        self._usual: Final[dict[str, str]] = {
+        self.long_polls: Final = blocking.LongPolls()
+        self._common_headers: Final[dict[str, str]] = {
             _NODE: registry.node_id,
             _NOSNIFF: "nosniff",
             _CSP: CSP,
             hdrs.SERVER: "discovery",
         }
-        self._heads: Final = Heads(self._usual)
-        self._asked: object = None  # what the beginning of the last answer of :meth:`told` was made from
-        self._begun = ""
-        self.lists: Final = Lists()
-        self.sharing: Final = Sharing(registry.waiting, lambda: registry.store.revision, now, self._heads)
+        self._raw: Final = RawEncoder(self._common_headers)
+        self._head_key: object = None  # what the beginning of the last answer of :meth:`respond_json` was made from
+        self._head_prefix = ""
+        self.list_cache: Final = ListCache()
+        self.coalescer: Final = Coalescer(registry.waiting, lambda: registry.store.revision, now, self._raw)
         self.transfers: Final = Transfers()
         self._reads_rejected = 0
-        self._reading: Final = Reading(self.sharing, Zipper(), self._heads)
-        self.watching: Final = Watching(registry, settings.zone, now)
+        self._reads: Final = ReadPipeline(self.coalescer, Compressor(), self._raw)
+        self.watches: Final = WatchManager(registry, settings.zone, now)
         self.counters: Final = HttpCounters()
         self._exposition: Exposition | None = None
-        self._guard: Final = Guard(frozenset(host.lower() for host in settings.hosts), settings.names)
-        self._gate: Final = gate(registry, settings.anonymous, settings.own)
-        self._rate: Final = Rate(settings.rate_limit) if settings.rate_limit else None
+        self._guard: Final = RequestGuard(frozenset(host.lower() for host in settings.hosts), settings.names)
+        self._authorizer: Final = make_authorizer(registry, settings.anonymous, settings.own)
+        self._rate_limiter: Final = RateLimiter(settings.rate_limit) if settings.rate_limit else None
         routes = (*ROUTES, *consul.ROUTES)
-        own = routes if settings.elsewhere is None else passed_on(routes, settings.elsewhere)
+        own = routes if settings.elsewhere is None else edge_routes(routes, settings.elsewhere)
         self._router: Final = Router(map(audited, own))
         self._now: Final = now
 
@@ -135,9 +135,9 @@ class App:
         response: web.StreamResponse
         try:
             if request.protocol.writing_paused:
-                await _taken(request)
-            if self._rate is not None:
-                self._rate.check(_peer(request), started)
+                await _drain(request)
+            if self._rate_limiter is not None:
+                self._rate_limiter.check(_peer(request), started)
             path, query = self._target(request)
             self._guard.check(request.headers)
             found = self._router.match(path)
@@ -145,13 +145,13 @@ class App:
                 response = self._no_route(request.method, path)
             else:
                 route = found[0].name
-                response = await self._answer(request, found[0], found[1], query)
+                response = await self._dispatch(request, found[0], found[1], query)
         except RegistryError as error:
             self._reads_rejected += isinstance(error, ReadRejected)
-            response = self._refused(request, error)
+            response = self._error_response(request, error)
         except Exception as error:
             log.exception("defect in a handler: report it", extra={"route": route})
-            response = self._refused(request, problem.unexpected(error))
+            response = self._error_response(request, problem.internal_error(error))
         if not request.content.is_eof():
             response.force_close()  # what the client still sends is no request
         self.counters.count(route, request.method, response.status, self._now() - started)
@@ -167,11 +167,11 @@ class App:
         if hdrs.HOST not in request.headers and request.version >= HttpVersion11:
             raise BadRequest("a request must carry one Host header (RFC 9112 section 3.2)")
         if not raw.startswith("/") and raw != "*":
-            raw = self._relative(raw)
+            raw = self._origin_form(raw)
         path, _, query = raw.partition("?")
         return path, query
 
-    def _relative(self, absolute: str) -> str:
+    def _origin_form(self, absolute: str) -> str:
         """The part of an absolute target that a request without proxy would have sent."""
         match = _ABSOLUTE.fullmatch(absolute)
         if match is None or not self._guard.accepts(match[1]):
@@ -179,7 +179,7 @@ class App:
         rest = match[2]
         return rest if rest.startswith("/") else "/" + rest
 
-    async def _answer(
+    async def _dispatch(
         self, request: web.BaseRequest, route: Route, parameters: dict[str, str], query: str
     ) -> web.StreamResponse:
         method = request.method
@@ -190,24 +190,24 @@ class App:
             await require_state(self.registry, route, endpoint)
         call = Call(self, request, parameters, query)
         if query and endpoint.kind != "plain":
-            call.query = parse_query(query, endpoint.query | _KIND_QUERY[endpoint.kind], {})
+            call.query = parse_query(query, endpoint.query | _QUERY_BY_KIND[endpoint.kind], {})
         response: web.StreamResponse
         try:
-            if self._gate is not None:
-                await self._gate.admit(call, endpoint)
+            if self._authorizer is not None:
+                await self._authorizer.authorize(call, endpoint)
             if endpoint.kind in ("read", "follow"):
-                response = await self._reading.answer(call, endpoint)
+                response = await self._reads.respond(call, endpoint)
             else:
                 if endpoint.kind == "write":
-                    await self._body(call, endpoint)
+                    await self._prepare_write(call, endpoint)
                 elif route.name == "metrics":
-                    await read_budget.turn(route.name)
+                    await read_budget.wait_in_lane(route.name)
                 response = await endpoint.handler(call)
         except (Unauthorized, Forbidden) as error:
-            if self._gate is not None:
-                self._gate.tell(call, error)
+            if self._authorizer is not None:
+                self._authorizer.log_denial(call, error)
             raise
-        if endpoint.right == "read" and method != "HEAD" and is_large(response):
+        if endpoint.permission == "read" and method != "HEAD" and is_large(response):
             return await self.transfers.send(request, response)
         return response
 
@@ -219,29 +219,29 @@ class App:
     def _other_method(self, request: web.BaseRequest, route: Route) -> web.Response:
         if request.method == "OPTIONS":
             return self.respond(204, None, "", {hdrs.ALLOW: route.allow})
-        response = self._refused(request, MethodNotAllowed(f"{route.pattern} takes {route.allow}"))
+        response = self._error_response(request, MethodNotAllowed(f"{route.pattern} takes {route.allow}"))
         response.headers[hdrs.ALLOW] = route.allow
         return response
 
-    async def _body(self, call: Call, endpoint: Endpoint) -> None:
+    async def _prepare_write(self, call: Call, endpoint: Endpoint) -> None:
         visible = call.option("visible")
         if visible is not None and visible != "cluster":
-            refuse("visible", "must be cluster", visible)
+            reject("visible", "must be cluster", visible)
         call.idempotency_key()  # a bad one is refused also where nothing is kept of it
-        if endpoint.streams:
+        if endpoint.streams_body:
             return
         call.body = await read_body(self.bodies, call.request, endpoint.body_max or limits.HTTP_BODY_BYTES_MAX)
         if call.body and not endpoint.body_max and call.body.strip() not in (b"", b"{}", b"null"):
-            refuse("body", "must be empty here")
+            reject("body", "must be empty here")
 
-    def still(self, call: Call) -> None:
+    def recheck_token(self, call: Call) -> None:
         """Of who has waited. Raises Unauthorized: his token is worth nothing any more."""
-        if self._gate is not None:
-            self._gate.check(call.access)
+        if self._authorizer is not None:
+            self._authorizer.recheck(call.access)
 
-    def watching_by(self, call: Call, end: Callable[[], object]) -> AbstractContextManager[None]:
+    def on_token_invalid(self, call: Call, end: Callable[[], object]) -> AbstractContextManager[None]:
         """Have ``end`` called once the token of who watches within the block is worth nothing."""
-        return nullcontext() if self._gate is None else self._gate.watching(call.access, end)
+        return nullcontext() if self._authorizer is None else self._authorizer.on_token_invalid(call.access, end)
 
     def respond(
         self, status: int, body: bytes | None, content_type: str, headers: Mapping[str, str] | None = None
@@ -252,29 +252,29 @@ class App:
             every.setdefault(hdrs.CONTENT_TYPE, content_type)
         return web.Response(status=status, body=body, headers=every)
 
-    def told(
+    def respond_json(
         self, request: web.BaseRequest, status: int, body: bytes | None, headers: Mapping[str, str]
     ) -> web.StreamResponse:
         """As :meth:`respond`, for JSON that is told often: most clients get it as bytes that need no more work."""
-        if not is_plain(request):
+        if not is_keep_alive(request):
             return self.respond(status, body, JSON, headers)
         store = self.registry.store
         asked = (status, store.revision, store.history, headers)
-        if asked != self._asked:  # heartbeats come by thousands between two changes
-            self._asked, self._begun = asked, self._heads.begin(status, {**self._as_of(), **headers})
-        return self._heads.json(self._begun, status, body)
+        if asked != self._head_key:  # heartbeats come by thousands between two changes
+            self._head_key, self._head_prefix = asked, self._raw.head_prefix(status, {**self._state_headers(), **headers})
+        return self._raw.json(self._head_prefix, status, body)
 
     def stream(self, content_type: str, headers: Mapping[str, str]) -> web.StreamResponse:
         """A 200 whose body comes piece by piece, with the headers that every answer carries."""
         return web.StreamResponse(headers={hdrs.CONTENT_TYPE: content_type, **self._headers(headers)})
 
     def _headers(self, more: Mapping[str, str] | None) -> dict[str, str]:
-        every = self._as_of() | self._usual
+        every = self._state_headers() | self._common_headers
         if more:
             every.update(more)
         return every
 
-    def _as_of(self) -> dict[str, str]:
+    def _state_headers(self) -> dict[str, str]:
         """What an answer says of the state that it was made from."""
         store = self.registry.store
         return {REVISION: str(store.revision), _HISTORY: store.history}
@@ -283,9 +283,9 @@ class App:
         """An error as problem+json."""
         return self.respond(error.status, problem.body(error), problem.CONTENT_TYPE, problem.headers(error))
 
-    def _refused(self, request: web.BaseRequest, error: RegistryError) -> web.Response:
+    def _error_response(self, request: web.BaseRequest, error: RegistryError) -> web.Response:
         """An error in the manner of the API that was asked: Consul's clients read plain text."""
-        if request.raw_path.startswith(consul.BELOW):
+        if request.raw_path.startswith(consul.PREFIX):
             status = 403 if isinstance(error, Unauthorized) else error.status  # 401: it has no tokens at all
             return self.respond(status, problem_text(error), TEXT, problem.headers(error))
         return self.problem(error)
@@ -305,29 +305,29 @@ class App:
         assert self._exposition is not None
         return self._exposition.text()
 
-    def attach(self, server: Server, streams: Streams | None) -> None:
+    def attach(self, server: Server, streams: XdsStats | None) -> None:
         """Let ``/metrics`` show the connections of ``server``, and the streams of xDS if there are any."""
         self._exposition = Exposition(self.registry, self.counters, server, self, streams)
 
     @property
     def waiting_count(self) -> int:
         """Requests that wait for changes, watches among them."""
-        return self.followers.count
+        return self.long_polls.count
 
     @property
     def reads(self) -> ReadCounts:
         """The numbers of queued, shared and rejected reads."""
-        return ReadCounts(self.sharing.queued, self.sharing.shared, self._reads_rejected)
+        return ReadCounts(self.coalescer.queued, self.coalescer.shared, self._reads_rejected)
 
     @property
     def watch_count(self) -> int:
         """Watches."""
-        return self.watching.count
+        return self.watches.count
 
     @property
     def watches_ended(self) -> Mapping[str, int]:
         """How many watches ended, by reason."""
-        return self.watching.cuts
+        return self.watches.ended
 
 
 def _peer(request: web.BaseRequest) -> str:
@@ -336,7 +336,7 @@ def _peer(request: web.BaseRequest) -> str:
     return connection.peer
 
 
-async def _taken(request: web.BaseRequest) -> None:
+async def _drain(request: web.BaseRequest) -> None:
     """Return once the client has taken the answers before this one."""
     try:
         await request.writer.drain()
@@ -349,7 +349,7 @@ def make_app(
     *,
     resolver: Resolver,
     settings: Settings,
-    streams: Streams | None = None,
+    streams: XdsStats | None = None,
     now: Callable[[], float] = time.monotonic,
 ) -> Server:
     """The HTTP server of a node, for :func:`serve` or ``aiohttp.web.ServerRunner``; call it in the running loop.

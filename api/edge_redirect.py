@@ -17,14 +17,14 @@ from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
 from discovery.errors import Unavailable
 
-READS: Final = frozenset({"lease", "quotas", "consul_session_info", "consul_session_list", "consul_session_node"})
+NODE_ONLY_READS: Final = frozenset({"lease", "quotas", "consul_session_info", "consul_session_list", "consul_session_node"})
 """Routes whose reads a node answers."""
 
-Where = Callable[[], str]
+NodeUrl = Callable[[], str]
 """The URL of a node. Raises NotApplied when none is known to live."""
 
 
-def passed_on(routes: Iterable[Route], where: Where) -> Iterator[Route]:
+def edge_routes(routes: Iterable[Route], where: NodeUrl) -> Iterator[Route]:
     """The routes as an edge has them."""
 
     async def answer(call: Call) -> web.StreamResponse:
@@ -39,15 +39,15 @@ def passed_on(routes: Iterable[Route], where: Where) -> Iterator[Route]:
 
     for route in routes:
         methods = {
-            method: Endpoint(answer, "plain", right="open") if _is_elsewhere(route, one) else _informed(route, one)
+            method: Endpoint(answer, "plain", permission="open") if _is_redirected(route, one) else _requiring_state(route, one)
             for method, one in route.methods.items()
         }
         yield structs.replace(route, methods=methods)
 
 
-def _informed(route: Route, endpoint: Endpoint) -> Endpoint:
+def _requiring_state(route: Route, endpoint: Endpoint) -> Endpoint:
     """A read that is not answered by an empty state: before a node has told it, nobody knows what there is."""
-    if endpoint.right == "open" or route.name == "metrics":
+    if endpoint.permission == "open" or route.name == "metrics":
         return endpoint
 
     async def answer(call: Call) -> web.StreamResponse:
@@ -64,5 +64,5 @@ def _target(raw: str) -> str:
     return raw if raw.startswith("/") else "/" + raw.partition("://")[2].partition("/")[2]
 
 
-def _is_elsewhere(route: Route, endpoint: Endpoint) -> bool:
-    return endpoint.right in ("register", "operate") or route.name in READS
+def _is_redirected(route: Route, endpoint: Endpoint) -> bool:
+    return endpoint.permission in ("register", "operate") or route.name in NODE_ONLY_READS

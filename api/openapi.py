@@ -20,15 +20,15 @@ _SCHEME: Final = "bearer"
 BYTES: Final = "application/octet-stream"
 _REF: Final = "#/components/schemas/{name}"
 
-_ALWAYS: Final = (400, 401, 403, 404, 408, 415, 429, 431, 500, 503)
+_COMMON_ERRORS: Final = (400, 401, 403, 404, 408, 415, 429, 431, 500, 503)
 ERRORS: Final[Mapping[str, tuple[int, ...]]] = {
-    "read": (*_ALWAYS, 410),
-    "follow": (*_ALWAYS, 410),
-    "write": (*_ALWAYS, 409, 412, 413, 417, 422, 504),
-    "plain": _ALWAYS,
+    "read": (*_COMMON_ERRORS, 410),
+    "follow": (*_COMMON_ERRORS, 410),
+    "write": (*_COMMON_ERRORS, 409, 412, 413, 417, 422, 504),
+    "plain": _COMMON_ERRORS,
 }
 """What each kind of endpoint may refuse with."""
-KIND_QUERY: Final[Mapping[str, tuple[str, ...]]] = {
+QUERY_BY_KIND: Final[Mapping[str, tuple[str, ...]]] = {
     "read": ("consistency", "index", "wait"),
     "follow": ("consistency",),
     "write": ("visible",),
@@ -56,14 +56,14 @@ def document(routes: Iterable[Route]) -> Document:
             "version": discovery.__version__,
             "description": "Registration under leases, lookup, keys, transactions, following. Errors are problem+json.",
         },
-        "paths": {_path(route): _item(route, by_type) for route in routes},
+        "paths": {_path(route): _path_item(route, by_type) for route in routes},
         "components": {"schemas": components, "securitySchemes": {_SCHEME: {"type": "http", "scheme": "bearer"}}},
     }
 
 
 def _types(endpoint: Endpoint) -> list[Any]:
     """The types among its answers; those of several media types stand in a mapping."""
-    found = [kind for one in endpoint.answers.values() for kind in (one.values() if isinstance(one, dict) else (one,))]
+    found = [kind for one in endpoint.responses.values() for kind in (one.values() if isinstance(one, dict) else (one,))]
     return [one for one in found if one not in (None, bytes)]
 
 
@@ -71,7 +71,7 @@ def _path(route: Route) -> str:
     return route.pattern.replace("*}", "}")
 
 
-def _item(route: Route, types: Mapping[Any, Any]) -> Document:
+def _path_item(route: Route, types: Mapping[Any, Any]) -> Document:
     names = [part.strip("{*}") for part in route.pattern.split("/") if part.startswith("{")]
     parameters = [
         {"name": name, "in": "path", "required": True, "schema": dict(PATH[name][0]), "description": PATH[name][1]}
@@ -89,10 +89,10 @@ def _operation(route: Route, method: str, endpoint: Endpoint, types: Mapping[Any
         "operationId": f"{method.lower()}_{route.name}",
         "tags": [_tag(route)],
         "summary": text.partition("``: ")[2] or text.replace("``", ""),
-        "parameters": [_query(name) for name in sorted({*endpoint.query, *KIND_QUERY[endpoint.kind]})],
+        "parameters": [_query(name) for name in sorted({*endpoint.query, *QUERY_BY_KIND[endpoint.kind]})],
         "responses": _responses(endpoint, types),
-        "x-right": endpoint.right,
-        "security": [{}] if endpoint.right == "open" else [{_SCHEME: []}, {}],
+        "x-right": endpoint.permission,
+        "security": [{}] if endpoint.permission == "open" else [{_SCHEME: []}, {}],
     }
     if endpoint.kind == "write":
         key = {"name": "Idempotency-Key", "in": "header", "schema": {"type": "string", "pattern": "^[!-~]{1,255}$"}}
@@ -119,14 +119,14 @@ def _query(name: str) -> Document:
 def _body(endpoint: Endpoint) -> Document | None:
     if endpoint.body is not None:
         return {"required": True, "content": {JSON: {"schema": endpoint.body.schema}}}
-    if endpoint.streams or endpoint.body_max:
+    if endpoint.streams_body or endpoint.body_max:
         return {"content": {BYTES: {"schema": {}}}}
     return None
 
 
 def _responses(endpoint: Endpoint, types: Mapping[Any, Any]) -> Document:
-    shown: Document = {str(status): _answer(status, one, endpoint, types) for status, one in endpoint.answers.items()}
-    if endpoint.tagged:
+    shown: Document = {str(status): _response(status, one, endpoint, types) for status, one in endpoint.responses.items()}
+    if endpoint.etag:
         shown["304"] = {"description": "as the ETag says that you have it"}
     for status in ERRORS[endpoint.kind]:
         content = {problem.CONTENT_TYPE: {"schema": types[ProblemView]}}
@@ -134,7 +134,7 @@ def _responses(endpoint: Endpoint, types: Mapping[Any, Any]) -> Document:
     return shown
 
 
-def _answer(status: int, one: Any, endpoint: Endpoint, types: Mapping[Any, Any]) -> Document:
+def _response(status: int, one: Any, endpoint: Endpoint, types: Mapping[Any, Any]) -> Document:
     found: Document = {
         "description": HTTPStatus(status).phrase,
         "headers": {name: {"schema": {"type": "string"}, "description": about} for name, about in HEADERS.items()},

@@ -26,8 +26,8 @@ POLICY: Final = (
     "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 )
 MEDIA: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
-_KEPT: Final = "max-age=300"
-_ASKED_AGAIN: Final = "no-cache"
+_CACHE_5_MINUTES: Final = "max-age=300"
+_REVALIDATE: Final = "no-cache"
 
 
 class Page(msgspec.Struct, frozen=True):
@@ -48,10 +48,10 @@ class Page(msgspec.Struct, frozen=True):
 
         async def get(call: Call) -> web.Response:
             """A page for people, or a file of it."""
-            return _sent(call, self.file)
+            return _file_response(call, self.file)
 
         return Route(
-            self.name, self.path, {"GET": Endpoint(get, "plain", answers={200: bytes}, media=self.media, right="open")}
+            self.name, self.path, {"GET": Endpoint(get, "plain", responses={200: bytes}, media=self.media, permission="open")}
         )
 
 
@@ -60,10 +60,10 @@ async def ui_file(call: Call) -> web.Response:
     file = f"ui/{call.parameters['file']}"
     if file not in _ui_files():
         raise NotFound("no such file of the page /ui")
-    return _sent(call, file)
+    return _file_response(call, file)
 
 
-async def front(call: Call) -> web.Response:
+async def redirect_to_ui(call: Call) -> web.Response:
     """``GET /``: to the page, for who types the address of a node alone."""
     return call.app.respond(302, None, "", {hdrs.LOCATION: "ui"})
 
@@ -73,12 +73,12 @@ def _ui_files() -> frozenset[str]:
     return frozenset(f"ui/{path.name}" for path in (FOLDER / "ui").iterdir() if path.suffix in MEDIA)
 
 
-def _sent(call: Call, file: str) -> web.Response:
+def _file_response(call: Call, file: str) -> web.Response:
     """The file, or 304 to who has it (RFC 9110 section 13.1.2)."""
     data, tag = _file(file)
     headers: dict[str, str] = {
         hdrs.CONTENT_SECURITY_POLICY: POLICY,
-        hdrs.CACHE_CONTROL: _ASKED_AGAIN,
+        hdrs.CACHE_CONTROL: _REVALIDATE,
         hdrs.ETAG: tag,
         "Referrer-Policy": "no-referrer",
     }
@@ -95,7 +95,7 @@ def _file(name: str) -> tuple[bytes, str]:
 
 async def openapi(call: Call) -> web.Response:
     """``GET /openapi.json``: the API in OpenAPI 3.1."""
-    return call.app.respond(200, _described(), JSON, {hdrs.CACHE_CONTROL: _KEPT})
+    return call.app.respond(200, _described(), JSON, {hdrs.CACHE_CONTROL: _CACHE_5_MINUTES})
 
 
 @cache
@@ -107,7 +107,7 @@ def _described() -> bytes:
 
 
 ROUTES: Final = (
-    Route("openapi", "/openapi.json", {"GET": Endpoint(openapi, "plain", answers={200: dict[str, Any]}, right="open")}),
+    Route("openapi", "/openapi.json", {"GET": Endpoint(openapi, "plain", responses={200: dict[str, Any]}, permission="open")}),
     Page("docs", "docs/docs.html", "/docs").route,
     Page("docs_css", "docs/docs.css", "/docs/docs.css").route,
     Page("docs_js", "docs/docs.js", "/docs/docs.js").route,
@@ -115,7 +115,7 @@ ROUTES: Final = (
     Route(
         "ui_file",
         "/ui/{file}",
-        {"GET": Endpoint(ui_file, "plain", answers={200: bytes}, media="text/javascript", right="open")},
+        {"GET": Endpoint(ui_file, "plain", responses={200: bytes}, media="text/javascript", permission="open")},
     ),
-    Route("front", "/", {"GET": Endpoint(front, "plain", answers={302: None}, right="open")}),
+    Route("front", "/", {"GET": Endpoint(redirect_to_ui, "plain", responses={302: None}, permission="open")}),
 )

@@ -21,7 +21,7 @@ STATELESS_ROUTES: Final = frozenset(
 
 async def require_state(registry: Registry, route: Route, endpoint: Endpoint) -> None:
     """Wait briefly for the state if the endpoint needs it. Raises NotApplied if there is still none."""
-    if endpoint.right == "open" or route.name in STATELESS_ROUTES:
+    if endpoint.permission == "open" or route.name in STATELESS_ROUTES:
         return
     for _ in range(round(WAIT_S / POLL_S)):
         await asyncio.sleep(POLL_S)

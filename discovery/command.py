@@ -66,7 +66,7 @@ class SetStatus(msgspec.Struct, frozen=True, array_like=True, tag="set_status"):
     holder: int = 0
 
 
-class Judge(msgspec.Struct, frozen=True, array_like=True, tag="judge"):
+class ReportChecks(msgspec.Struct, frozen=True, array_like=True, tag="judge"):
     """What a node found out by its checks, of many instances at once."""
 
     verdicts: tuple[Verdict, ...]
@@ -181,7 +181,7 @@ class Txn(msgspec.Struct, frozen=True, array_like=True, tag="txn"):
     orelse: tuple[TxnOp, ...]
 
 
-class Found(msgspec.Struct, frozen=True, array_like=True, tag="found"):
+class StartHistory(msgspec.Struct, frozen=True, array_like=True, tag="found"):
     """Begin a history; applied once, by the first leader of a new cluster (later ones change nothing)."""
 
     history: str
@@ -287,16 +287,16 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, tag="batch"):
     use_reserve: bool = False
 
 
-_Catalogue = Register | Deregister | Guarded | Batch | SetStatus | Judge | SetService | DeleteService
-_Leases = Grant | Revoke | Evict | Unbrake | Checkpoint
-_Others = Put | Delete | Txn | Found | Stage | Switch | Unstage | PutToken | DropToken
-Command = _Catalogue | _Leases | _Others
+_CatalogCommand = Register | Deregister | Guarded | Batch | SetStatus | ReportChecks | SetService | DeleteService
+_LeaseCommand = Grant | Revoke | Evict | Unbrake | Checkpoint
+_OtherCommand = Put | Delete | Txn | StartHistory | Stage | Switch | Unstage | PutToken | DropToken
+Command = _CatalogCommand | _LeaseCommand | _OtherCommand
 
 
 SINCE: Final[dict[type, int]] = {
     PutToken: feature_levels.TOKENS,
     DropToken: feature_levels.TOKENS,
-    Judge: feature_levels.CHECKS,
+    ReportChecks: feature_levels.CHECKS,
     Guarded: feature_levels.EXACT,
     Batch: feature_levels.ATOMIC,
 }
@@ -309,7 +309,7 @@ SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
     Register: (("instance.networks", feature_levels.NETWORKS), ("instance.checks", feature_levels.CHECKS)),
 }
 """Younger fields of an old kind, and the level that a command needs in which they are not 0 or empty."""
-_YOUNGER: Final = {
+_FIELD_LEVELS: Final = {
     kind: tuple((attrgetter(field), level) for field, level in fields) for kind, fields in SINCE_FIELD.items()
 }
 
@@ -318,7 +318,7 @@ def level_of(command: Command) -> int:
     """The feature level that must be in force before this command may be in the log."""
     kind = type(command)
     needed = SINCE.get(kind, feature_levels.BASE)
-    for value_of, level in _YOUNGER.get(kind, ()):
+    for value_of, level in _FIELD_LEVELS.get(kind, ()):
         if value_of(command):
             needed = max(needed, level)
     return max(needed, command.level) if isinstance(command, Stage) else needed

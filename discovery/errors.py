@@ -192,14 +192,14 @@ class ConfigError(RegistryError):
     code, title = "config_error", "Configuration error"
 
 
-def _tree(root: type[RegistryError]) -> dict[str, type[RegistryError]]:
+def _classes_by_code(root: type[RegistryError]) -> dict[str, type[RegistryError]]:
     found = {root.code: root}
     for child in root.__subclasses__():
-        found.update(_tree(child))
+        found.update(_classes_by_code(child))
     return found
 
 
-BY_CODE = _tree(RegistryError)
+BY_CODE = _classes_by_code(RegistryError)
 
 
 def from_code(code: str, detail: str, errors: tuple[FieldError, ...] = ()) -> RegistryError:

@@ -209,7 +209,7 @@ class Token(msgspec.Struct, frozen=True, gc=False, array_like=True):
     Args:
         name: a label; the token itself is ``NAME.SECRET``.
         digest: SHA-256 of the secret, which has 256 random bits: no salt and no slow hash could add to that.
-        rules: what it may do, as :func:`discovery.core.acl.rule` reads it.
+        rules: what it may do, as :func:`discovery.core.acl.parse_rule` reads it.
         created_ms: log time, Unix ms; 0 in a command.
         expires_ms: Unix ms; 0: never.
     """

@@ -21,16 +21,16 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 import discovery
-from discovery.dns.forward.handler import Forwarding, Front
-from discovery.dns.primary.handler import Signed
-from discovery.dns.primary.journal import Recorded
+from discovery.dns.forward.handler import ForwardHandler, DeferringServer
+from discovery.dns.primary.handler import TsigHandler
+from discovery.dns.primary.journal import JournaledZone
 from discovery.dns.primary.keyring import KeyFiles
 from discovery.dns.primary.notify import Notifier
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.cookies import Cookies
-from discovery.dns.server.feed_client import View
-from discovery.dns.server.network_responder import responder
-from discovery.dns.server.rate_limit import Limited, Limiter
+from discovery.dns.server.feed_client import FeedClient
+from discovery.dns.server.network_responder import make_responder
+from discovery.dns.server.rate_limit import RateLimitedServer, RateLimiter
 from discovery.dns.transport.loop import READ, Loop
 from discovery.dns.transport.tcp import TcpServer
 from discovery.dns.transport.udp import Server, UdpSocket
@@ -41,15 +41,15 @@ from discovery.system import liveness, process
 from discovery.system import log as logs
 
 if TYPE_CHECKING:
-    from discovery.dns.transport.encrypted import Encrypted
+    from discovery.dns.transport.encrypted import EncryptedListeners
 
 log: Final = logging.getLogger("discovery.dns.worker")  # not __main__
 
-REPORT_S: Final = 1.0
+REPORT_INTERVAL_S: Final = 1.0
 SYNC_S_MAX: Final = 3.0  # a closed port has clients ask elsewhere or again; after SERVFAIL nginx and others give up
 FORWARD_LINGER_S: Final = 1.0  # for answers of other servers, once this worker is to go
 COOKIE_SECRET_BYTES: Final = 32
-_COLLECT_AFTER: Final = (
+_GC_THRESHOLD: Final = (
     50_000  # allocations; what a worker holds has no cycles, so that a collection finds next to none
 )
 
@@ -65,137 +65,137 @@ class Worker:
         self.loop = Loop()
         self.options = options
         self._parent = os.getppid()
-        self._pulse = liveness.Pulse(options.pulse)
+        self._liveness = liveness.LivenessSlot(options.pulse)
         settings = msgspec.json.decode(options.settings, type=Settings)
         logs.setup(settings.log_format, settings.log_level, process=f"dns-{options.index}")
-        self.responder = responder(settings, discovery.__version__, Cookies(_cookie_secret(settings.cookie_fd)))
-        self._limiter = Limiter(settings.rate_limit, settings.rate_slip, settings.rate_exempt, time.monotonic)
+        self.responder = make_responder(settings, discovery.__version__, Cookies(_cookie_secret(settings.cookie_fd)))
+        self._limiter = RateLimiter(settings.rate_limit, settings.rate_slip, settings.rate_exempt, time.monotonic)
         origin = Origin(options.zone.lower(), settings)
-        zone = Recorded if settings.tsig_keys else Zone
-        self.view = View(self.loop, options.feed, options.index, origin, self.responder, time.monotonic, zone)
-        self.tcp = TcpServer(self.loop, self.responder.message, time.monotonic)
-        self.forwarding: Forwarding | None = None
+        zone = JournaledZone if settings.tsig_keys else Zone
+        self.feed = FeedClient(self.loop, options.feed, options.index, origin, self.responder, time.monotonic, zone)
+        self.tcp = TcpServer(self.loop, self.responder.handle_message, time.monotonic)
+        self.forwarding: ForwardHandler | None = None
         if settings.forward:
-            self.forwarding = Forwarding(self.loop, self.responder, origin, options.listen, time.monotonic)
-            self.tcp.later = self.forwarding.later
-        self.signed: Signed | None = None
+            self.forwarding = ForwardHandler(self.loop, self.responder, origin, options.listen, time.monotonic)
+            self.tcp.defer = self.forwarding.handle_stream
+        self.tsig_handler: TsigHandler | None = None
         self.keys = KeyFiles(settings.tsig_keys)
         clocks = (time.monotonic, time.time)
         if settings.tsig_keys:
-            self.signed = Signed(
-                self.responder, self.keys.keys, options.zone.lower(), lambda: self.view.zone, *clocks, self.forwarding,
-                self.view.update, settings.update_keys,
+            self.tsig_handler = TsigHandler(
+                self.responder, self.keys.keys, options.zone.lower(), lambda: self.feed.zone, *clocks, self.forwarding,
+                self.feed.update, settings.update_keys,
             )  # fmt: skip
-            self.tcp.later = self.signed.later
+            self.tcp.defer = self.tsig_handler.handle_stream
         self.notifier: Notifier | None = None
         if settings.notify and options.index == 0:  # one worker speaks for the node
             random = secrets.SystemRandom().getrandbits
             self.notifier = Notifier(self.loop, origin, settings.notify, self.keys.keys, *clocks, random)
-        self.encrypted: Encrypted | None = None
+        self.encrypted: EncryptedListeners | None = None
         if options.tls_fd or options.https_fd:
             from discovery.dns.transport.encrypted import (
-                Encrypted,  # not at the head: only who has a listener pays for OpenSSL
+                EncryptedListeners,  # not at the head: only who has a listener pays for OpenSSL
             )
 
-            self.encrypted = Encrypted(self.loop, time.monotonic, settings, options.tls_fd, options.https_fd)
+            self.encrypted = EncryptedListeners(self.loop, time.monotonic, settings, options.tls_fd, options.https_fd)
         self.udp: list[UdpSocket] = []
         self._stopping = False
-        self._report_at = time.monotonic() + REPORT_S
+        self._report_at = time.monotonic() + REPORT_INTERVAL_S
         self._reported_stale = False
-        self._join_at = float("inf")
+        self._listen_deadline = float("inf")
         if options.join == "first":
-            self._join_at = time.monotonic() + SYNC_S_MAX
-            self.view.bound, self.view.taken = True, self._join  # no write counts as visible before that
-        self._wake, self._waker = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+            self._listen_deadline = time.monotonic() + SYNC_S_MAX
+            self.feed.bound, self.feed.on_full_sync = True, self._start_listening  # no write counts as visible before that
+        self._wakeup_read, self._wakeup_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def run(self) -> None:
         """Serve until SIGTERM, or until the parent is gone."""
-        self._catch_signals()
-        gc.set_threshold(_COLLECT_AFTER, 50, 100)
-        self._pulse.beat()
+        self._install_signal_handlers()
+        gc.set_threshold(_GC_THRESHOLD, 50, 100)
+        self._liveness.touch()
         frozen = -1
         while not self._stopping:
-            if frozen != self.view.views:  # at the start, and after each whole view: no collection walks it again
-                frozen = self.view.views
+            if frozen != self.feed.full_syncs:  # at the start, and after each whole view: no collection walks it again
+                frozen = self.feed.full_syncs
                 gc.freeze()
-            self._turn()
-        self._leave()
+            self._run_once()
+        self._shut_down()
 
-    def _catch_signals(self) -> None:
+    def _install_signal_handlers(self) -> None:
         """SIGTERM wakes the loop through a pipe; Ctrl-C is the supervisor's affair."""
-        signal.set_wakeup_fd(self._waker, warn_on_full_buffer=False)
+        signal.set_wakeup_fd(self._wakeup_write, warn_on_full_buffer=False)
         signal.signal(signal.SIGTERM, self._on_sigterm)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        self.loop.add(self._wake, READ, self._on_wake)
+        self.loop.add(self._wakeup_read, READ, self._on_wake)
 
     def _on_wake(self, events: int) -> None:
-        os.read(self._wake, 4096)
+        os.read(self._wakeup_read, 4096)
 
     def _on_sigterm(self, number: int, frame: object) -> None:
         self._stopping = True
 
-    def _turn(self) -> None:
-        wait_s = self.view.tick()
+    def _run_once(self) -> None:
+        wait_s = self.feed.tick()
         if self.forwarding is not None:
             wait_s = min(wait_s, self.forwarding.tick())
-        if self.notifier is not None and self.view.zone is not None:
-            wait_s = min(wait_s, self.notifier.tick(self.view.zone.serial))
+        if self.notifier is not None and self.feed.zone is not None:
+            wait_s = min(wait_s, self.notifier.tick(self.feed.zone.serial))
         if not self.udp:
-            wait_s = min(wait_s, max(0.0, self._join_at - time.monotonic()))
-        busy = self.view.pending or (self.signed is not None and self.signed.pending)
+            wait_s = min(wait_s, max(0.0, self._listen_deadline - time.monotonic()))
+        busy = self.feed.pending or (self.tsig_handler is not None and self.tsig_handler.pending)
         self.loop.poll(0 if busy else min(wait_s, self._report_at - time.monotonic()))
-        if self.view.pending:
-            self.view.work()
-        if self.signed is not None:
-            self.signed.work()
-        if not self.udp and (self.view.counted or time.monotonic() >= self._join_at):
-            self._join()
+        if self.feed.pending:
+            self.feed.work()
+        if self.tsig_handler is not None:
+            self.tsig_handler.work()
+        if not self.udp and (self.feed.awaited or time.monotonic() >= self._listen_deadline):
+            self._start_listening()
         if time.monotonic() >= self._report_at or self.responder.stale != self._reported_stale:
             self._reported_stale = self.responder.stale  # `discovery status` reads this gauge, so it must not lag
-            self._report_at = time.monotonic() + REPORT_S
-            self._pulse.beat()
+            self._report_at = time.monotonic() + REPORT_INTERVAL_S
+            self._liveness.touch()
             self._stopping = self._stopping or os.getppid() != self._parent
             self.tcp.tick()
-            if self.signed is not None and self.keys.reload():
-                self.signed.use(self.keys.keys)
+            if self.tsig_handler is not None and self.keys.reload():
+                self.tsig_handler.set_keys(self.keys.keys)
             if self.forwarding is not None:
                 self.forwarding.reload()
             if self.encrypted is not None:
                 self.encrypted.tick()
-            self.view.report(self._samples())
+            self.feed.report(self._samples())
 
-    def _join(self) -> None:
+    def _start_listening(self) -> None:
         """Take part in the ports, unless that is done."""
         if self.udp:
             return
         batched = self.responder.settings.udp_batches
         for host, port in self.options.listen:
-            later = self.signed or self.forwarding
-            front = Front(later) if later is not None else None
-            self.udp.append(UdpSocket(self.loop, host, port, self._server(host, front), batched=batched))
+            later = self.tsig_handler or self.forwarding
+            front = DeferringServer(later) if later is not None else None
+            self.udp.append(UdpSocket(self.loop, host, port, self._udp_server(host, front), batched=batched))
             if front is not None:
                 front.sock = self.udp[-1].sock
         for fd in self.options.tcp_fd:
             self.tcp.listen(fd)
         if self.encrypted is not None:
-            self.encrypted.join(self.tcp)
-        self.view.join()
-        log.info("on the port", extra={"synced": self.view.synced})
+            self.encrypted.listen(self.tcp)
+        self.feed.mark_bound()
+        log.info("on the port", extra={"synced": self.feed.synced})
 
-    def _server(self, host: str, front: Front | None) -> Server:
+    def _udp_server(self, host: str, front: DeferringServer | None) -> Server:
         """Who answers at an address. At a loopback one only loopback asks: when it is exempt nobody need be counted."""
         server = front or self.responder
         settings = self.responder.settings
         address = ipaddress.ip_address(host)
         is_exempt = address.is_loopback and any(address in ipaddress.ip_network(own) for own in settings.rate_exempt)
         is_limited = settings.rate_limit and not is_exempt
-        return Limited(server, self.responder, self._limiter) if is_limited else server
+        return RateLimitedServer(server, self.responder, self._limiter) if is_limited else server
 
-    def _leave(self) -> None:
+    def _shut_down(self) -> None:
         """Answer what has arrived already, then go; what waits for another server has a moment for it."""
         end = time.monotonic() + FORWARD_LINGER_S
         while self.forwarding is not None and self.forwarding.forwarder.waiting and time.monotonic() < end:
-            self._turn()
+            self._run_once()
         if self.forwarding is not None:
             self.forwarding.close()
         if self.notifier is not None:
@@ -209,11 +209,11 @@ class Worker:
         responder = self.responder
         counted = [
             frames.Sample("dns_responses_total", (("rcode", codes.RCODE_TEXT.get(rcode, str(rcode))),), count)
-            for rcode, count in sorted(responder.answered().items())
+            for rcode, count in sorted(responder.responses_by_rcode().items())
         ]
         plain = {
             "dns_queries_total": responder.queries,
-            "dns_cache_hits_total": responder.cache_hits + responder.folded,
+            "dns_cache_hits_total": responder.cache_hits + responder.lowercase_hits,
             "dns_dropped_total": responder.dropped,
             "dns_rate_slipped_total": self._limiter.slipped,
             "dns_rate_dropped_total": self._limiter.dropped,
@@ -222,10 +222,10 @@ class Worker:
             "dns_send_failures_total": sum(sock.lost for sock in self.udp),
             "dns_tcp_connections": len(self.tcp),
             "dns_tcp_refused_total": self.tcp.refused,
-            "dns_transfers_total": self.signed.transfers if self.signed is not None else 0,
-            "dns_signatures_refused_total": self.signed.refused if self.signed is not None else 0,
+            "dns_transfers_total": self.tsig_handler.transfers if self.tsig_handler is not None else 0,
+            "dns_signatures_refused_total": self.tsig_handler.refused if self.tsig_handler is not None else 0,
             "dns_stale": int(responder.stale),
-            "dns_revision": self.view.revision,
+            "dns_revision": self.feed.revision,
         }
         forwarded = self.forwarding.samples() if self.forwarding is not None else ()
         encrypted = self.encrypted.samples() if self.encrypted is not None else ()
@@ -240,7 +240,7 @@ def _cookie_secret(fd: int | None) -> bytes:
         return os.pread(file.fileno(), COOKIE_SECRET_BYTES, 0)
 
 
-def _address(text: str) -> tuple[str, int]:
+def _parse_address(text: str) -> tuple[str, int]:
     host, _, port = text.rpartition(":")
     return host.strip("[]"), int(port)
 
@@ -250,7 +250,7 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="discovery.dns.worker", description="A DNS worker of a discovery node.")
     parser.add_argument("--index", type=int, required=True, help="number of this worker, from 0")
     parser.add_argument("--feed", required=True, help="Unix socket of the node's feed")
-    parser.add_argument("--listen", type=_address, action="append", required=True, help="HOST:PORT for UDP (repeat)")
+    parser.add_argument("--listen", type=_parse_address, action="append", required=True, help="HOST:PORT for UDP (repeat)")
     parser.add_argument("--tcp-fd", type=int, action="append", default=[], help="inherited TCP listener (repeat)")
     for protocol in ("tls", "https"):
         text = f"inherited listener for DNS over {protocol.upper()} (repeat)"

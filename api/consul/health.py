@@ -8,107 +8,107 @@ from typing import Any, Final
 from aiohttp import web
 
 from discovery.api.consul.backend.catalog_reader import (
-    ABOUT_CHECKS,
-    Directory,
-    Entry,
-    about_service,
-    shown_check,
-    shown_node,
-    shown_service,
+    CHECK_TOPICS,
+    CatalogReader,
+    ServiceEntry,
+    service_topics,
+    check_json,
+    node_json,
+    service_json,
 )
-from discovery.api.consul.catalog import chosen, entries, node_chosen
+from discovery.api.consul.catalog import entry_matches, service_entries, node_matches
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CHECK, HEALTH
 from discovery.api.consul.protocol.records import STATUSES, CheckRecord, NodeRecord
-from discovery.api.consul.protocol.request import Ask, only, refuse
+from discovery.api.consul.protocol.request import ConsulRequest, filter_items, reject
 from discovery.registry import topics
 from discovery.registry.topics import Topic
 
 ANY: Final = "any"
 
 
-async def service(ask: Ask) -> web.Response:
+async def service(ask: ConsulRequest) -> web.Response:
     """``GET /v1/health/service/{name}``; ``?passing`` only those whose every check passes."""
     name = ask.call.parameters["name"]
-    about = about_service(ask, name)
+    about = service_topics(ask, name)
     await ask.wait(*about)
-    wanted, passing = parse(ask.text("filter"), HEALTH), ask.flag("passing")
-    directory = Directory.of(ask)
+    wanted, passing = parse(ask.param("filter"), HEALTH), ask.flag("passing")
+    directory = CatalogReader.for_request(ask)
     shown = (
-        shown_instance(directory, entry)
-        if chosen(ask, entry) and (not passing or directory.status_of(entry) == "passing")
+        health_json(directory, entry)
+        if entry_matches(ask, entry) and (not passing or directory.status_of(entry) == "passing")
         else None
-        for entry in entries(directory, name)
+        for entry in service_entries(directory, name)
     )
-    return await ask.read_list(only(wanted, shown), *about)
+    return await ask.respond_list(filter_items(wanted, shown), *about)
 
 
-def shown_instance(directory: Directory, entry: Entry) -> dict[str, Any]:
+def health_json(directory: CatalogReader, entry: ServiceEntry) -> dict[str, Any]:
     """An instance with its node and the checks that count for it."""
     tags = entry.tags
-    node = [shown_check(one) for one in directory.counting(entry) if not one.service_id]
-    own = [shown_check(one, tags) for one in directory.counting(entry) if one.service_id]
-    return {"Node": shown_node(entry.node), "Service": shown_service(entry), "Checks": [*node, *own]}
+    node = [check_json(one) for one in directory.effective_checks(entry) if not one.service_id]
+    own = [check_json(one, tags) for one in directory.effective_checks(entry) if one.service_id]
+    return {"Node": node_json(entry.node), "Service": service_json(entry), "Checks": [*node, *own]}
 
 
-async def checks(ask: Ask) -> web.Response:
+async def checks(ask: ConsulRequest) -> web.Response:
     """``GET /v1/health/checks/{name}``: the checks of a service."""
     name = ask.call.parameters["name"]
-    about = about_service(ask, name)
+    about = service_topics(ask, name)
     await ask.wait(*about)
-    directory = Directory.of(ask)
+    directory = CatalogReader.for_request(ask)
     found = (
-        shown_check(check, entry.tags) if check and check.service_id and node_chosen(ask, entry.node) else None
-        for entry in entries(directory, name)
+        check_json(check, entry.tags) if check and check.service_id and node_matches(ask, entry.node) else None
+        for entry in service_entries(directory, name)
         for check in (None, *directory.checks_of(entry))
     )
-    return await _answer(ask, found, about)
+    return await _checks_response(ask, found, about)
 
 
-async def _answer(ask: Ask, found: Iterable[dict[str, Any] | None], about: tuple[Topic, ...]) -> web.Response:
-    wanted = parse(ask.text("filter"), CHECK)
-    return await ask.read_list(only(wanted, found), *about)
+async def _checks_response(ask: ConsulRequest, found: Iterable[dict[str, Any] | None], about: tuple[Topic, ...]) -> web.Response:
+    wanted = parse(ask.param("filter"), CHECK)
+    return await ask.respond_list(filter_items(wanted, found), *about)
 
 
-async def node(ask: Ask) -> web.Response:
+async def node(ask: ConsulRequest) -> web.Response:
     """``GET /v1/health/node/{name}``: the checks of a node and of what is on it."""
     name = ask.call.parameters["name"]
-    about = (*ABOUT_CHECKS, topics.key(names.key(names.NODES, name)))
+    about = (*CHECK_TOPICS, topics.key(names.key(names.NODES, name)))
     await ask.wait(*about)
-    directory = Directory.of(ask)
+    directory = CatalogReader.for_request(ask)
     found = directory.node(name)
     if found is None:
-        return ask.read([], *about)
-    return await _answer(ask, _of_node(directory, found), about)
+        return ask.respond([], *about)
+    return await _checks_response(ask, _node_checks(directory, found), about)
 
 
-def _of_node(directory: Directory, node: NodeRecord) -> Iterator[dict[str, Any] | None]:
-    yield from map(shown_check, directory.checks_of_node(node))
-    for entry in directory.of_node(node.name):
+def _node_checks(directory: CatalogReader, node: NodeRecord) -> Iterator[dict[str, Any] | None]:
+    yield from map(check_json, directory.checks_of_node(node))
+    for entry in directory.node_entries(node.name):
         yield None
         if entry is not None:
-            yield from (shown_check(check, entry.tags) for check in directory.checks_of(entry))
+            yield from (check_json(check, entry.tags) for check in directory.checks_of(entry))
 
 
-async def state(ask: Ask) -> web.Response:
+async def state(ask: ConsulRequest) -> web.Response:
     """``GET /v1/health/state/{state}``: all checks that are so."""
     state = ask.call.parameters["state"]
     if state not in (ANY, *STATUSES):
-        refuse(f"Invalid state {state[:40]!r}: must be any, passing, warning or critical")
-    await ask.wait(*ABOUT_CHECKS)
-    shown = (shown_check(*one) if one and state in (ANY, one[0].status) else None for one in _all(ask))
-    return await _answer(ask, shown, ABOUT_CHECKS)
+        reject(f"Invalid state {state[:40]!r}: must be any, passing, warning or critical")
+    await ask.wait(*CHECK_TOPICS)
+    shown = (check_json(*one) if one and state in (ANY, one[0].status) else None for one in _all_checks(ask))
+    return await _checks_response(ask, shown, CHECK_TOPICS)
 
 
-def _all(ask: Ask) -> Iterator[tuple[CheckRecord, list[str]] | None]:
+def _all_checks(ask: ConsulRequest) -> Iterator[tuple[CheckRecord, list[str]] | None]:
     """Every check with the tags of its service, those of nodes first; ``None`` where the scan may pause."""
-    directory = Directory.of(ask)
+    directory = CatalogReader.for_request(ask)
     for node in directory.nodes():
         yield None
-        if node_chosen(ask, node):
+        if node_matches(ask, node):
             yield from ((check, []) for check in directory.checks_of_node(node))
     for entry in directory.all_entries():
         yield None
-        if node_chosen(ask, entry.node):
+        if node_matches(ask, entry.node):
             yield from ((check, entry.tags) for check in directory.checks_of(entry))

@@ -5,21 +5,21 @@ from __future__ import annotations
 from typing import Final
 
 from discovery.api.consul import agent, catalog, event, health, kv, prepared_query, session, status, txn
-from discovery.api.consul.protocol.request import Handler, plain
-from discovery.api.request.router import Endpoint, Over, Route
-from discovery.core.acl import Right
+from discovery.api.consul.protocol.request import Handler, with_plain_errors
+from discovery.api.request.router import Endpoint, Scope, Route
+from discovery.core.acl import Permission
 
-BELOW: Final = "/v1/"
+PREFIX: Final = "/v1/"
 
 
-def _route(path: str, over: Over = "default", write: Right = "register", **methods: Handler) -> Route:
+def _route(path: str, over: Scope = "default", write: Permission = "register", **methods: Handler) -> Route:
     """A path whose GET takes the right to read, all else ``write``."""
     name = f"consul_{path.partition('{')[0].strip('/').replace('/', '_').replace('-', '_')}"
     return Route(
         name,
-        BELOW + path,
+        PREFIX + path,
         {
-            method: Endpoint(plain(one), "plain", right="read" if method == "GET" else write, over=over)
+            method: Endpoint(with_plain_errors(one), "plain", permission="read" if method == "GET" else write, scope=over)
             for method, one in methods.items()
         },
     )

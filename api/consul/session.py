@@ -11,15 +11,15 @@ import msgspec
 from aiohttp import web
 
 from discovery import limits
-from discovery.api.consul.backend.catalog_reader import Directory
+from discovery.api.consul.backend.catalog_reader import CatalogReader
 from discovery.api.consul.backend.key_commit import commit_keys
 from discovery.api.consul.backend.plan import Plan
-from discovery.api.consul.backend.session_invalidation import Ending
-from discovery.api.consul.backend.txn_executor import REPEATS_MAX
-from discovery.api.consul.kv import fresh
+from discovery.api.consul.backend.session_invalidation import SessionInvalidator
+from discovery.api.consul.backend.txn_executor import ATTEMPTS_MAX
+from discovery.api.consul.kv import wait_consistent
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.records import LOCK_DELAY_MS_MAX, SessionRecord, encode, session_at
-from discovery.api.consul.protocol.request import Ask, duration_ms, fold, refuse, text_of
+from discovery.api.consul.protocol.request import ConsulRequest, duration_ms, fold, reject, string_field
 from discovery.api.request.context import new_lease_id
 from discovery.command import Command
 from discovery.core import feature_levels
@@ -34,7 +34,7 @@ LOCK_DELAY_MS_DEFAULT: Final = 15_000
 TTL_MS_MAX: Final = limits.LEASE_TTL_MS_MAX
 TTL_MULTIPLIER: Final = 2  # as in Consul; Patroni relies on it and asks for half the time it needs
 _SECONDS_BELOW: Final = 1_000  # Go's clients mean seconds by a LockDelay below this, nanoseconds from it on
-_ABOUT: Final[Topic] = topics.prefix(names.SESSIONS)
+_TOPIC: Final[Topic] = topics.prefix(names.SESSIONS)
 
 
 def find(store: Store, id: str) -> SessionRecord | None:
@@ -43,7 +43,7 @@ def find(store: Store, id: str) -> SessionRecord | None:
     return session_at(key, store.key(key))
 
 
-def _shown(session: SessionRecord) -> dict[str, Any]:
+def _session_json(session: SessionRecord) -> dict[str, Any]:
     return {
         "ID": session.id,
         "Name": session.name,
@@ -61,24 +61,24 @@ def _shown(session: SessionRecord) -> dict[str, Any]:
 # Create
 
 
-async def create(ask: Ask) -> web.Response:
+async def create(ask: ConsulRequest) -> web.Response:
     """``PUT /v1/session/create``: the body may be empty."""
     ask.check_datacenter()
     fields = await ask.body()
-    ttl_ms, session = _ttl(fields), _session(fields)
+    ttl_ms, session = _parse_ttl_ms(fields), _parse_session(fields)
     await ask.call.registry.barrier()  # the node and the checks may just have been registered elsewhere
-    for _ in range(REPEATS_MAX):
-        watched = tuple(_watched(Directory.of(ask), session))
+    for _ in range(ATTEMPTS_MAX):
+        watched = tuple(_watched_keys(CatalogReader.for_request(ask), session))
         plan = Plan(ask.call.store)
         for key in watched:
             plan.key(key)
         value = encode(msgspec.structs.replace(session, watched=watched))
         if await _put(ask, plan, session.id, value, _lifetime_ms(ask, ttl_ms)):
-            return ask.told({"ID": session.id})
-    refuse("Cannot create the session because its checks keep changing; try again", 500)
+            return ask.respond_json({"ID": session.id})
+    reject("Cannot create the session because its checks keep changing; try again", 500)
 
 
-def _lifetime_ms(ask: Ask, ttl_ms: int) -> int:
+def _lifetime_ms(ask: ConsulRequest, ttl_ms: int) -> int:
     """Return how long a session lives without a renewal."""
     lifetime_ms = TTL_MULTIPLIER * ttl_ms
     if lifetime_ms > limits.LEASE_TTL_MS_MAX and ask.call.registry.status().level < feature_levels.ATOMIC:
@@ -86,7 +86,7 @@ def _lifetime_ms(ask: Ask, ttl_ms: int) -> int:
     return lifetime_ms
 
 
-async def _put(ask: Ask, plan: Plan, id: str, value: bytes, lifetime_ms: int) -> bool:
+async def _put(ask: ConsulRequest, plan: Plan, id: str, value: bytes, lifetime_ms: int) -> bool:
     """Store a session on a new lease, or on none if its lifetime is 0. Return whether the plan's guards held."""
     lease = new_lease_id() if lifetime_ms else 0
     if lease:
@@ -95,56 +95,56 @@ async def _put(ask: Ask, plan: Plan, id: str, value: bytes, lifetime_ms: int) ->
     return await commit_keys(plan, partial(_write, ask), ask.call.registry.status().level)
 
 
-async def _write(ask: Ask, command: Command) -> Any:
+async def _write(ask: ConsulRequest, command: Command) -> Any:
     return await ask.call.registry.write(command, actor=ask.call.actor)
 
 
-def _session(fields: Mapping[str, Any]) -> SessionRecord:
-    behavior = text_of(fields, "Behavior") or "release"
+def _parse_session(fields: Mapping[str, Any]) -> SessionRecord:
+    behavior = string_field(fields, "Behavior") or "release"
     if behavior not in ("release", "delete"):
-        refuse(f"Invalid Behavior setting {behavior[:40]!r}: must be release or delete")
+        reject(f"Invalid Behavior setting {behavior[:40]!r}: must be release or delete")
     given = [name for name in ("Checks", "NodeChecks") if fields.get(fold(name)) is not None]
-    checks = [id for name in given for id in _ids(fields, name)] if given else [SERF]
+    checks = [id for name in given for id in _check_ids(fields, name)] if given else [SERF]
     return SessionRecord(
         id=str(uuid.uuid4()),
-        node=_bounded("Node", text_of(fields, "Node")) or names.NODE,
-        name=_bounded("Name", text_of(fields, "Name")),
-        lock_delay_ms=_lock_delay(fields.get("lockdelay")),
+        node=_check_name("Node", string_field(fields, "Node")) or names.NODE,
+        name=_check_name("Name", string_field(fields, "Name")),
+        lock_delay_ms=_parse_lock_delay_ms(fields.get("lockdelay")),
         behavior="delete" if behavior == "delete" else "release",
-        ttl=text_of(fields, "TTL"),
+        ttl=string_field(fields, "TTL"),
         node_checks=tuple(dict.fromkeys(checks)),
-        service_checks=tuple(dict.fromkeys(_ids(fields, "ServiceChecks"))),
+        service_checks=tuple(dict.fromkeys(_check_ids(fields, "ServiceChecks"))),
     )
 
 
-def _bounded(name: str, text: str) -> str:
+def _check_name(name: str, text: str) -> str:
     if len(text) > limits.CONSUL_NAME_CHARS_MAX or not (text.isprintable() or not text):
-        refuse(f"Invalid {name}: must be at most {limits.CONSUL_NAME_CHARS_MAX} printable characters")
+        reject(f"Invalid {name}: must be at most {limits.CONSUL_NAME_CHARS_MAX} printable characters")
     return text
 
 
-def _ids(fields: Mapping[str, Any], name: str) -> list[str]:
+def _check_ids(fields: Mapping[str, Any], name: str) -> list[str]:
     """Ids of checks: texts, or objects with an ``ID``."""
     found = fields.get(fold(name)) or []
     if not isinstance(found, list) or len(found) > limits.CONSUL_LIST_MAX:
-        refuse(f"Request decode failed: {name} must be a list of at most {limits.CONSUL_LIST_MAX} items")
+        reject(f"Request decode failed: {name} must be a list of at most {limits.CONSUL_LIST_MAX} items")
     ids = [one.get("id") if isinstance(one, Mapping) else one for one in found]
     known = [id for id in ids if isinstance(id, str) and id]
     if len(known) < len(ids):
-        refuse(f"Request decode failed: {name} must hold ids of checks")
+        reject(f"Request decode failed: {name} must hold ids of checks")
     return known
 
 
-def _ttl(fields: Mapping[str, Any]) -> int:
+def _parse_ttl_ms(fields: Mapping[str, Any]) -> int:
     """Milliseconds; 0 for none."""
-    text = text_of(fields, "TTL")
+    text = string_field(fields, "TTL")
     ttl_ms = duration_ms("TTL", text) if text else 0
     if ttl_ms and not limits.LEASE_TTL_MS_MIN <= ttl_ms <= TTL_MS_MAX:
-        refuse(f"Invalid Session TTL {text[:40]!r}: must be between 1s and 24h")
+        reject(f"Invalid Session TTL {text[:40]!r}: must be between 1s and 24h")
     return ttl_ms
 
 
-def _lock_delay(value: object) -> int:
+def _parse_lock_delay_ms(value: object) -> int:
     """Milliseconds; Consul takes durations, seconds and nanoseconds, and a minute at most."""
     if value is None:
         return LOCK_DELAY_MS_DEFAULT
@@ -153,23 +153,23 @@ def _lock_delay(value: object) -> int:
     return min(LOCK_DELAY_MS_MAX, duration_ms("LockDelay", value))
 
 
-def _watched(directory: Directory, session: SessionRecord) -> Sequence[str]:
+def _watched_keys(directory: CatalogReader, session: SessionRecord) -> Sequence[str]:
     """The keys whose trouble ends the session. Raises :class:`Refusal`: something is not there, or is critical."""
     node = directory.node(session.node)
     if node is None:
-        refuse("Missing node registration", 500)
+        reject("Missing node registration", 500)
     own = {names.NODE, *(one.name for one in directory.servers())}
     keys = [] if session.node in own else [names.key(names.NODES, session.node)]
-    if directory.serf(node).status == "critical" and SERF in session.node_checks:
-        refuse(f"Check '{SERF}' is in critical state", 500)
+    if directory.serf_check(node).status == "critical" and SERF in session.node_checks:
+        reject(f"Check '{SERF}' is in critical state", 500)
     for id in (*session.node_checks, *session.service_checks):
         if id == SERF and id in session.node_checks:
             continue
         found = directory.check(session.node, id)
         if found is None:
-            refuse(f"Missing check '{id}' registration", 500)
+            reject(f"Missing check '{id}' registration", 500)
         if found[1].status == "critical":
-            refuse(f"Check '{id}' is in critical state", 500)
+            reject(f"Check '{id}' is in critical state", 500)
         keys.append(found[0])
     return keys
 
@@ -177,28 +177,28 @@ def _watched(directory: Directory, session: SessionRecord) -> Sequence[str]:
 # The rest
 
 
-def _id(ask: Ask) -> str:
+def _id_in_path(ask: ConsulRequest) -> str:
     return ask.call.parameters["id"]
 
 
-async def renew(ask: Ask) -> web.Response:
+async def renew(ask: ConsulRequest) -> web.Response:
     """``PUT /v1/session/renew/{id}``: its time begins anew; a list of one."""
     ask.check_datacenter()
-    key = names.key(names.SESSIONS, _id(ask))
-    for attempt in range(REPEATS_MAX):
+    key = names.key(names.SESSIONS, _id_in_path(ask))
+    for attempt in range(ATTEMPTS_MAX):
         record = ask.call.store.key(key)
         session = session_at(key, record)
         current = attempt > 0  # before a barrier, only the leader's renewal of the lease proves anything
         if record is not None and session is not None:
             if await _renew_lease(ask, session, record) if record.lease else current:
-                return ask.told([_shown(session)])
+                return ask.respond_json([_session_json(session)])
         elif current:
-            refuse(f"Session id '{_id(ask)}' not found", 404)
+            reject(f"Session id '{_id_in_path(ask)}' not found", 404)
         await ask.call.registry.barrier()
-    refuse("Cannot renew the session because it keeps changing; try again", 500)
+    reject("Cannot renew the session because it keeps changing; try again", 500)
 
 
-async def _renew_lease(ask: Ask, session: SessionRecord, record: KeyRecord) -> bool:
+async def _renew_lease(ask: ConsulRequest, session: SessionRecord, record: KeyRecord) -> bool:
     """Renew the lease, and replace one that an older version made too short. Return false if the record is stale."""
     lifetime_ms = _lifetime_ms(ask, duration_ms("TTL", session.ttl or "0"))
     plan = Plan(ask.call.store)
@@ -213,36 +213,36 @@ async def _renew_lease(ask: Ask, session: SessionRecord, record: KeyRecord) -> b
         return True
 
 
-async def destroy(ask: Ask) -> web.Response:
+async def destroy(ask: ConsulRequest) -> web.Response:
     """``PUT /v1/session/destroy/{id}``: what it held is let go before the answer; the lock-delay begins then."""
     ask.check_datacenter()
-    registry, id = ask.call.registry, _id(ask)
+    registry, id = ask.call.registry, _id_in_path(ask)
     await registry.barrier()
-    await Ending(lambda: registry.store, partial(_write, ask), lambda: registry.status().level).destroy(id)
-    return ask.told(True)
+    await SessionInvalidator(lambda: registry.store, partial(_write, ask), lambda: registry.status().level).destroy(id)
+    return ask.respond_json(True)
 
 
-async def info(ask: Ask) -> web.Response:
+async def info(ask: ConsulRequest) -> web.Response:
     """``GET /v1/session/info/{id}``: a list of one, or of none."""
-    about = topics.key(names.key(names.SESSIONS, _id(ask)))
-    await fresh(ask, about)
-    session = find(ask.call.store, _id(ask))
-    return ask.read([] if session is None else [_shown(session)], about)
+    about = topics.key(names.key(names.SESSIONS, _id_in_path(ask)))
+    await wait_consistent(ask, about)
+    session = find(ask.call.store, _id_in_path(ask))
+    return ask.respond([] if session is None else [_session_json(session)], about)
 
 
-def _all(store: Store) -> Iterator[SessionRecord]:
+def _all_sessions(store: Store) -> Iterator[SessionRecord]:
     found = (session_at(key, record) for key, record in store.keys(names.SESSIONS))
     return (session for session in found if session is not None)
 
 
-async def list_all(ask: Ask) -> web.Response:
+async def list_all(ask: ConsulRequest) -> web.Response:
     """``GET /v1/session/list``."""
-    await fresh(ask, _ABOUT)
-    return await ask.read_list(map(_shown, _all(ask.call.store)), _ABOUT)
+    await wait_consistent(ask, _TOPIC)
+    return await ask.respond_list(map(_session_json, _all_sessions(ask.call.store)), _TOPIC)
 
 
-async def list_node(ask: Ask) -> web.Response:
+async def list_node(ask: ConsulRequest) -> web.Response:
     """``GET /v1/session/node/{node}``."""
-    await fresh(ask, _ABOUT)
+    await wait_consistent(ask, _TOPIC)
     node = ask.call.parameters["node"]
-    return await ask.read_list((_shown(one) if one.node == node else None for one in _all(ask.call.store)), _ABOUT)
+    return await ask.respond_list((_session_json(one) if one.node == node else None for one in _all_sessions(ask.call.store)), _TOPIC)

@@ -20,14 +20,14 @@ import msgspec
 from aiohttp import web
 
 from discovery import limits
-from discovery.api.handlers.envoy_endpoints import TYPE, Wanted, assignment, parse
+from discovery.api.handlers.envoy_endpoints import TYPE, ResourceName, assignment, parse
 from discovery.api.http import read_budget
-from discovery.api.request.coalescing import Told
+from discovery.api.request.coalescing import ResponseReady
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec
 from discovery.api.schema.types import Body
-from discovery.core.acl import What
+from discovery.core.acl import AccessTarget
 from discovery.errors import TooLarge, Unavailable
 from discovery.store import Store
 
@@ -42,31 +42,31 @@ class _Request(msgspec.Struct):
 
 _decoder: Final = msgspec.json.Decoder(_Request)
 _FIELDS: Final = msgspec.json.schema(_Request)["$defs"]["_Request"]["properties"]
-REQUEST: Final = Body({}, more={"properties": _FIELDS, "additionalProperties": True})
+REQUEST: Final = Body({}, extra_schema={"properties": _FIELDS, "additionalProperties": True})
 
 
 async def endpoints(call: Call) -> web.StreamResponse:
     """``POST /v3/discovery:endpoints``."""
-    request, sharing = _request(call.body), call.app.sharing
+    request, sharing = _request(call.body), call.app.coalescer
     key = ("envoy", request.version_info, *request.resource_names, call.access)
     try:
         made = await sharing.admit(call.request, lambda: key)
-    except Told as told:
+    except ResponseReady as told:
         return told.response
     try:
-        call.app.still(call)
+        call.app.recheck_token(call)
         response = await _response(call, request)
-        await sharing.tell(made, response, 0, call.request)
+        await sharing.publish(made, response, 0, call.request)
         return response
     finally:
-        sharing.leave(made)
+        sharing.release(made)
 
 
 async def _response(call: Call, request: _Request) -> web.Response:
     store = call.store
     if not store.history:
         raise Unavailable("this node knows no cluster yet: keep the endpoints you have, and ask again")
-    resources = await _resources(store, await _wanted(call, request.resource_names))
+    resources = await _resources(store, await _parse_names(call, request.resource_names))
     version = digest(resources)
     if version == request.version_info:
         return call.app.respond(304, None, JSON)
@@ -74,20 +74,20 @@ async def _response(call: Call, request: _Request) -> web.Response:
     return call.app.respond(200, codec.encode(shown), JSON)
 
 
-async def _wanted(call: Call, names: list[str]) -> dict[Wanted, str]:
+async def _parse_names(call: Call, names: list[str]) -> dict[ResourceName, str]:
     """What is asked for, with its name. Under two names at once a large service would be told as often."""
-    found: dict[Wanted, str] = {}
+    found: dict[ResourceName, str] = {}
     async for at, name in in_slices(enumerate(dict.fromkeys(names))):
         field = f"resource_names[{at}]"
         one = parse(field, name, call.app.zone)
-        call.need("read", What(one.namespace, one.service))
+        call.require("read", AccessTarget(one.namespace, one.service))
         if one in found:
-            codec.refuse(field, "must not be another name of what the request names already", name)
+            codec.reject(field, "must not be another name of what the request names already", name)
         found[one] = name
     return found
 
 
-async def _resources(store: Store, wanted: dict[Wanted, str]) -> list[msgspec.Raw]:
+async def _resources(store: Store, wanted: dict[ResourceName, str]) -> list[msgspec.Raw]:
     """The assignments, encoded one by one: who asks for much is refused before all of it is made."""
     found: list[msgspec.Raw] = []
     size = 0
@@ -107,11 +107,11 @@ def _request(body: bytes) -> _Request:
     try:
         request = _decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        codec.refuse("body", f"must be a DiscoveryRequest in JSON: {error}")
+        codec.reject("body", f"must be a DiscoveryRequest in JSON: {error}")
     if request.type_url not in ("", TYPE):
-        codec.refuse("type_url", f"must be {TYPE}", request.type_url)
+        codec.reject("type_url", f"must be {TYPE}", request.type_url)
     if len(request.resource_names) > limits.ENVOY_RESOURCES_MAX:
-        codec.refuse("resource_names", f"must hold at most {limits.ENVOY_RESOURCES_MAX} items")
+        codec.reject("resource_names", f"must hold at most {limits.ENVOY_RESOURCES_MAX} items")
     return request
 
 

@@ -24,11 +24,11 @@ _HEALTH: Final[dict[Status, str]] = {
     "draining": "DRAINING",
     "maintenance": "UNHEALTHY",
 }
-_USUAL: Final = "http"
-_PRIORITIES: Final = 128  # of a cluster: Envoy refuses the whole response for one more
+_DEFAULT_PORT_NAME: Final = "http"
+_PRIORITIES_MAX: Final = 128  # of a cluster: Envoy refuses the whole response for one more
 
 
-class Wanted(msgspec.Struct, frozen=True):
+class ResourceName(msgspec.Struct, frozen=True):
     """A resource name taken apart; ``port`` and ``protocol`` are ``None`` where it names no port."""
 
     namespace: str
@@ -37,7 +37,7 @@ class Wanted(msgspec.Struct, frozen=True):
     protocol: str | None = None
 
 
-def parse(field: str, name: str, zone: str) -> Wanted:
+def parse(field: str, name: str, zone: str) -> ResourceName:
     """A resource name: ``[_port._proto.]service.namespace[.svc[.zone]]``.
 
     Raises:
@@ -50,33 +50,33 @@ def parse(field: str, name: str, zone: str) -> Wanted:
         port, protocol = labels[0][1:], labels[1][1:]
         labels = labels[2:]
     if len(labels) != 2 or not all(map(model.is_label, labels)) or (port is not None and not model.is_port_name(port)):
-        codec.refuse(field, f"must be SERVICE.NAMESPACE[.svc.{zone}], with _PORT._tcp. before it for one port", name)
-    return Wanted(labels[1], labels[0], port, protocol)
+        codec.reject(field, f"must be SERVICE.NAMESPACE[.svc.{zone}], with _PORT._tcp. before it for one port", name)
+    return ResourceName(labels[1], labels[0], port, protocol)
 
 
 async def assignment(
-    store: Store, name: str, wanted: Wanted, shown: Callable[[dict[str, Any]], object] = lambda endpoint: endpoint
+    store: Store, name: str, resource: ResourceName, convert: Callable[[dict[str, Any]], object] = lambda endpoint: endpoint
 ) -> dict[str, Any]:
     """A ClusterLoadAssignment: one group of endpoints a priority, numbered from 0 without gaps as Envoy wants it.
 
     Priorities beyond those that it takes share the last one. It is of the moment of the call; of a large service other
     work gets its turn between the endpoints, each of which ``shown`` may make something else of.
     """
-    there = store.instances(wanted.namespace, wanted.service)
-    records = [there[id] for id in store.instance_ids(wanted.namespace, wanted.service)]
-    settings = store.service(wanted.namespace, wanted.service)
+    there = store.instances(resource.namespace, resource.service)
+    records = [there[id] for id in store.instance_ids(resource.namespace, resource.service)]
+    settings = store.service(resource.namespace, resource.service)
     publish = settings is not None and settings.spec.publish_not_ready
     found: dict[int, list[object]] = {}
     async for record in in_slices(records):
-        found.setdefault(record.spec.priority, []).extend(map(shown, _endpoints(record, wanted, publish)))
+        found.setdefault(record.spec.priority, []).extend(map(convert, _endpoints(record, resource, publish)))
     groups: dict[int, list[object]] = {}
     for rank, priority in enumerate(sorted(one for one, many in found.items() if many)):
-        groups.setdefault(min(rank, _PRIORITIES - 1), []).extend(found[priority])
+        groups.setdefault(min(rank, _PRIORITIES_MAX - 1), []).extend(found[priority])
     told = [{"priority": rank, "lb_endpoints": endpoints} for rank, endpoints in groups.items()]
     return {"@type": TYPE, "cluster_name": name, "endpoints": told}
 
 
-def _endpoints(record: InstanceRecord, wanted: Wanted, publish: bool) -> list[dict[str, Any]]:
+def _endpoints(record: InstanceRecord, wanted: ResourceName, publish: bool) -> list[dict[str, Any]]:
     port = _port(record.spec.ports, wanted)
     if port is None:
         return []
@@ -84,12 +84,12 @@ def _endpoints(record: InstanceRecord, wanted: Wanted, publish: bool) -> list[di
     return [_endpoint(record.spec, address, port, health) for address in record.spec.addresses]
 
 
-def _port(ports: Sequence[Port], wanted: Wanted) -> Port | None:
+def _port(ports: Sequence[Port], wanted: ResourceName) -> Port | None:
     """The port that is named; else the one named ``http``, else the first of TCP."""
     if wanted.port is not None:
         return next((one for one in ports if (one.name, one.protocol) == (wanted.port, wanted.protocol)), None)
     usable = [one for one in ports if one.protocol == "tcp"]
-    return next((one for one in usable if one.name == _USUAL), usable[0] if usable else None)
+    return next((one for one in usable if one.name == _DEFAULT_PORT_NAME), usable[0] if usable else None)
 
 
 def _endpoint(spec: Instance, address: str, port: Port, health: str) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from discovery.api.handlers import watch
 from discovery.api.http import read_budget
 from discovery.api.request.context import REVISION, Call
 from discovery.api.request.router import Endpoint, Route
-from discovery.api.watch.encoding import Style
+from discovery.api.watch.encoding import Format
 from discovery.errors import Unavailable
 from discovery.feed import edge_frames
 from discovery.registry import topics
@@ -25,19 +25,19 @@ async def get(call: Call) -> web.StreamResponse:
     if not call.store.history:
         raise Unavailable("the cluster is not founded yet")
     if since is None:
-        return await _state(call)
-    style = Style(sse=False, chunked=call.request.version >= HttpVersion11, feed=True)
-    return await watch.follow(call, topics.ANYTHING, style, since, {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE})
+        return await _send_state(call)
+    style = Format(sse=False, chunked=call.request.version >= HttpVersion11, feed=True)
+    return await watch.stream_changes(call, topics.ANYTHING, style, since, {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE})
 
 
-async def _state(call: Call) -> web.StreamResponse:
-    files = call.app.watching.files
+async def _send_state(call: Call) -> web.StreamResponse:
+    files = call.app.watches.files
     file = files.open(call.store)
     try:
-        headers = {**call.as_of(file.revision), REVISION: str(file.revision), ZONE: call.app.zone}
+        headers = {**call.read_headers(file.revision), REVISION: str(file.revision), ZONE: call.app.zone}
         response = call.app.stream(edge_frames.STATE_TYPE, headers)
         await response.prepare(call.request)
-        async for piece in file.pieces():
+        async for piece in file.chunks():
             await read_budget.checkpoint()
             await response.write(piece)
         await response.write_eof()
@@ -61,9 +61,9 @@ ROUTES: Final = (
                 get,
                 "follow",
                 QUERY,
-                answers={200: {edge_frames.STATE_TYPE: bytes, edge_frames.CONTENT_TYPE: bytes}},
-                right="read",
-                over="all",
+                responses={200: {edge_frames.STATE_TYPE: bytes, edge_frames.CONTENT_TYPE: bytes}},
+                permission="read",
+                scope="all",
             )
         },
     ),

@@ -8,7 +8,7 @@ from aiohttp import web
 
 from discovery import limits
 from discovery.api.request.context import BYTES, Call
-from discovery.api.request.pagination import cut, in_slices, page_of
+from discovery.api.request.pagination import take_page, in_slices, page_of
 from discovery.api.schema import codec, views
 from discovery.api.schema.responses import Deleted, Transacted
 from discovery.api.schema.types import (
@@ -26,7 +26,7 @@ from discovery.api.schema.types import (
 )
 from discovery.command import Compare, Delete, Get, Put, Txn, TxnOp
 from discovery.core import validation
-from discovery.core.acl import Right, What
+from discovery.core.acl import Permission, AccessTarget
 from discovery.errors import NotFound, TooLarge
 from discovery.model import lease_text
 
@@ -37,28 +37,28 @@ DELETE_QUERY: Final = frozenset({"prefix", "if_revision", "limit"})
 
 def key_of(call: Call, prefix: bool) -> str:
     """The key: the rest of the raw path, percent-decoded once."""
-    return checked_key("key", codec.percent_decode("key", call.parameters["key"]), prefix)
+    return validate_key("key", codec.percent_decode("key", call.parameters["key"]), prefix)
 
 
-def checked_key(field: str, key: str, prefix: bool) -> str:
+def validate_key(field: str, key: str, prefix: bool) -> str:
     """``key`` when it keeps the rules of keys."""
-    codec.refuse_all(codec.fault(field, one.rule, one.value) for one in validation.key(key, prefix=prefix))
+    codec.reject_all(codec.field_error(field, one.rule, one.value) for one in validation.key(key, prefix=prefix))
     return key
 
 
 def is_prefix(call: Call) -> bool:
     """Whether all keys that begin with the one given are meant."""
     value = call.option("prefix")
-    return value is not None and codec.switch("prefix", value)
+    return value is not None and codec.query_flag("prefix", value)
 
 
 async def put(call: Call) -> web.StreamResponse:
     """``PUT /api/v1/kv/{key}``: the body is the value."""
     key = key_of(call, prefix=False)
-    lease = call.holder()
-    await call.need_lease(lease)
+    lease = call.lease_option()
+    await call.require_lease(lease)
     result = await call.write(Put(key, call.body, lease, call.number("if_revision")))
-    return await call.written(result, 200, {"revision": result.revision})
+    return await call.write_response(result, 200, {"revision": result.revision})
 
 
 async def delete(call: Call) -> web.StreamResponse:
@@ -69,13 +69,13 @@ async def delete(call: Call) -> web.StreamResponse:
     prefix, limit = is_prefix(call), call.number("limit")
     if limit is not None and not (prefix and 1 <= limit <= limits.DELETIONS_PER_COMMAND_MAX):
         rule = f"must be 1..{limits.DELETIONS_PER_COMMAND_MAX}" if prefix else "is only for ?prefix=true"
-        codec.refuse("limit", rule, call.query["limit"])
+        codec.reject("limit", rule, call.query["limit"])
     key = key_of(call, prefix)
     result = await call.write(Delete(key, prefix, call.number("if_revision"), limit or 0))
     answer: Deleted = {"deleted": result.deleted, "revision": result.revision}
     if limit is not None:
         answer["more"] = bool(call.store.keys(key, None, 1))
-    return await call.written(result, 200, answer)
+    return await call.write_response(result, 200, answer)
 
 
 async def get(call: Call) -> web.StreamResponse:
@@ -84,12 +84,12 @@ async def get(call: Call) -> web.StreamResponse:
         return await _list(call)
     for name in ("limit", "after"):
         if name in call.query:
-            codec.refuse(name, "is only for ?prefix=true", call.query[name])
+            codec.reject(name, "is only for ?prefix=true", call.query[name])
     key = key_of(call, prefix=False)
     store = call.store
     record, index = store.key(key), store.index_of_key(key)
     if record is None:
-        return call.absent(NotFound(f"no key {codec.shown(key)}"), index)
+        return call.not_found(NotFound(f"no key {codec.excerpt(key)}"), index)
     about = {
         "X-Key-Revision": str(record.mod_revision),
         "X-Key-Create-Revision": str(record.create_revision),
@@ -97,7 +97,7 @@ async def get(call: Call) -> web.StreamResponse:
     }
     if record.lease:
         about["X-Key-Lease"] = lease_text(record.lease)
-    return call.read_bytes(record.value, index, store.revision, BYTES, about)
+    return call.bytes_response(record.value, index, store.revision, BYTES, about)
 
 
 async def _list(call: Call) -> web.StreamResponse:
@@ -106,9 +106,9 @@ async def _list(call: Call) -> web.StreamResponse:
     page = page_of(call)
     index, revision = store.index_of_prefix(prefix), store.revision
     found = store.keys(prefix, page.after, page.limit + 1)
-    items, following = await cut(found, page.limit, lambda item: item[0], lambda item: len(item[1].value))
+    items, following = await take_page(found, page.limit, lambda item: item[0], lambda item: len(item[1].value))
     shown = [views.key(name, record) async for name, record in in_slices(items)]
-    return call.read(views.page("items", shown, following, revision), index, revision)
+    return call.read_response(views.page("items", shown, following, revision), index, revision)
 
 
 # Transactions
@@ -117,8 +117,8 @@ _TARGETS: Final = ("revision", "create_revision", "version", "value_base64", "le
 _OPERATORS: Final = ("==", "!=", "<", ">")
 
 
-def _single(field: str, value: object) -> str:
-    return checked_key(field, codec.text(field, value), prefix=False)
+def _single_key(field: str, value: object) -> str:
+    return validate_key(field, codec.text(field, value), prefix=False)
 
 
 def _value(field: str, value: object) -> bytes:
@@ -128,7 +128,7 @@ def _value(field: str, value: object) -> bytes:
     return decoded
 
 
-KEY: Final = Kind(_single, TEXT.schema)
+KEY: Final = Kind(_single_key, TEXT.schema)
 VALUE: Final = Kind(_value, BASE64.schema)
 _PUT: Final = Body(
     {
@@ -152,17 +152,17 @@ async def transact(call: Call) -> web.StreamResponse:
     """``POST /api/v1/txn``: if all of ``compare`` hold do ``then``, else ``else``; one revision."""
     wanted = transaction(call.body)
     for one in (*wanted.compare, *wanted.then, *wanted.orelse):
-        right: Right = "read" if isinstance(one, Compare | Get) else "register"
-        call.need(right, What(key=one.key, prefix=not isinstance(one, Compare | Put) and one.prefix))
+        right: Permission = "read" if isinstance(one, Compare | Get) else "register"
+        call.require(right, AccessTarget(key=one.key, prefix=not isinstance(one, Compare | Put) and one.prefix))
     for lease in {one.lease for one in (*wanted.then, *wanted.orelse) if isinstance(one, Put)}:
-        await call.need_lease(lease)
+        await call.require_lease(lease)
     result = await call.transact(wanted)
     shown: Transacted = {
         "succeeded": result.succeeded,
         "results": [views.operation(one, result.revision) for one in result.results],
         "revision": result.revision,
     }
-    return await call.written(result, 200, shown)
+    return await call.write_response(result, 200, shown)
 
 
 def transaction(body: bytes) -> Txn:
@@ -174,7 +174,7 @@ def transaction(body: bytes) -> Txn:
     """
     fields = TXN.read(body)
     if not any(fields.values()):
-        codec.refuse("body", "must hold at least one of compare, then and else")
+        codec.reject("body", "must hold at least one of compare, then and else")
     return Txn(fields.get("compare", ()), fields.get("then", ()), fields.get("else", ()))
 
 
@@ -198,19 +198,19 @@ def _put(field: str, value: object) -> TxnOp:
     return Put(fields["key"], fields["value_base64"], fields.get("lease") or 0)
 
 
-def _ranged(field: str, value: object) -> tuple[str, bool]:
+def _key_range(field: str, value: object) -> tuple[str, bool]:
     fields = _RANGE.read_value(field, value)
     prefix: bool = fields.get("prefix", False)
-    return checked_key(f"{field}.key", fields["key"], prefix), prefix
+    return validate_key(f"{field}.key", fields["key"], prefix), prefix
 
 
 _OPERATIONS: Final = Body(
     {
         "put": Field(Kind(_put, _PUT.schema)),
-        "delete": Field(Kind(lambda field, value: Delete(*_ranged(field, value)), _RANGE.schema)),
-        "get": Field(Kind(lambda field, value: Get(*_ranged(field, value)), _RANGE.schema)),
+        "delete": Field(Kind(lambda field, value: Delete(*_key_range(field, value)), _RANGE.schema)),
+        "get": Field(Kind(lambda field, value: Get(*_key_range(field, value)), _RANGE.schema)),
     },
-    more={"minProperties": 1, "maxProperties": 1},
+    extra_schema={"minProperties": 1, "maxProperties": 1},
 )
 
 
@@ -218,7 +218,7 @@ def _operation(field: str, value: object) -> TxnOp:
     """``{"put": {…}} | {"delete": {…}} | {"get": {…}}``."""
     operations = list(_OPERATIONS.read_value(field, value).values())
     if len(operations) != 1:
-        codec.refuse(field, "must be one of put, delete, get", value)
+        codec.reject(field, "must be one of put, delete, get", value)
     return cast(TxnOp, operations[0])
 
 

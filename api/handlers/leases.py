@@ -13,11 +13,11 @@ from discovery.api.schema import codec, requests, views
 from discovery.api.schema.responses import Granted, LeaseState, Remaining
 from discovery.api.schema.types import LEASE_TTL, Body, Field
 from discovery.command import Grant, Revoke
-from discovery.core.acl import What
+from discovery.core.acl import AccessTarget
 from discovery.errors import NotFound
 from discovery.model import InstanceRecord, lease_text
 
-OF: Final = frozenset({"instances"})
+REMAINING_QUERY: Final = frozenset({"instances"})
 GRANT: Final = Body({"ttl": Field(LEASE_TTL, required=True)})
 
 
@@ -30,15 +30,15 @@ async def grant(call: Call) -> web.StreamResponse:
     result = await call.write(Grant(new_lease_id(), GRANT.read(call.body)["ttl"]))
     assert result.lease is not None
     shown: Granted = {"id": lease_text(result.lease.id), "ttl": codec.seconds(result.lease.ttl_ms)}
-    return await call.written(result, 201, shown)
+    return await call.write_response(result, 201, shown)
 
 
 async def renew(call: Call) -> web.StreamResponse:
     """``PUT /api/v1/leases/{id}``."""
     id = _id(call)
-    await call.need_lease(id)
+    await call.require_lease(id)
     lease = await call.registry.renew_lease(id)
-    return call.renewed(views.lease(lease.id, lease.ttl_ms, lease.ttl_ms))
+    return call.heartbeat_response(views.lease(lease.id, lease.ttl_ms, lease.ttl_ms))
 
 
 async def get(call: Call) -> web.StreamResponse:
@@ -47,22 +47,22 @@ async def get(call: Call) -> web.StreamResponse:
     store = call.store
     lease, revision = store.lease(id), store.revision
     if lease is None:
-        return call.absent(NotFound(f"no lease {lease_text(id)}"), revision)
+        return call.not_found(NotFound(f"no lease {lease_text(id)}"), revision)
     remaining = codec.seconds((await call.registry.remaining([id])).get(id))
     shown: LeaseState = {
         "id": lease_text(id),
         "ttl": codec.seconds(lease.ttl_ms),
         "remaining": remaining,
-        "instances": [one for one in lease.instances if call.sees(one[0], one[1])],
-        "keys": [key for key in lease.keys if call.access.may("read", What(key=key))],
+        "instances": [one for one in lease.instances if call.can_read(one[0], one[1])],
+        "keys": [key for key in lease.keys if call.access.allows("read", AccessTarget(key=key))],
     }
-    return call.read(shown, revision, revision)
+    return call.read_response(shown, revision, revision)
 
 
-async def of(call: Call) -> web.StreamResponse:
+async def list_remaining(call: Call) -> web.StreamResponse:
     """``GET …/namespaces/{ns}/leases``: what remains of the leases of the instances that are named."""
     namespace = requests.label("namespace", call.parameters["namespace"])
-    store, records = call.store, list(_named(call, namespace))
+    store, records = call.store, list(_requested_instances(call, namespace))
     held = {record.lease: store.brief_lease(record.lease) for record in records if record.lease}
     remaining = await call.registry.remaining(tuple(held)) if held else {}
     shown: Remaining = {
@@ -77,26 +77,26 @@ async def of(call: Call) -> web.StreamResponse:
         ],
         "revision": store.revision,
     }
-    return call.read(shown, store.revision, store.revision)
+    return call.read_response(shown, store.revision, store.revision)
 
 
-def _named(call: Call, namespace: str) -> Iterator[InstanceRecord]:
+def _requested_instances(call: Call, namespace: str) -> Iterator[InstanceRecord]:
     """The instances of ``?instances=web/web-0,web/web-1`` that are there."""
     given = call.option("instances") or ""
     names = given.split(",")
     if len(names) > limits.LEASES_ASKED_MAX:
-        codec.refuse("instances", f"must name at most {limits.LEASES_ASKED_MAX}", len(names))
+        codec.reject("instances", f"must name at most {limits.LEASES_ASKED_MAX}", len(names))
     for name in names:
         service, slash, id = name.partition("/")
         if not slash:
-            codec.refuse("instances", "must be SERVICE/ID, or several with commas between them", name)
+            codec.reject("instances", "must be SERVICE/ID, or several with commas between them", name)
         record = call.store.instance(*requests.names(namespace, service, id))
-        if record is not None and call.sees(record.spec.namespace, record.spec.service):
+        if record is not None and call.can_read(record.spec.namespace, record.spec.service):
             yield record
 
 
 async def revoke(call: Call) -> web.StreamResponse:
     """``DELETE /api/v1/leases/{id}``: with all that hangs on it."""
     id = _id(call)
-    await call.need_lease(id)
-    return await call.written(await call.write(Revoke(id)), 204)
+    await call.require_lease(id)
+    return await call.write_response(await call.write(Revoke(id)), 204)

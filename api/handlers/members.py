@@ -23,14 +23,14 @@ async def add(call: Call) -> web.StreamResponse:
     """``POST /api/v1/cluster/members``: a node more, as a learner first; again: nothing changes."""
     fields = ADD.read(call.body)
     await call.registry.consensus().admin.add(fields["id"], fields["raft"], fields.get("http", ""))
-    return await _shown(call)
+    return await _cluster_response(call)
 
 
 async def update(call: Call) -> web.StreamResponse:
     """``PUT /api/v1/cluster/members/{id}``: change a member's addresses."""
     node, fields = requests.label("id", call.parameters["id"]), UPDATE.read(call.body)
     await call.registry.consensus().admin.update(node, fields["raft"], fields.get("http", ""))
-    return await _shown(call)
+    return await _cluster_response(call)
 
 
 async def remove(call: Call) -> web.StreamResponse:
@@ -39,13 +39,13 @@ async def remove(call: Call) -> web.StreamResponse:
     return call.app.respond(204, None, JSON, _VISIBLE)
 
 
-async def lead(call: Call) -> web.StreamResponse:
+async def transfer_leadership(call: Call) -> web.StreamResponse:
     """``POST /api/v1/cluster/leader``: hand leadership to a voter."""
-    await call.registry.consensus().admin.lead(LEAD.read(call.body)["to"])
-    return await _shown(call)
+    await call.registry.consensus().admin.transfer_leadership(TRANSFER.read(call.body)["to"])
+    return await _cluster_response(call)
 
 
-async def _shown(call: Call) -> web.StreamResponse:
+async def _cluster_response(call: Call) -> web.StreamResponse:
     """The cluster, with what was just done, if this node can know it in time."""
     with contextlib.suppress(NotApplied):
         await call.registry.barrier()
@@ -57,7 +57,7 @@ async def _shown(call: Call) -> web.StreamResponse:
 def _raft(field: str, value: object) -> str:
     raft = codec.text(field, value)
     if not _can_be_dialed(raft):
-        codec.refuse(field, f"{PEER_RULE} that the other members can dial", raft)
+        codec.reject(field, f"{PEER_RULE} that the other members can dial", raft)
     return raft
 
 
@@ -69,11 +69,11 @@ def _http(field: str, value: object) -> str:
     try:
         url = urlsplit(http)
     except ValueError:
-        codec.refuse(field, _URL_RULE, http)
+        codec.reject(field, _URL_RULE, http)
     place = url.netloc if split_address(url.netloc) else f"{url.netloc}:80"
     plain = url.scheme in ("http", "https") and not (url.path.rstrip("/") or url.query or url.fragment)
     if not plain or not _can_be_dialed(place):
-        codec.refuse(field, _URL_RULE, http)
+        codec.reject(field, _URL_RULE, http)
     return http
 
 
@@ -90,4 +90,4 @@ _ADDRESSES: Final = {
 }
 ADD: Final = Body({"id": Field(requests.LABEL, "stable, not its address", required=True), **_ADDRESSES})
 UPDATE: Final = Body(_ADDRESSES)
-LEAD: Final = Body({"to": Field(requests.LABEL, "id of a voter", required=True)})
+TRANSFER: Final = Body({"to": Field(requests.LABEL, "id of a voter", required=True)})

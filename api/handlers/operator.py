@@ -19,7 +19,7 @@ from discovery.api.request.pagination import SLICE
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, requests, views
 from discovery.api.schema.responses import Cluster, Health, Member, Quota, Role
-from discovery.core.acl import EVERYTHING, What
+from discovery.core.acl import EVERYTHING, AccessTarget
 from discovery.errors import FieldError, Unavailable
 from discovery.model import Event
 from discovery.raft.protocol.types import MemberStatus
@@ -43,18 +43,18 @@ async def events(call: Call) -> web.StreamResponse:
     limit = codec.decimal("limit", call.option("limit") or str(limits.EVENTS_MAX), 1, limits.EVENTS_MAX)
     store = call.store
     if since is not None and since > store.revision:
-        await blocking.reach(call, since, limits.AHEAD_S_MAX)
+        await blocking.wait_for_revision(call, since, limits.AHEAD_S_MAX)
         store = call.store
     index, revision = index_of(store, topics.events(call)), store.revision
-    happened = await _last(call, store.events(since, namespace, service), limit)
-    return call.read({"events": happened}, index, revision)
+    happened = await _last_events(call, store.events(since, namespace, service), limit)
+    return call.read_response({"events": happened}, index, revision)
 
 
-async def _last(call: Call, found: Sequence[Event], limit: int) -> list[views.EventView]:
+async def _last_events(call: Call, found: Sequence[Event], limit: int) -> list[views.EventView]:
     """The last events that may be seen, made in slices, between which the loop turns."""
     shown: list[views.EventView] = []
     for number, event in enumerate(reversed(found), 1):
-        if call.sees(event.namespace, event.service):
+        if call.can_read(event.namespace, event.service):
             shown.append(views.event(event))
             if len(shown) == limit:
                 break
@@ -83,7 +83,7 @@ async def cluster(call: Call) -> web.StreamResponse:
         ],
         "members": [_member(member) for member in status.members],
     }
-    return call.read(shown, store.revision, store.revision)
+    return call.read_response(shown, store.revision, store.revision)
 
 
 def _member(member: MemberStatus) -> Member:
@@ -104,7 +104,7 @@ def _member(member: MemberStatus) -> Member:
 
 async def quotas(call: Call) -> web.Response:
     """``GET /api/v1/quotas``: usage and limit of each resource."""
-    is_operator = call.access.may("operate")
+    is_operator = call.access.allows("operate")
     rows: list[Quota] = [
         {
             "resource": usage.resource,
@@ -128,7 +128,7 @@ async def readyz(call: Call) -> web.Response:
     """``GET /readyz``: 200, or 503 that names what is missing; ``?for=dns|reads|writes`` narrows it."""
     wanted = dict(part.partition("=")[::2] for part in call.raw_query.split("&")).get("for")
     if wanted is not None and wanted not in READY_FOR:
-        codec.refuse("for", f"must be one of {', '.join(READY_FOR)}", wanted)
+        codec.reject("for", f"must be one of {', '.join(READY_FOR)}", wanted)
     missing = [one for one in call.registry.readiness() if wanted is None or wanted in one.areas]
     if missing:
         faults = tuple(FieldError(one.name, one.detail) for one in missing)
@@ -149,46 +149,46 @@ def _client(call: Call) -> str:
     except ValueError:
         if given is None:
             return ""  # not by IP
-    codec.refuse("client", "must be an IPv4 or IPv6 address", given)
+    codec.reject("client", "must be an IPv4 or IPv6 address", given)
 
 
-def _about(call: Call, name: str) -> What:
+def _resource_of(call: Call, name: str) -> AccessTarget:
     """What a domain name tells of: a service or a namespace; of any other one cannot say."""
-    text, suffix = codec.lowered(name).removesuffix("."), f".svc.{call.app.zone.lower()}"
+    text, suffix = codec.ascii_lower(name).removesuffix("."), f".svc.{call.app.zone.lower()}"
     if not text.endswith(suffix) or "\\" in text or not text.isascii():
         return EVERYTHING
     *_, service, namespace = ["", *text.removesuffix(suffix).split(".")]
-    return What(namespace, None if service.startswith("_") else service or None)
+    return AccessTarget(namespace, None if service.startswith("_") else service or None)
 
 
 async def resolve(call: Call) -> web.StreamResponse:
     """``GET /api/v1/resolve``: what the DNS answer code says to ``?client=``, else to the requester."""
     name, kind = call.option("name"), call.option("type") or "A"
     if not name:
-        codec.refuse("name", "is required", name)
+        codec.reject("name", "is required", name)
     if len(name) > _NAME_CHARS_MAX:
-        codec.refuse("name", f"must be at most {_NAME_CHARS_MAX} characters", name)
+        codec.reject("name", f"must be at most {_NAME_CHARS_MAX} characters", name)
     if not _TYPE.fullmatch(kind):
-        codec.refuse("type", "must be the name of a record type, as A or SRV", kind)
-    call.need("read", _about(call, name))
+        codec.reject("type", "must be the name of a record type, as A or SRV", kind)
+    call.require("read", _resource_of(call, name))
     store = call.store
     revision, index = store.revision, store.index_of_catalog()
     found = call.app.resolver.query(name, kind.upper(), _client(call))
     for owner in {record["name"] for record in found["answers"]}:  # an alias leads to other services
-        call.need("read", _about(call, owner))
-    return call.read(found, index, revision)
+        call.require("read", _resource_of(call, owner))
+    return call.read_response(found, index, revision)
 
 
 HEALTH: Final = (
-    Route("healthz", "/healthz", {"GET": Endpoint(healthz, "plain", answers={200: Health}, right="open")}),
+    Route("healthz", "/healthz", {"GET": Endpoint(healthz, "plain", responses={200: Health}, permission="open")}),
     Route(
         "readyz",
         "/readyz",
-        {"GET": Endpoint(readyz, "plain", frozenset({"for"}), answers={200: Health}, right="open")},
+        {"GET": Endpoint(readyz, "plain", frozenset({"for"}), responses={200: Health}, permission="open")},
     ),
     Route(
         "metrics",
         "/metrics",
-        {"GET": Endpoint(metrics, "plain", answers={200: bytes}, media="text/plain", right="read", over="each")},
+        {"GET": Endpoint(metrics, "plain", responses={200: bytes}, media="text/plain", permission="read", scope="each")},
     ),
 )

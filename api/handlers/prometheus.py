@@ -25,7 +25,7 @@ from discovery.store import Store
 
 QUERY: Final = frozenset({"namespace", "service", "port"}) | instances.LIST_QUERY
 PREFIX: Final = "__meta_discovery_"
-_NO_LABEL: Final = re.compile(r"[^a-zA-Z0-9_]")
+_INVALID_LABEL_CHAR: Final = re.compile(r"[^a-zA-Z0-9_]")
 
 
 async def targets(call: Call) -> web.StreamResponse:
@@ -37,9 +37,9 @@ async def targets(call: Call) -> web.StreamResponse:
     if not store.history:
         raise Unavailable("this node knows no cluster yet: keep the targets you have, and ask again")
     revision, index = store.revision, index_of(store, topics.events(call))
-    chosen = instances.chosen(call, _records(call, store, namespace, service))
+    chosen = instances.apply_filters(call, _records(call, store, namespace, service))
     groups = [codec.encode(group) async for record in in_slices(chosen) for group in _groups(record, port)]
-    return call.read_bytes(b"[" + b",".join(groups) + b"]", index, revision, JSON, {})
+    return call.bytes_response(b"[" + b",".join(groups) + b"]", index, revision, JSON, {})
 
 
 def _records(call: Call, store: Store, namespace: str | None, service: str | None) -> Iterator[InstanceRecord | None]:
@@ -51,7 +51,7 @@ def _records(call: Call, store: Store, namespace: str | None, service: str | Non
     for one in store.namespaces() if namespace is None else [namespace]:
         for name in store.services(one) if service is None else [service]:
             yield None
-            if call.sees(one, name):
+            if call.can_read(one, name):
                 yield from map(store.instances(one, name).get, store.instance_ids(one, name))
 
 
@@ -88,4 +88,4 @@ def _labels(record: InstanceRecord, port: Port) -> dict[str, str]:
 
 def _meta(pairs: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
     for key, value in pairs:
-        yield f"{PREFIX}meta_{_NO_LABEL.sub('_', key)}", value
+        yield f"{PREFIX}meta_{_INVALID_LABEL_CHAR.sub('_', key)}", value

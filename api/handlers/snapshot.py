@@ -19,7 +19,7 @@ from aiohttp import hdrs, web
 
 import discovery
 from discovery import limits
-from discovery.api.http.body import arriving, ask_for_body
+from discovery.api.http.body import translate_read_errors, send_continue
 from discovery.api.http.problem import RequestTimeout
 from discovery.api.request.context import BYTES, REVISION, Call, new_lease_id
 from discovery.api.schema import codec
@@ -29,14 +29,14 @@ from discovery.store.snapshot import backup
 
 log: Final = logging.getLogger(__name__)
 
-GIVE_UP_S: Final = 2.0
+ABORT_TIMEOUT_S: Final = 2.0
 
 
 async def get(call: Call) -> web.StreamResponse:
     """``GET /api/v1/snapshot``: the state of this node as it is now."""
     store = call.store
     headers = {
-        **call.as_of(store.revision),
+        **call.read_headers(store.revision),
         REVISION: str(store.revision),
         hdrs.CONTENT_DISPOSITION: f'attachment; filename="discovery-{store.revision}.snapshot"',
     }
@@ -100,10 +100,10 @@ class _Restore:
         self._key = call.idempotency_key()
         self._id = new_lease_id()
         force = call.option("force")
-        self._force = force is not None and codec.switch("force", force)
+        self._force = force is not None and codec.query_flag("force", force)
         self._splitter = backup.Splitter()
-        self._request = hashlib.blake2b(b"PUT\0", digest_size=16)
-        self._request.update(call.request.raw_path.encode("utf-8", "surrogateescape") + b"\0")
+        self._request_digest = hashlib.blake2b(b"PUT\0", digest_size=16)
+        self._request_digest.update(call.request.raw_path.encode("utf-8", "surrogateescape") + b"\0")
         self._staging = True
         self._parts = 0
 
@@ -114,25 +114,25 @@ class _Restore:
         if refusal is not None and self._key is None:
             raise Conflict(refusal.detail)
         self._staging = refusal is None
-        head = await self._staged()
+        head = await self._stage_body()
         result = await self._switch(head)
         shown = {
             "revision": result.revision,
             "history": self._call.store.history,
             "from": {"revision": head.revision, "history": head.history, "zone": head.zone, "counts": head.counts},
         }
-        return await self._call.written(result, 200, shown)
+        return await self._call.write_response(result, 200, shown)
 
-    async def _staged(self) -> backup.Header:
+    async def _stage_body(self) -> backup.Header:
         try:
             async for data in _body(self._call):
-                self._request.update(data)
+                self._request_digest.update(data)
                 for part in self._splitter.push(data):
                     await self._stage(part)
             await self._stage(self._splitter.finish())
             return self._splitter.header
         except BaseException as error:
-            await self._give_up()
+            await self._abort()
             if isinstance(error, CorruptData):
                 raise InvalidInput(error.detail) from error
             if isinstance(error, OutcomeUnknown):
@@ -147,16 +147,16 @@ class _Restore:
     async def _switch(self, head: backup.Header) -> Written:
         serial = backup.restored_serial(head.serial, time.time_ns() // 1_000_000)
         command = Switch(self._id, self._parts, secrets.token_hex(8), head.revision, serial, self._force)
-        idempotency = None if self._key is None else Idempotency(self._key, self._request.digest())
+        idempotency = None if self._key is None else Idempotency(self._key, self._request_digest.digest())
         try:
             result = await self._write(command, idempotency)
         except OutcomeUnknown:
             raise
         except RegistryError:
-            await self._give_up()
+            await self._abort()
             raise
         if self._call.store.history != command.history:  # a repeated request got the stored result
-            await self._give_up()
+            await self._abort()
         return result
 
     async def _write(self, command: Command, idempotency: Idempotency | None = None) -> Written:
@@ -169,20 +169,20 @@ class _Restore:
         assert isinstance(result, Written)
         return result
 
-    async def _give_up(self) -> None:
+    async def _abort(self) -> None:
         """Drop what was staged; where that fails it goes by its age, or when the next restore begins."""
         if not (self._staging and self._parts):
             return
         with contextlib.suppress(RegistryError, TimeoutError):
-            async with asyncio.timeout(GIVE_UP_S):
+            async with asyncio.timeout(ABORT_TIMEOUT_S):
                 await self._write(Unstage(self._id))
 
 
 async def _body(call: Call) -> AsyncIterator[bytes]:
     """The body as it comes, each piece within its time."""
     content = call.request.content
-    with arriving("the next piece of a body"):
-        await ask_for_body(call.request)
+    with translate_read_errors("the next piece of a body"):
+        await send_continue(call.request)
         while True:
             async with asyncio.timeout(limits.HTTP_BODY_S_MAX):
                 data = await content.readany()

@@ -58,7 +58,7 @@ def services(call: Call) -> Topic:
     """A page of the services of a namespace."""
     page_of(call)
     namespace = requests.label("namespace", call.parameters["namespace"])
-    return topics.namespace(namespace) if call.access.within("read", namespace) else topics.NOTHING
+    return topics.namespace(namespace) if call.access.allows_any_in("read", namespace) else topics.NOTHING
 
 
 def service(call: Call) -> Topic:
@@ -93,6 +93,6 @@ def events(call: Call) -> Topic:
         return topics.CATALOG
     named = requests.label("namespace", namespace)
     if service is None:
-        return topics.namespace(named) if call.access.within("read", named) else topics.NOTHING
+        return topics.namespace(named) if call.access.allows_any_in("read", named) else topics.NOTHING
     label = requests.label("service", service)
-    return topics.service(named, label) if call.sees(named, label) else topics.NOTHING
+    return topics.service(named, label) if call.can_read(named, label) else topics.NOTHING

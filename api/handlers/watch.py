@@ -13,7 +13,7 @@ from discovery.api.http.server import Connection
 from discovery.api.request import blocking
 from discovery.api.request.context import REVISION, Call
 from discovery.api.schema import codec, requests
-from discovery.api.watch.encoding import Style
+from discovery.api.watch.encoding import Format
 from discovery.api.watch.watcher import Watcher
 from discovery.errors import Compacted, Unavailable
 from discovery.registry import topics
@@ -28,30 +28,30 @@ _RESUME: Final = "Last-Event-ID"
 async def get(call: Call) -> web.StreamResponse:
     """Send the present state, or what came after ``since``, and then every change, until the client goes."""
     request = call.request
-    style = Style(EVENTS in request.headers.get(hdrs.ACCEPT, ""), request.version >= HttpVersion11)
+    style = Format(EVENTS in request.headers.get(hdrs.ACCEPT, ""), request.version >= HttpVersion11)
     headers = {
         hdrs.CONTENT_TYPE: EVENTS if style.sse else LINES,
         "X-Accel-Buffering": "no",  # nginx would hold back lines until there are many
     }
-    return await follow(call, _topic(call), style, _since(call), headers)
+    return await stream_changes(call, _topic(call), style, _since(call), headers)
 
 
-async def follow(
-    call: Call, topic: Topic, style: Style, since: int | None, headers: Mapping[str, str]
+async def stream_changes(
+    call: Call, topic: Topic, style: Format, since: int | None, headers: Mapping[str, str]
 ) -> web.StreamResponse:
     """Send what belongs to the topic until the client goes. Raises as it is not begun."""
     request = call.request
     connection = request.protocol
     assert isinstance(connection, Connection)
-    _judge_history(call)  # before a wait for a revision that never comes
+    _check_history(call)  # before a wait for a revision that never comes
     if since is not None and since > call.store.revision:
-        await blocking.reach(call, since, limits.AHEAD_S_MAX)
-    blocking.judge(call, connection)
-    _judge(call, since)
+        await blocking.wait_for_revision(call, since, limits.AHEAD_S_MAX)
+    blocking.check_open(call, connection)
+    _check_resumable(call, since)
     with (
-        call.app.followers.counted(connection.peer),
-        call.app.watching.watcher(topic, style, connection, since, call.store.history) as watcher,
-        call.app.watching_by(call, lambda: watcher.cut("token", "the token has expired, or was revoked")),
+        call.app.long_polls.track(connection.peer),
+        call.app.watches.watcher(topic, style, connection, since, call.store.history) as watcher,
+        call.app.on_token_invalid(call, lambda: watcher.terminate("token", "the token has expired, or was revoked")),
     ):
         response = call.app.stream(headers[hdrs.CONTENT_TYPE], {**_headers(call, topic), **headers})
         response.force_close()
@@ -75,7 +75,7 @@ async def _run(watcher: Watcher, connection: Connection) -> None:
 def _headers(call: Call, topic: Topic) -> dict[str, str]:
     store = call.store
     return {
-        **call.as_of(index_of(store, topic)),
+        **call.read_headers(index_of(store, topic)),
         REVISION: str(store.revision),
         hdrs.CACHE_CONTROL: "no-store",
     }
@@ -87,11 +87,11 @@ def _topic(call: Call) -> Topic:
     if prefix is not None:
         for name, value in (("namespace", namespace), ("service", service)):
             if value is not None:
-                codec.refuse(name, "must not stand beside key_prefix: a watch is of services or of keys", value)
-        return topics.prefix(kv.checked_key("key_prefix", prefix, prefix=True))
+                codec.reject(name, "must not stand beside key_prefix: a watch is of services or of keys", value)
+        return topics.prefix(kv.validate_key("key_prefix", prefix, prefix=True))
     if namespace is None:
         if service is not None:
-            codec.refuse("service", "must not stand without namespace", service)
+            codec.reject("service", "must not stand without namespace", service)
         return topics.CATALOG
     if service is None:
         return topics.namespace(requests.label("namespace", namespace))
@@ -105,19 +105,19 @@ def _since(call: Call) -> int | None:
     return since if resumed is None else codec.decimal(_RESUME, resumed)
 
 
-def _judge(call: Call, since: int | None) -> None:
+def _check_resumable(call: Call, since: int | None) -> None:
     """Refuse what cannot be gone on from. Raises Compacted, Unavailable."""
     store = call.store
     if not store.history:
         raise Unavailable("the cluster is not founded yet")
-    _judge_history(call)
+    _check_history(call)
     if since is not None and since < store.floor:
         raise Compacted(
             f"revision {since} was compacted, the log begins after {store.floor}: watch without since to begin anew"
         )
 
 
-def _judge_history(call: Call) -> None:
+def _check_history(call: Call) -> None:
     known, history = call.option("history"), call.store.history
     if known is not None and history and known != history:
-        raise Compacted(f"history {codec.shown(known)} has ended, {history} goes on: read the state anew")
+        raise Compacted(f"history {codec.excerpt(known)} has ended, {history} goes on: read the state anew")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from socket import socket
 from typing import Final
 
-ACCEPTED_A_TURN: Final = 8
+ACCEPTS_PER_ITERATION: Final = 8
 
 
 def listeners(bound: socket) -> list[socket]:
@@ -14,4 +14,4 @@ def listeners(bound: socket) -> list[socket]:
     libuv, below uvloop, accepts no more since its version 1.45. A turn of a busy node serves many requests, and when
     another node has died its clients come here all at once: the last of them would wait for as many turns as they are.
     """
-    return [bound, *(bound.dup() for _ in range(ACCEPTED_A_TURN - 1))]
+    return [bound, *(bound.dup() for _ in range(ACCEPTS_PER_ITERATION - 1))]

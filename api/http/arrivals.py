@@ -42,10 +42,10 @@ class Arrivals:
     def _parse(self, parser: Parser, data: bytes) -> None:
         self._count += 1
         if self._count == limits.READ_ARRIVALS_MAX:
-            asyncio.get_running_loop().call_soon(self._next_turn)
+            asyncio.get_running_loop().call_soon(self._next_iteration)
         parser(data)
 
-    def _next_turn(self) -> None:
+    def _next_iteration(self) -> None:
         self._count = 0
         for parser in list(itertools.islice(self.held, limits.READ_ARRIVALS_MAX)):
             self._parse(parser, self.held.pop(parser))

@@ -18,19 +18,19 @@ from discovery.api.http.server import Connection
 from discovery.errors import Overloaded, TooLarge
 
 
-class Body:
+class Upload:
     """One that is under way, of a client; ``crowded`` once it has to make room."""
 
-    __slots__ = ("client", "crowded", "deadline", "size")
+    __slots__ = ("client", "evicted", "deadline", "size")
 
     def __init__(self, client: str, deadline: asyncio.Timeout) -> None:
         self.client: Final = client
         self.deadline: Final = deadline
         self.size = 0
-        self.crowded = False
+        self.evicted = False
 
 
-class Bodies:
+class Uploads:
     """All that are under way. They have one budget; beyond it who holds most of it loses his largest.
 
     So nobody who leaves bodies unfinished keeps others from sending theirs.
@@ -38,49 +38,49 @@ class Bodies:
 
     def __init__(self) -> None:
         self.bytes = 0
-        self._under_way: Final[dict[Body, None]] = {}  # oldest first
+        self._active: Final[dict[Upload, None]] = {}  # oldest first
 
-    def begin(self, client: str, deadline: asyncio.Timeout) -> Body:
+    def begin(self, client: str, deadline: asyncio.Timeout) -> Upload:
         """One more is under way, until :meth:`end`."""
-        body = Body(client, deadline)
-        self._under_way[body] = None
+        body = Upload(client, deadline)
+        self._active[body] = None
         return body
 
-    def end(self, body: Body) -> None:
+    def end(self, body: Upload) -> None:
         """It is whole, or given up; once is enough."""
-        if body in self._under_way:
-            del self._under_way[body]
+        if body in self._active:
+            del self._active[body]
             self.bytes -= body.size
 
-    def grow(self, body: Body, size: int) -> None:
+    def grow(self, body: Upload, size: int) -> None:
         """More of it has come. Raises Overloaded: it has to make room."""
-        if not body.crowded:
+        if not body.evicted:
             body.size += size
             self.bytes += size
         while self.bytes > limits.HTTP_BODIES_BYTES_MAX:
-            self._push_out(self._largest())
-        if body.crowded:
-            raise Overloaded(_CROWDED)
+            self._evict(self._largest())
+        if body.evicted:
+            raise Overloaded(_TOO_MANY_UPLOADS)
 
-    def _largest(self) -> Body:
+    def _largest(self) -> Upload:
         """Of the client that holds most; the oldest of several."""
         held: Counter[str] = Counter()
-        for body in self._under_way:
+        for body in self._active:
             held[body.client] += body.size
         [(greediest, _)] = held.most_common(1)
-        return max((body for body in self._under_way if body.client == greediest), key=lambda body: body.size)
+        return max((body for body in self._active if body.client == greediest), key=lambda body: body.size)
 
-    def _push_out(self, body: Body) -> None:
+    def _evict(self, body: Upload) -> None:
         self.end(body)
-        body.crowded = True
+        body.evicted = True
         if not body.deadline.expired():
             body.deadline.reschedule(asyncio.get_running_loop().time())
 
 
-_CROWDED: Final = "too many large requests are under way"
+_TOO_MANY_UPLOADS: Final = "too many large requests are under way"
 
 
-async def read_body(bodies: Bodies, request: web.BaseRequest, most: int) -> bytes:
+async def read_body(bodies: Uploads, request: web.BaseRequest, max_bytes: int) -> bytes:
     """The whole body, at most ``most`` bytes.
 
     Raises:
@@ -91,13 +91,13 @@ async def read_body(bodies: Bodies, request: web.BaseRequest, most: int) -> byte
     if content is EMPTY_PAYLOAD:
         return b""
     declared = request.headers.get(hdrs.CONTENT_LENGTH)
-    if declared is not None and int(declared) > most:
-        raise _too_large(most)
+    if declared is not None and int(declared) > max_bytes:
+        raise _too_large(max_bytes)
     if not content.is_eof():
-        return await _stream(bodies, request, most)
+        return await _stream(bodies, request, max_bytes)
     body = content.read_nowait()
-    if len(body) > most:
-        raise _too_large(most)
+    if len(body) > max_bytes:
+        raise _too_large(max_bytes)
     return body
 
 
@@ -105,16 +105,16 @@ def _too_large(most: int) -> TooLarge:
     return TooLarge(f"the body must be at most {most} bytes here")
 
 
-async def _stream(bodies: Bodies, request: web.BaseRequest, most: int) -> bytes:
+async def _stream(bodies: Uploads, request: web.BaseRequest, most: int) -> bytes:
     """The body of a slow or large request, against a deadline; all such bodies together have one budget."""
     connection = request.protocol
     assert isinstance(connection, Connection)
-    with arriving("a body"):
-        await ask_for_body(request)
-        return await _in_time(bodies, connection, request.content, most)
+    with translate_read_errors("a body"):
+        await send_continue(request)
+        return await _read_with_deadline(bodies, connection, request.content, most)
 
 
-async def _in_time(bodies: Bodies, connection: Connection, content: StreamReader, most: int) -> bytes:
+async def _read_with_deadline(bodies: Uploads, connection: Connection, content: StreamReader, most: int) -> bytes:
     chunks: list[bytes] = []
     deadline = asyncio.timeout(None)
     body = bodies.begin(connection.peer, deadline)
@@ -127,8 +127,8 @@ async def _in_time(bodies: Bodies, connection: Connection, content: StreamReader
                     raise _too_large(most)
                 chunks.append(chunk)
     except TimeoutError:
-        if body.crowded:
-            raise Overloaded(_CROWDED) from None
+        if body.evicted:
+            raise Overloaded(_TOO_MANY_UPLOADS) from None
         raise
     finally:
         connection.server.receiving.pop(connection, None)
@@ -137,7 +137,7 @@ async def _in_time(bodies: Bodies, connection: Connection, content: StreamReader
 
 
 @contextlib.contextmanager
-def arriving(what: str) -> Iterator[None]:
+def translate_read_errors(what: str) -> Iterator[None]:
     """Say in our words what may go wrong while ``what`` arrives. Raises RequestTimeout, BadRequest."""
     try:
         yield
@@ -149,7 +149,7 @@ def arriving(what: str) -> Iterator[None]:
         raise BadRequest(f"the body is not what its headers promise: {error}") from None
 
 
-async def ask_for_body(request: web.BaseRequest) -> None:
+async def send_continue(request: web.BaseRequest) -> None:
     """Ask for the body when the client waits to be asked (RFC 9110 section 10.1.1); large uploads by curl do."""
     expect = request.headers.get(hdrs.EXPECT)
     if expect is None or request.version < HttpVersion11:

@@ -19,31 +19,31 @@ LEVEL: Final = 1  # of zlib: nine tenths of what level 6 saves, in a third of th
 GZIP: Final = 31  # window bits of zlib that stand for the gzip format
 
 
-class Zipper:
+class Compressor:
     """One thread that compresses."""
 
     def __init__(self) -> None:
         self._thread: Final = ThreadPoolExecutor(1, "gzip")
-        self._waiting = 0
+        self._pending = 0
 
-    async def zip(self, request: web.BaseRequest, response: web.Response) -> None:
+    async def compress(self, request: web.BaseRequest, response: web.Response) -> None:
         """Compress the body of the response if it is worth it and the client takes it."""
         body = response.body
         if not isinstance(body, bytes) or len(body) < limits.GZIP_BYTES_MIN:
             return
         response.headers[hdrs.VARY] = hdrs.ACCEPT_ENCODING
-        if request.method == "HEAD" or self._waiting >= limits.GZIP_WAITING_MAX or not takes(request):
+        if request.method == "HEAD" or self._pending >= limits.GZIP_WAITING_MAX or not accepts_gzip(request):
             return
-        self._waiting += 1
+        self._pending += 1
         try:
             small = await asyncio.get_running_loop().run_in_executor(self._thread, zlib.compress, body, LEVEL, GZIP)
         finally:
-            self._waiting -= 1
+            self._pending -= 1
         response.body = small
         response.headers[hdrs.CONTENT_ENCODING] = "gzip"
 
 
-def takes(request: web.BaseRequest) -> bool:
+def accepts_gzip(request: web.BaseRequest) -> bool:
     """Whether the client takes gzip (RFC 9110 section 12.5.3)."""
     for part in request.headers.get(hdrs.ACCEPT_ENCODING, "").lower().split(","):
         coding, _, quality = part.partition(";")

@@ -14,7 +14,7 @@ from aiohttp import web
 from aiohttp.http import RawRequestMessage, StreamWriter
 from aiohttp.web_protocol import RequestHandler
 
-from discovery.api.http.raw_response import Whole
+from discovery.api.http.raw_response import RawResponse
 
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
@@ -40,7 +40,7 @@ class Kept(RequestHandler):
                 break
             response, gone = await answer(self._take(), start_time, request_handler)
         # aiohttp asks only whether the connection goes on, but would keep the body for as long as the next task runs.
-        return Whole() if response.keep_alive else response, gone
+        return RawResponse() if response.keep_alive else response, gone
 
     def _take(self) -> web.BaseRequest:
         """The next request. No frame that waits may name it or its task: cancelled, they would form a cycle."""

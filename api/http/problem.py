@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from discovery.api.schema.codec import encode, shown
+from discovery.api.schema.codec import encode, excerpt
 from discovery.errors import ClientError, Overloaded, RegistryError, Unauthorized
 
 CONTENT_TYPE: Final = "application/problem+json"
@@ -44,16 +44,16 @@ def body(error: RegistryError) -> bytes:
         "type": error.type,
         "title": error.title,
         "status": error.status,
-        "detail": shown_detail(error.detail),
+        "detail": encodable_detail(error.detail),
     }
     if error.errors:
         document["errors"] = [
-            {"field": fault.field, "rule": fault.rule, "value": shown(fault.value)} for fault in error.errors
+            {"field": fault.field, "rule": fault.rule, "value": excerpt(fault.value)} for fault in error.errors
         ]
     return encode(document)
 
 
-def shown_detail(detail: str) -> str:
+def encodable_detail(detail: str) -> str:
     """``detail`` as UTF-8 can carry it."""
     return detail.encode("utf-8", "replace").decode()
 
@@ -65,6 +65,6 @@ def headers(error: RegistryError) -> dict[str, str]:
     return {} if error.retry_after_s is None else {"Retry-After": str(error.retry_after_s)}
 
 
-def unexpected(error: Exception) -> RegistryError:
+def internal_error(error: Exception) -> RegistryError:
     """What a caller may know of a defect; the rest is in the log."""
     return RegistryError(f"the node failed to answer ({type(error).__name__}); its log says more")

@@ -21,8 +21,8 @@ from weakref import WeakKeyDictionary
 
 from discovery import limits
 
-WAKES: Final = 64  # per turn; those that find the time used up keep their place
-REST_TURNS: Final = 8  # without reads after the budget was used up; nearly free when there is nothing else to do
+WAKEUPS_PER_ITERATION: Final = 64  # per turn; those that find the time used up keep their place
+REST_ITERATIONS: Final = 8  # without reads after the budget was used up; nearly free when there is nothing else to do
 
 
 class Ticket(NamedTuple):
@@ -80,27 +80,27 @@ class Budget:
     def _schedule(self) -> None:
         if not self._scheduled:
             self._scheduled = True
-            asyncio.get_running_loop().call_soon(self._end_turn)
+            asyncio.get_running_loop().call_soon(self._end_iteration)
 
-    def _end_turn(self) -> None:
+    def _end_iteration(self) -> None:
         now = self.now()
         used_up = self._deadline is not None and now >= self._deadline
-        self._rest(REST_TURNS if used_up else 0, now + limits.READ_TURN_S_MAX)
+        self._rest(REST_ITERATIONS if used_up else 0, now + limits.READ_TURN_S_MAX)
 
     def _rest(self, turns: int, end: float) -> None:
         """Keep reads paused for a few short turns: a heartbeat needs several, and each accepts few connections."""
         if turns and self.now() < end:
             asyncio.get_running_loop().call_soon(self._rest, turns - 1, end)
         else:
-            self._next_turn()
+            self._next_iteration()
 
-    def _next_turn(self) -> None:
+    def _next_iteration(self) -> None:
         self._scheduled = False
         self._deadline = None
         if not self._lanes:
             return
-        rounds = itertools.zip_longest(*itertools.islice(self._lanes.values(), WAKES))
-        for waiter in itertools.islice(filter(None, itertools.chain.from_iterable(rounds)), WAKES):
+        rounds = itertools.zip_longest(*itertools.islice(self._lanes.values(), WAKEUPS_PER_ITERATION))
+        for waiter in itertools.islice(filter(None, itertools.chain.from_iterable(rounds)), WAKEUPS_PER_ITERATION):
             if not waiter.wakeup.done():
                 waiter.wakeup.set_result(None)
         self._schedule()  # runs after the tasks that were just woken
@@ -124,7 +124,7 @@ def take_ticket(lane: str) -> Ticket:
     return ticket
 
 
-async def turn(lane: str) -> None:
+async def wait_in_lane(lane: str) -> None:
     """Wait at the end of ``lane``. Streams call this before each piece of work."""
     await current().wait(take_ticket(lane))
 

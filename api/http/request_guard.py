@@ -19,7 +19,7 @@ from discovery.errors import Forbidden, TooManyRequests, UnsupportedMedia
 Headers = CIMultiDict[str] | CIMultiDictProxy[str]
 
 SEC_FETCH_SITE: Final = istr("Sec-Fetch-Site")
-HOSTS_REMEMBERED_MAX: Final = 256
+HOST_CACHE_MAX: Final = 256
 
 _AUTHORITY: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]+))(?::[0-9]{1,5})?")
 
@@ -39,7 +39,7 @@ def is_address(host: str) -> bool:
     return True
 
 
-class Rate:
+class RateLimiter:
     """Refuses clients that ask too often: so many requests each in one second of the clock.
 
     Args:
@@ -47,7 +47,7 @@ class Rate:
     """
 
     def __init__(self, most: int) -> None:
-        self._most: Final = most
+        self._limit: Final = most
         self._second = 0
         self._counts: dict[str, int] = {}
 
@@ -57,11 +57,11 @@ class Rate:
             self._second = int(now)
             self._counts = {}  # no larger than connections are many
         count = self._counts[client] = self._counts.get(client, 0) + 1
-        if count > self._most:
-            raise TooManyRequests(f"at most {self._most} requests a second from one address are taken", (), 1)
+        if count > self._limit:
+            raise TooManyRequests(f"at most {self._limit} requests a second from one address are taken", (), 1)
 
 
-class Guard:
+class RequestGuard:
     """Refuses what a browser should not have sent here.
 
     Args:
@@ -72,7 +72,7 @@ class Guard:
     def __init__(self, names: frozenset[str], own: frozenset[str] = frozenset()) -> None:
         self._origins: Final = names - {"localhost"}
         self._names: Final = names | own | {"localhost"}
-        self._good: set[str] = set()
+        self._accepted_hosts: set[str] = set()
 
     def check(self, headers: Headers) -> None:
         """Pass, or raise. Of a header that stands more than once every value is judged.
@@ -82,7 +82,7 @@ class Guard:
             UnsupportedMedia: ``Content-Encoding``, multipart, or a transfer coding other than chunked.
         """
         host = headers.get(hdrs.HOST)
-        if host is not None and host not in self._good:
+        if host is not None and host not in self._accepted_hosts:
             self._check_host(host)
         for origin in headers.getall(hdrs.ORIGIN, ()):
             self._check_origin(origin, host)
@@ -102,9 +102,9 @@ class Guard:
         """Remember a good ``Host``; the memory is bounded because a client chooses its port."""
         if not self.accepts(authority):
             raise Forbidden("the Host header must be an IP address, localhost or a name of this node (http.advertise)")
-        if len(self._good) >= HOSTS_REMEMBERED_MAX:
-            self._good.clear()
-        self._good.add(authority)
+        if len(self._accepted_hosts) >= HOST_CACHE_MAX:
+            self._accepted_hosts.clear()
+        self._accepted_hosts.add(authority)
 
     def accepts(self, authority: str) -> bool:
         """Whether a ``Host`` may be asked for here."""

@@ -29,8 +29,8 @@ from aiohttp.web_protocol import RequestHandler, RequestPayloadError
 from discovery import limits
 from discovery.api.http.arrivals import READ_PREFIXES, Arrivals
 from discovery.api.http.keepalive import Handler, Kept
-from discovery.api.http.problem import BadRequest, HeadersTooLarge, RequestTimeout, unexpected
-from discovery.api.http.raw_response import Whole
+from discovery.api.http.problem import BadRequest, HeadersTooLarge, RequestTimeout, internal_error
+from discovery.api.http.raw_response import RawResponse
 from discovery.errors import Overloaded, RegistryError
 from discovery.raft.protocol.status import CertificateStatus
 
@@ -39,27 +39,27 @@ log: Final = logging.getLogger(__name__)
 SWEEP_S: Final = 0.5
 
 
-class Pages(Protocol):
+class ErrorRenderer(Protocol):
     """How the application shows an error: as the raw bytes of a response, after which the connection ends."""
 
     def raw_problem(self, error: RegistryError) -> bytes:
         """The error as the bytes of a whole answer with ``Connection: close``."""
 
 
-class Follower(Protocol):
+class LongPoll(Protocol):
     """What a request waits for, or what is sent as it happens."""
 
-    def end(self) -> None:
+    def close(self) -> None:
         """The client has gone."""
 
 
 class Stream(Protocol):
     """What is sent as it happens, at the pace at which the client takes it."""
 
-    def filled(self) -> None:
+    def on_paused(self) -> None:
         """The connection takes no more."""
 
-    def drained(self) -> None:
+    def on_resumed(self) -> None:
         """It does again."""
 
 
@@ -74,7 +74,7 @@ def client_of(address: str) -> str:
 class Connection(Kept):
     """One client connection."""
 
-    __slots__ = ("_last_body", "follower", "head_bytes", "in_transfer", "local", "peer", "queued", "server", "stream")
+    __slots__ = ("_last_body", "long_poll", "head_bytes", "in_transfer", "local", "peer", "queued", "server", "stream")
 
     def __init__(self, server: Server, **settings: Any) -> None:
         super().__init__(server, **settings)
@@ -85,7 +85,7 @@ class Connection(Kept):
         self.queued = False  # its request is a read that waits for the budget
         self.in_transfer = False  # its response is counted by discovery.api.http.chunked
         self._last_body: StreamReader | None = None
-        self.follower: Follower | None = None
+        self.long_poll: LongPoll | None = None
         self.stream: Stream | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -104,7 +104,7 @@ class Connection(Kept):
 
     def data_received(self, data: bytes) -> None:
         """Parse ``data``, unless it belongs to a read that has to wait for a later turn."""
-        if self.is_held() or (data.startswith(READ_PREFIXES) and self.transport is not None and self.waits()):
+        if self.is_held() or (data.startswith(READ_PREFIXES) and self.transport is not None and self.is_idle()):
             self.server.arrivals.feed(self.parse, data)
         else:
             self.parse(data)
@@ -123,14 +123,14 @@ class Connection(Kept):
             self._track_body()
         waiter = self._waiter
         if self._messages or (waiter is not None and waiter.done()):
-            if self.head_bytes or self in self.server.opening:
+            if self.head_bytes or self in self.server.awaiting_head:
                 self.head_bytes = 0
-                self.server.opening.pop(self, None)
+                self.server.awaiting_head.pop(self, None)
         elif waiter is not None:
             self.head_bytes += len(data)
-            self.server.opening.setdefault(self, self.server.clock)
+            self.server.awaiting_head.setdefault(self, self.server.clock)
             if self.head_bytes > limits.HTTP_HEADER_BYTES_MAX:
-                self.refuse(HeadersTooLarge(f"a request head must be at most {limits.HTTP_HEADER_BYTES_MAX} bytes"))
+                self.reject(HeadersTooLarge(f"a request head must be at most {limits.HTTP_HEADER_BYTES_MAX} bytes"))
 
     def _track_body(self) -> None:
         """Pass a parse error to the body that it interrupts. aiohttp would leave the handler waiting for more."""
@@ -155,27 +155,27 @@ class Connection(Kept):
         super().pause_writing()
         if self.transport is None:
             return  # closing
-        self.server.holding(self)
+        self.server.track_blocked(self)
         if self.stream is not None:
-            self.stream.filled()
+            self.stream.on_paused()
 
     def resume_writing(self) -> None:
         """The client has taken it."""
         super().resume_writing()
-        self.server.took(self)
+        self.server.untrack_blocked(self)
         if self.stream is not None:
-            self.stream.drained()
+            self.stream.on_resumed()
 
-    def read_later(self) -> None:
-        """Leave the client's next question where it is until :meth:`read_on`."""
+    def pause_requests(self) -> None:
+        """Leave the client's next question where it is until :meth:`resume_requests`."""
         self._pause_transport_reading()
 
-    def read_on(self) -> None:
+    def resume_requests(self) -> None:
         """Take it, unless aiohttp has a reason of its own not to."""
         if not (self._reading_paused or self._buffer_paused):
             self._resume_transport_reading()
 
-    def waits(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether no request is being answered."""
         return self._current_request is None and not self._messages and not self.is_held()
 
@@ -188,10 +188,10 @@ class Connection(Kept):
         """The answer to the next request is the last one."""
         self._request_factory = self.server.last_request
 
-    def refuse(self, error: RegistryError) -> None:
+    def reject(self, error: RegistryError) -> None:
         """Say why, and close."""
         if self.transport is not None:
-            self.transport.write(self.server.pages.raw_problem(error))
+            self.transport.write(self.server.errors.raw_problem(error))
         self._close_gracefully()
 
     def _close_gracefully(self) -> None:
@@ -214,7 +214,7 @@ class Connection(Kept):
         """Close, and be forgotten at once (the loop reports a lost connection only later)."""
         if self in self.server.sending and self.transport is not None:
             self.transport.abort()  # a mere close would keep what the client does not take
-        self.server.forget(self)
+        self.server.unregister(self)
         self.force_close()
 
     def handle_error(
@@ -227,10 +227,10 @@ class Connection(Kept):
         """Show errors of aiohttp itself as problem+json; the connection closes, as what follows cannot be trusted."""
         if request.writer.output_size > 0:
             raise ConnectionError("an answer was begun already, it can only be cut off")
-        self.refuse(_error_of(status, exc, message))
+        self.reject(_error_of(status, exc, message))
         if exc is not None:
             exc.__traceback__ = None  # the parser's frame refers to this error and to the connection
-        return Whole()  # already written; aiohttp would report an exception raised here as a second error
+        return RawResponse()  # already written; aiohttp would report an exception raised here as a second error
 
 
 def _error_of(status: int, exc: BaseException | None, message: str | None) -> RegistryError:
@@ -242,7 +242,7 @@ def _error_of(status: int, exc: BaseException | None, message: str | None) -> Re
         first = (message or "the request is malformed").strip().splitlines()[0]
         return BadRequest(f"not an HTTP request that is accepted here: {first[:200]}")
     log.error("defect outside a handler: report it", exc_info=exc)
-    return unexpected(exc if isinstance(exc, Exception) else RuntimeError())
+    return internal_error(exc if isinstance(exc, Exception) else RuntimeError())
 
 
 class Server(web.Server):
@@ -256,7 +256,7 @@ class Server(web.Server):
         clock: seconds, advanced by each sweep.
     """
 
-    def __init__(self, handler: Handler, pages: Pages) -> None:
+    def __init__(self, handler: Handler, pages: ErrorRenderer) -> None:
         super().__init__(
             handler,
             access_log=None,
@@ -265,10 +265,10 @@ class Server(web.Server):
             max_headers=limits.HTTP_HEADERS_MAX,
             auto_decompress=False,  # Content-Encoding is refused, so never decompressed
         )
-        self.pages: Final = pages
+        self.errors: Final = pages
         self.clock = 0.0
         self.arrivals: Final = Arrivals()
-        self.opening: Final[dict[Connection, float]] = {}  # connections without a whole head, oldest first
+        self.awaiting_head: Final[dict[Connection, float]] = {}  # connections without a whole head, oldest first
         self.receiving: Final[dict[Connection, tuple[float, asyncio.Timeout]]] = {}  # bodies under way, oldest first
         self.lingering: Final[dict[Connection, tuple[float, asyncio.Transport]]] = {}  # rejected, oldest first
         self.sending: Final[dict[Connection, tuple[float, int]]] = {}  # since when, bytes that wait; oldest first
@@ -286,30 +286,30 @@ class Server(web.Server):
 
     def admit(self, connection: Connection) -> None:
         """Count a new connection; at a limit make room for it, or refuse it."""
-        if not self._room(connection.peer):
+        if not self._make_space(connection.peer):
             self.refused += 1
-            connection.refuse(Overloaded("too many connections, and every one of them is busy"))
+            connection.reject(Overloaded("too many connections, and every one of them is busy"))
             return
         self.connection_count += 1
         self.peers.setdefault(connection.peer, {})[connection] = None
-        self.opening[connection] = self.clock
-        self._watch()
+        self.awaiting_head[connection] = self.clock
+        self._schedule_sweep()
 
-    def _watch(self) -> None:
+    def _schedule_sweep(self) -> None:
         if self._sweeper is None:
             self._sweeper = self._loop.call_later(SWEEP_S, self._sweep)
 
     def expect_body(self, connection: Connection, deadline: asyncio.Timeout) -> None:
         """Expire ``deadline`` if the connection is still in ``receiving`` after ``HTTP_BODY_S_MAX``."""
         self.receiving[connection] = (self.clock, deadline)
-        self._watch()
+        self._schedule_sweep()
 
     def linger(self, connection: Connection, transport: asyncio.Transport) -> None:
         """Abort the transport of a rejected connection unless its client closes it soon."""
         self.lingering[connection] = (self.clock, transport)
         if len(self.lingering) > limits.HTTP_LINGERING_MAX:
             self._stop_lingering(next(iter(self.lingering)))
-        self._watch()
+        self._schedule_sweep()
 
     def _stop_lingering(self, connection: Connection) -> None:
         _, transport = self.lingering.pop(connection)
@@ -321,7 +321,7 @@ class Server(web.Server):
         for connection in list(self.lingering):
             self._stop_lingering(connection)
 
-    def holding(self, connection: Connection) -> None:
+    def track_blocked(self, connection: Connection) -> None:
         """An answer waits for its client; when all that wait are too much, those that wait longest are cut off."""
         assert connection.transport is not None
         size = 0 if connection.in_transfer else connection.transport.get_write_buffer_size()
@@ -330,41 +330,41 @@ class Server(web.Server):
         while self.sending_bytes > limits.HTTP_SENDING_BYTES_MAX:
             self.refused += 1
             next(one for one, (_, held) in self.sending.items() if held).drop()
-        self._watch()
+        self._schedule_sweep()
 
-    def took(self, connection: Connection) -> None:
+    def untrack_blocked(self, connection: Connection) -> None:
         """An answer waits no longer."""
         _, size = self.sending.pop(connection, (0.0, 0))
         self.sending_bytes -= size
 
-    def _room(self, peer: str) -> bool:
+    def _make_space(self, peer: str) -> bool:
         """Whether one more connection of ``peer`` fits, after at most one waiting connection was closed for it."""
         mine = self.peers.get(peer, {})
         if peer and len(mine) >= limits.HTTP_CONNECTIONS_PER_CLIENT_MAX:
-            return self._close_waiting(mine)
+            return self._evict_one(mine)
         if self.connection_count >= limits.HTTP_CONNECTIONS_MAX:
-            return self._close_waiting(max(self.peers.values(), key=len))
+            return self._evict_one(max(self.peers.values(), key=len))
         return True
 
-    def _close_waiting(self, candidates: dict[Connection, None]) -> bool:
+    def _evict_one(self, candidates: dict[Connection, None]) -> bool:
         """Reject a queued read, else close the oldest with an incomplete head, then body, else an idle one."""
         if (reader := next((one for one in reversed(candidates) if one.queued or one.is_held()), None)) is not None:
             self.refused += 1
-            reader.refuse(Overloaded("too many connections are waiting for reads; retry later or use another node"))
+            reader.reject(Overloaded("too many connections are waiting for reads; retry later or use another node"))
             return True
-        for unfinished in (self.opening, self.receiving):
+        for unfinished in (self.awaiting_head, self.receiving):
             victim = next((one for one in candidates if one in unfinished), None)
             if victim is not None:
                 break
         else:
-            victim = next((one for one in candidates if one.waits()), None)
+            victim = next((one for one in candidates if one.is_idle()), None)
         if victim is None:
             return False
         self.refused += 1
         victim.drop()
         return True
 
-    def leave(self) -> None:
+    def start_draining(self) -> None:
         """Say with the next answer on each connection that it is the last one (RFC 9112 section 9.6).
 
         Who asks all the time has gone elsewhere then, before his connection is cut amid a request.
@@ -378,25 +378,25 @@ class Server(web.Server):
         """A request as if its client had said that it is the last one."""
         return self._make_request(message._replace(should_close=True), *more)
 
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether a request is being answered on any connection."""
-        return any(not connection.waits() for mine in self.peers.values() for connection in mine)
+        return any(not connection.is_idle() for mine in self.peers.values() for connection in mine)
 
     def connection_lost(self, handler: RequestHandler, exc: BaseException | None = None) -> None:
         """Count it off; what it waited for is given up."""
         super().connection_lost(handler, exc)
         assert isinstance(handler, Connection)
-        self.forget(handler)
+        self.unregister(handler)
         self.lingering.pop(handler, None)
-        if handler.follower is not None:
-            handler.follower.end()
+        if handler.long_poll is not None:
+            handler.long_poll.close()
 
-    def forget(self, connection: Connection) -> None:
+    def unregister(self, connection: Connection) -> None:
         """Count a connection off; once is enough."""
-        self.opening.pop(connection, None)
+        self.awaiting_head.pop(connection, None)
         self.receiving.pop(connection, None)
         self.arrivals.held.pop(connection.parse, None)
-        self.took(connection)
+        self.untrack_blocked(connection)
         mine = self.peers.get(connection.peer)
         if mine is None or connection not in mine:
             return
@@ -411,9 +411,9 @@ class Server(web.Server):
         now = self.clock
         self.clock += SWEEP_S
         late = RequestTimeout(f"a request head must arrive within {limits.HTTP_HEADER_S_MAX:.0f} s")
-        for connection in _before(self.opening.items(), now - limits.HTTP_HEADER_S_MAX):
+        for connection in _before(self.awaiting_head.items(), now - limits.HTTP_HEADER_S_MAX):
             self.refused += 1
-            connection.refuse(late)
+            connection.reject(late)
         for connection in _before(_starts(self.sending), now - limits.HTTP_SEND_S_MAX):
             self.refused += 1
             connection.drop()
@@ -423,8 +423,8 @@ class Server(web.Server):
                 deadline.reschedule(self._loop.time())
         for connection in _before(_starts(self.lingering), now - limits.HTTP_LINGER_S_MAX):
             self._stop_lingering(connection)
-        if self.opening or self.sending or self.receiving or self.lingering:
-            self._watch()
+        if self.awaiting_head or self.sending or self.receiving or self.lingering:
+            self._schedule_sweep()
 
 
 def _starts(table: Mapping[Connection, tuple[float, object]]) -> Iterable[tuple[Connection, float]]:

@@ -6,7 +6,7 @@ import ssl
 from collections.abc import Callable
 
 
-def context(current: Callable[[], ssl.SSLContext | None], *, asks: bool) -> ssl.SSLContext:
+def context(current: Callable[[], ssl.SSLContext | None], *, require_client_cert: bool) -> ssl.SSLContext:
     """For listening sockets; connections that stand go on with what they began with.
 
     Args:
@@ -23,7 +23,7 @@ def context(current: Callable[[], ssl.SSLContext | None], *, asks: bool) -> ssl.
 
     front = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     front.minimum_version = ssl.TLSVersion.TLSv1_3
-    front.verify_mode = ssl.CERT_REQUIRED if asks else ssl.CERT_NONE
+    front.verify_mode = ssl.CERT_REQUIRED if require_client_cert else ssl.CERT_NONE
     front.num_tickets = 0  # every connection shows its certificate anew
     front.sni_callback = choose
     return front

@@ -23,7 +23,7 @@ from discovery.registry.topics import ANYTHING, Topic, index_of
 QUERY: Final = frozenset({"index", "wait"})
 
 
-class Followers:
+class LongPolls:
     """How many requests wait for something to happen, by client."""
 
     def __init__(self) -> None:
@@ -32,7 +32,7 @@ class Followers:
         self._clients: dict[str, int] = {}
 
     @contextlib.contextmanager
-    def counted(self, client: str) -> Iterator[None]:
+    def track(self, client: str) -> Iterator[None]:
         """One more of ``client`` within the block. Raises Overloaded."""
         mine = self._clients.get(client, 0)
         if self.count >= limits.FOLLOWERS_MAX or (client and mine >= limits.FOLLOWERS_PER_CLIENT_MAX):
@@ -73,50 +73,50 @@ async def wait(call: Call, topic: Topic, key: Key | None) -> bool:
     text = call.option("wait")
     if index is None:
         if text is not None:
-            codec.refuse("wait", "is only for ?index=N, the index that you know", text)
+            codec.reject("wait", "is only for ?index=N, the index that you know", text)
         return False
     wait_s = limits.WAIT_S_DEFAULT if text is None else codec.duration_ms("wait", text) / 1000
     if not 0 <= wait_s <= limits.WAIT_S_MAX:
-        codec.refuse("wait", f"must be at most {limits.WAIT_S_MAX:.0f} s", text)
+        codec.reject("wait", f"must be at most {limits.WAIT_S_MAX:.0f} s", text)
     started = asyncio.get_running_loop().time()
     if index > call.store.revision:
-        await reach(call, index, min(wait_s, limits.AHEAD_S_MAX))
+        await wait_for_revision(call, index, min(wait_s, limits.AHEAD_S_MAX))
     left_s = started + wait_s - asyncio.get_running_loop().time()
-    return index_of(call.store, topic) <= index and await _changed(call, topic, index, left_s, key)
+    return index_of(call.store, topic) <= index and await _wait_for_change(call, topic, index, left_s, key)
 
 
-async def reach(call: Call, revision: int, wait_s: float) -> None:
+async def wait_for_revision(call: Call, revision: int, wait_s: float) -> None:
     """Return once this node has applied ``revision``. Raises Unavailable after the wait, BadRequest, Overloaded."""
-    if not await _changed(call, ANYTHING, revision - 1, wait_s):
+    if not await _wait_for_change(call, ANYTHING, revision - 1, wait_s):
         raise Unavailable(
             f"this node is at revision {call.store.revision}, before {revision}: ask another node, or ask again"
         )
 
 
-async def _changed(call: Call, topic: Topic, index: int, wait_s: float, key: Key | None = None) -> bool:
+async def _wait_for_change(call: Call, topic: Topic, index: int, wait_s: float, key: Key | None = None) -> bool:
     """Whether the topic's index exceeded ``index`` within the time."""
     waiting = call.registry.waiting
-    waiter = waiting.enter(topic, index) if wait_s > 0 and not waiting.closed else None
+    waiter = waiting.add_waiter(topic, index) if wait_s > 0 and not waiting.closed else None
     if waiter is None:
-        judge(call, None)
+        check_open(call, None)
         return topic is not ANYTHING or call.store.revision > index
     connection = call.request.protocol
     assert isinstance(connection, Connection)
     try:
-        with call.app.followers.counted(connection.peer), call.app.sharing.seat(key, connection, index):
-            connection.follower = waiter
+        with call.app.long_polls.track(connection.peer), call.app.coalescer.subscribe(key, connection, index):
+            connection.long_poll = waiter
             async with asyncio.timeout(wait_s):
                 await waiter.future
     except TimeoutError:
         return False
     finally:
-        connection.follower = None
-        waiter.end()
-    judge(call, connection)
+        connection.long_poll = None
+        waiter.close()
+    check_open(call, connection)
     return waiter.future.result()
 
 
-def judge(call: Call, connection: Connection | None) -> None:
+def check_open(call: Call, connection: Connection | None) -> None:
     """Raise BadRequest, Unavailable: nobody is there to be answered any more, or nothing will happen here."""
     if connection is not None and (connection.transport is None or connection.transport.is_closing()):
         raise BadRequest("the client went away")

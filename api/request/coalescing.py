@@ -22,20 +22,20 @@ from discovery import limits
 from discovery.api.http import read_budget
 from discovery.api.http.chunked import is_large
 from discovery.api.http.problem import BadRequest, ReadRejected
-from discovery.api.http.raw_response import Heads, Whole, is_shared, is_whole
+from discovery.api.http.raw_response import RawEncoder, RawResponse, is_shareable, has_bytes_body
 from discovery.api.http.server import Connection
-from discovery.registry.waiters import Waiting
+from discovery.registry.waiters import ChangeNotifier
 
-KEPT_S: Final = 0.5  # for which an answer is shared, as long as the revision does not move
-LET_GO_S: Final = 1.0
-WRITES: Final = 200  # in a turn: they reach the kernel after it, each in some 0.01 ms
+REUSE_S: Final = 0.5  # for which an answer is shared, as long as the revision does not move
+RELEASE_S: Final = 1.0
+WRITES_PER_ITERATION: Final = 200  # in a turn: they reach the kernel after it, each in some 0.01 ms
 _QUEUE_TIMEOUT: Final = "timed out waiting for other reads on this node; retry later or use another node"
 
 Key = tuple[object, ...]
 """What makes an answer, but for what was waited for."""
 
 
-class Told(Exception):
+class ResponseReady(Exception):
     """Who waited has his answer: ``response`` ends the request."""
 
     def __init__(self, response: web.StreamResponse) -> None:
@@ -43,16 +43,16 @@ class Told(Exception):
         self.response = response
 
 
-class Seat:
+class Subscriber:
     """One who waits until the index of what he asks for exceeds the one that he knows."""
 
-    __slots__ = ("connection", "gone", "index", "told")
+    __slots__ = ("connection", "gone", "index", "served")
 
     def __init__(self, connection: Connection, index: int) -> None:
         self.connection = connection
         self.index = index
         self.gone = False
-        self.told = False
+        self.served = False
 
 
 class _Result(msgspec.Struct, frozen=True):
@@ -64,12 +64,12 @@ class _Result(msgspec.Struct, frozen=True):
     raw: bytes | None
 
     def response(self, request: web.BaseRequest) -> web.StreamResponse:
-        if self.raw is not None and is_shared(request):
-            return Whole(self.raw, self.status)
+        if self.raw is not None and is_shareable(request):
+            return RawResponse(self.raw, self.status)
         return web.Response(status=self.status, headers=self.headers, body=self.body)
 
 
-class Made(msgspec.Struct):
+class Flight(msgspec.Struct):
     """A response that one request builds for all identical ones.
 
     Args:
@@ -91,7 +91,7 @@ class Made(msgspec.Struct):
     size: int = 0
 
 
-class Sharing:
+class Coalescer:
     """The queued and shared reads of one node.
 
     Attributes:
@@ -99,21 +99,21 @@ class Sharing:
         shared: reads answered with the response of another.
     """
 
-    def __init__(self, waiting: Waiting, revision: Callable[[], int], now: Callable[[], float], heads: Heads) -> None:
-        self._waiting: Final = waiting
+    def __init__(self, waiting: ChangeNotifier, revision: Callable[[], int], now: Callable[[], float], heads: RawEncoder) -> None:
+        self._waiters: Final = waiting
         self._revision: Final = revision
         self._budget: Final = read_budget.current()
-        self._heads: Final = heads
+        self._raw: Final = heads
         self._now: Final = now
-        self._seats: Final[dict[Key, dict[Seat, None]]] = {}
-        self._made: Final[dict[Key, Made]] = {}
+        self._subscribers: Final[dict[Key, dict[Subscriber, None]]] = {}
+        self._flights: Final[dict[Key, Flight]] = {}
         self._bytes = 0
         self.queued = 0
         self.shared = 0
-        self._clearing: asyncio.TimerHandle | None = None
+        self._expiry_timer: asyncio.TimerHandle | None = None
 
     @contextlib.contextmanager
-    def seat(self, key: Key | None, connection: Connection, index: int) -> Iterator[None]:
+    def subscribe(self, key: Key | None, connection: Connection, index: int) -> Iterator[None]:
         """Who waits within the block may be told meanwhile what others are told.
 
         Args:
@@ -125,25 +125,25 @@ class Sharing:
         if key is None:
             yield
             return
-        seat = Seat(connection, index)
-        self._seats.setdefault(key, {})[seat] = None
+        seat = Subscriber(connection, index)
+        self._subscribers.setdefault(key, {})[seat] = None
         try:
             yield
         except Exception:
-            if not seat.told:
+            if not seat.served:
                 raise
         finally:
             seat.gone = True
-            seats = self._seats[key]
+            seats = self._subscribers[key]
             del seats[seat]
             if not seats:
-                del self._seats[key]
-            if seat.told:
-                connection.read_on()
-        if seat.told:
-            raise Told(Whole())
+                del self._subscribers[key]
+            if seat.served:
+                connection.resume_requests()
+        if seat.served:
+            raise ResponseReady(RawResponse())
 
-    async def admit(self, request: web.BaseRequest, key: Callable[[], Key | None], woken: bool = False) -> Made | None:
+    async def admit(self, request: web.BaseRequest, key: Callable[[], Key | None], woken: bool = False) -> Flight | None:
         """Wait until a read may start. Call this after any blocking wait or read barrier.
 
         Args:
@@ -151,7 +151,7 @@ class Sharing:
             woken: it is a blocking query that a change has woken, and any response of this revision will do.
 
         Returns:
-            The response that the caller builds for others too, if any. It must :meth:`tell` and finally :meth:`leave`.
+            The response that the caller builds for others too, if any. It must :meth:`publish` and finally :meth:`release`.
 
         Raises:
             Told: an identical read has built the response.
@@ -171,7 +171,7 @@ class Sharing:
             connection.queued = False
             self.queued -= 1
 
-    async def _queue(self, request: web.BaseRequest, key: Key | None, woken: bool) -> Made | None:
+    async def _queue(self, request: web.BaseRequest, key: Key | None, woken: bool) -> Flight | None:
         deadline = self._now() + limits.READ_QUEUE_S_MAX
         if key is None:
             await read_budget.pause()
@@ -183,13 +183,13 @@ class Sharing:
             raise ReadRejected(_QUEUE_TIMEOUT)
         return None
 
-    def _joinable(self, key: Key, woken: bool) -> Made | None:
-        made = self._made.get(key)
+    def _joinable(self, key: Key, woken: bool) -> Flight | None:
+        made = self._flights.get(key)
         if made is None or made.revision is None:
             return made
         return made if woken and made.revision == self._revision() and made.until > self._now() else None
 
-    async def _join(self, request: web.BaseRequest, made: Made, woken: bool) -> None:
+    async def _join(self, request: web.BaseRequest, made: Flight, woken: bool) -> None:
         """Raise the outcome of ``made``, or return if the request has to build its own response."""
         made.joined = True
         made.woken |= woken
@@ -199,11 +199,11 @@ class Sharing:
             raise ReadRejected(_QUEUE_TIMEOUT)
         if result is not None:
             self.shared += 1
-            raise Told(result.response(request))
+            raise ResponseReady(result.response(request))
 
-    async def _lead(self, request: web.BaseRequest, key: Key, woken: bool, deadline: float) -> Made:
+    async def _lead(self, request: web.BaseRequest, key: Key, woken: bool, deadline: float) -> Flight:
         self._forget(key)
-        made = self._made[key] = Made(key, asyncio.get_running_loop().create_future(), woken)
+        made = self._flights[key] = Flight(key, asyncio.get_running_loop().create_future(), woken)
         try:
             if not self._budget.is_free():
                 await read_budget.pause()
@@ -213,19 +213,19 @@ class Sharing:
             if request.transport is None and not made.joined:
                 raise BadRequest("the client went away")
         except BaseException:
-            self.leave(made)
+            self.release(made)
             raise
         made.revision = self._revision()
         return made
 
-    def leave(self, made: Made | None) -> None:
+    def release(self, made: Flight | None) -> None:
         """Stop building ``made``. Unless it was finished, the requests that joined build their own responses."""
         if made is not None and not made.result.done():
             made.result.set_result(None)
-            if self._made.get(made.key) is made:
+            if self._flights.get(made.key) is made:
                 self._forget(made.key)
 
-    async def tell(self, made: Made | None, response: web.StreamResponse, index: int, request: web.BaseRequest) -> None:
+    async def publish(self, made: Flight | None, response: web.StreamResponse, index: int, request: web.BaseRequest) -> None:
         """Pass ``response`` to the requests that joined, and to blocking queries that know less than ``index``.
 
         Raises:
@@ -235,69 +235,69 @@ class Sharing:
             return
         body = response.body
         assert body is None or isinstance(body, bytes)
-        raw = self._heads.of(response).data if is_whole(response) and not is_large(response) else None
+        raw = self._raw.encode(response).data if has_bytes_body(response) and not is_large(response) else None
         self._finish(made, _Result(response.status, response.headers.copy(), body, raw))
         transport = request.transport
-        if not made.woken or raw is None or response.status != 200 or not is_shared(request):
+        if not made.woken or raw is None or response.status != 200 or not is_shareable(request):
             return
         if transport is not None and not transport.is_closing():
             transport.write(raw)
-        seats = [seat for seat in self._seats.get(made.key, ()) if seat.index < index]
+        seats = [seat for seat in self._subscribers.get(made.key, ()) if seat.index < index]
         if seats:
-            with self._waiting.paused():
+            with self._waiters.paused():
                 await self._write(seats, raw)
-            asyncio.get_running_loop().call_later(LET_GO_S, _let_go, seats)
-        raise Told(Whole())
+            asyncio.get_running_loop().call_later(RELEASE_S, _release_served, seats)
+        raise ResponseReady(RawResponse())
 
-    async def _write(self, seats: list[Seat], data: bytes) -> None:
+    async def _write(self, seats: list[Subscriber], data: bytes) -> None:
         for count, seat in enumerate(seats, 1):
-            if count % WRITES == 0 or not self._budget.has_time():
+            if count % WRITES_PER_ITERATION == 0 or not self._budget.has_time():
                 await read_budget.pause()
             connection = seat.connection
             transport = connection.transport
-            if seat.gone or seat.told or transport is None or transport.is_closing() or connection.writing_paused:
+            if seat.gone or seat.served or transport is None or transport.is_closing() or connection.writing_paused:
                 continue
-            seat.told = True
+            seat.served = True
             transport.write(data)
-            connection.read_later()
+            connection.pause_requests()
             self.shared += 1
 
     # What is kept for those who are woken a moment later
 
     def _forget(self, key: Key) -> None:
-        if (made := self._made.pop(key, None)) is not None:
+        if (made := self._flights.pop(key, None)) is not None:
             self._bytes -= made.size
 
-    def _finish(self, made: Made, result: _Result) -> None:
+    def _finish(self, made: Flight, result: _Result) -> None:
         made.result.set_result(result)
-        if self._made.get(made.key) is not made:
+        if self._flights.get(made.key) is not made:
             return
         if not made.woken:
             self._forget(made.key)
             return
-        made.until = self._now() + KEPT_S
+        made.until = self._now() + REUSE_S
         made.size = len(result.body or b"") + len(result.raw or b"")
         self._bytes += made.size
         while self._bytes > limits.SHARED_ANSWERS_BYTES_MAX:
-            self._forget(next(key for key, one in self._made.items() if one.size))
-        self._clear_later()
+            self._forget(next(key for key, one in self._flights.items() if one.size))
+        self._schedule_expiry()
 
-    def _clear_later(self) -> None:
-        if self._clearing is None:
-            self._clearing = asyncio.get_running_loop().call_later(KEPT_S, self._clear)
+    def _schedule_expiry(self) -> None:
+        if self._expiry_timer is None:
+            self._expiry_timer = asyncio.get_running_loop().call_later(REUSE_S, self._expire)
 
-    def _clear(self) -> None:
+    def _expire(self) -> None:
         """Forget what is too old to be shared."""
-        self._clearing = None
+        self._expiry_timer = None
         now = self._now()
-        for key in [key for key, made in self._made.items() if made.until <= now]:
+        for key in [key for key, made in self._flights.items() if made.until <= now]:
             self._forget(key)
-        if self._made:
-            self._clear_later()
+        if self._flights:
+            self._schedule_expiry()
 
 
-def _let_go(seats: list[Seat]) -> None:
+def _release_served(seats: list[Subscriber]) -> None:
     """Whoever was told and not woken, as what he waits for did not change alone, may ask again."""
     for seat in seats:
-        if seat.told and not seat.gone and seat.connection.follower is not None:
-            seat.connection.follower.end()
+        if seat.served and not seat.gone and seat.connection.long_poll is not None:
+            seat.connection.long_poll.close()

@@ -19,22 +19,22 @@ from aiohttp import hdrs, web
 from multidict import istr
 
 from discovery import limits
-from discovery.api.http.body import Bodies
-from discovery.api.request.coalescing import Sharing
-from discovery.api.request.list_cache import Lists
+from discovery.api.http.body import Uploads
+from discovery.api.request.coalescing import Coalescer
+from discovery.api.request.list_cache import ListCache
 from discovery.api.schema import codec
-from discovery.api.watch.manager import Watching
-from discovery.checks.allowlist import Allowed
+from discovery.api.watch.manager import WatchManager
+from discovery.checks.allowlist import Allowlist
 from discovery.command import Command, Delete, Deregister, Idempotency, Put, Register, SetService, TxnDone, Written
 from discovery.core import acl, consul_names
-from discovery.core.acl import Access, Right, What
+from discovery.core.acl import Access, Permission, AccessTarget
 from discovery.errors import Forbidden, RegistryError, Unauthorized
-from discovery.lease.heartbeats import Beat, Heartbeats, Records
+from discovery.lease.heartbeats import Beat, HeartbeatResult, Records
 from discovery.lease.leadership import Consensus
 from discovery.model import Lease
-from discovery.registry.metrics import Node
+from discovery.registry.metrics import NodeStats
 from discovery.registry.readiness import Problem
-from discovery.registry.waiters import Waiting
+from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
 
 JSON: Final = "application/json"
@@ -57,7 +57,7 @@ class Resolver(Protocol):
         """``{"rcode", "answers", "stale"}``; raises InvalidInput for a name or type that no query can carry."""
 
 
-class Registry(Node, Protocol):
+class Registry(NodeStats, Protocol):
     """What the API asks of ``discovery.registry.service.Registry``: what ``/metrics`` shows, and this."""
 
     async def write(
@@ -73,7 +73,7 @@ class Registry(Node, Protocol):
     async def visible(self, result: Written | TxnDone, *, cluster: bool = False) -> tuple[bool, list[str]]:
         """Whether DNS shows the write, and which nodes were not reached."""
 
-    async def heartbeat(self, items: Sequence[Beat], records: Records | None = None) -> Heartbeats:
+    async def heartbeat(self, items: Sequence[Beat], records: Records | None = None) -> HeartbeatResult:
         """Renew the leases of instances (namespace, service, id, holder or 0), whose records are at hand or not."""
 
     async def renew_lease(self, id: int) -> Lease:
@@ -92,44 +92,44 @@ class Registry(Node, Protocol):
         """What keeps this node from being ready."""
 
     @property
-    def waiting(self) -> Waiting:
+    def waiting(self) -> ChangeNotifier:
         """Who wants to hear of changes of the state."""
 
     def consensus(self) -> Consensus:
         """Raft, for who changes its members; raises NotApplied before it is there."""
 
 
-class Followers(Protocol):
+class LongPolls(Protocol):
     """Counts the requests that wait for something to happen."""
 
-    def counted(self, client: str) -> AbstractContextManager[None]:
+    def track(self, client: str) -> AbstractContextManager[None]:
         """One more of ``client`` within the block. Raises Overloaded."""
 
 
-class Sender(Protocol):
+class Application(Protocol):
     """What a call needs of the application."""
 
     backups: int
     restoring: bool
 
     @property
-    def bodies(self) -> Bodies:
+    def bodies(self) -> Uploads:
         """Those that are under way."""
 
     @property
-    def followers(self) -> Followers:
+    def long_polls(self) -> LongPolls:
         """Who waits for changes."""
 
     @property
-    def lists(self) -> Lists:
+    def list_cache(self) -> ListCache:
         """Lists of services that are there as text."""
 
     @property
-    def sharing(self) -> Sharing:
+    def coalescer(self) -> Coalescer:
         """Answers that many wait for."""
 
     @property
-    def watching(self) -> Watching:
+    def watches(self) -> WatchManager:
         """Who is told of them."""
 
     @property
@@ -141,17 +141,17 @@ class Sender(Protocol):
         """Who answers as DNS does."""
 
     @property
-    def allowed(self) -> Allowed:
+    def allowed(self) -> Allowlist:
         """Where checks may go."""
 
     @property
     def zone(self) -> str:
         """The DNS suffix served."""
 
-    def still(self, call: Call) -> None:
+    def recheck_token(self, call: Call) -> None:
         """Of who has waited. Raises Unauthorized: his token is worth nothing any more."""
 
-    def watching_by(self, call: Call, end: Callable[[], object]) -> AbstractContextManager[None]:
+    def on_token_invalid(self, call: Call, end: Callable[[], object]) -> AbstractContextManager[None]:
         """Have ``end`` called once the token of who watches within the block is worth nothing."""
 
     def respond(
@@ -159,7 +159,7 @@ class Sender(Protocol):
     ) -> web.Response:
         """A response with the headers that every answer carries."""
 
-    def told(
+    def respond_json(
         self, request: web.BaseRequest, status: int, body: bytes | None, headers: Mapping[str, str]
     ) -> web.StreamResponse:
         """The same for JSON, as writes and heartbeats are answered."""
@@ -178,10 +178,10 @@ class Call:
     """One request: decoded path parameters and query, body, and the ways to answer it."""
 
     __slots__ = (
-        "access", "app", "body", "brief", "parameters", "query", "raw_query", "registry", "request", "strong", "tagged",
+        "access", "app", "body", "allow_raw", "parameters", "query", "raw_query", "registry", "request", "strong", "with_etag",
     )  # fmt: skip
 
-    def __init__(self, app: Sender, request: web.BaseRequest, parameters: dict[str, str], raw_query: str) -> None:
+    def __init__(self, app: Application, request: web.BaseRequest, parameters: dict[str, str], raw_query: str) -> None:
         self.app = app
         self.registry = app.registry
         self.request = request
@@ -190,8 +190,8 @@ class Call:
         self.query: Mapping[str, str | list[str]] = {}
         self.body = b""
         self.strong = False
-        self.tagged = False  # whether its answer carries an ETag
-        self.brief = False  # whether its answer, if small, may be made as bytes at once
+        self.with_etag = False  # whether its answer carries an ETag
+        self.allow_raw = False  # whether its answer, if small, may be made as bytes at once
         self.access: Access = acl.FULL
 
     @property
@@ -201,31 +201,31 @@ class Call:
 
     # Rights
 
-    def sees(self, namespace: str, service: str) -> bool:
+    def can_read(self, namespace: str, service: str) -> bool:
         """Whether who asks may read of the service; lists pass over the others."""
-        return self.access is acl.FULL or self.access.may("read", What(namespace, service))
+        return self.access is acl.FULL or self.access.allows("read", AccessTarget(namespace, service))
 
-    def need(self, right: Right, what: What) -> None:
+    def require(self, right: Permission, what: AccessTarget) -> None:
         """Refuse who has not got the right over ``what``. Raises Unauthorized, Forbidden."""
         if self.access is acl.FULL:
             return
-        right, what = consul_names.right_for(right, what)
-        if not self.access.may(right, what):
-            raise refusal(self.access, right, str(what))
+        right, what = consul_names.required_permission(right, what)
+        if not self.access.allows(right, what):
+            raise permission_error(self.access, right, str(what))
 
-    async def need_lease(self, lease_id: int) -> None:
+    async def require_lease(self, lease_id: int) -> None:
         """Refuse who may not register all that hangs on a lease, without a word of what that is.
 
         Who hangs something on it could renew it for the others, or keep them from it. Raises Unavailable: who knows it?
         """
-        if not lease_id or self.access.may("operate"):
+        if not lease_id or self.access.allows("operate"):
             return
         await self.registry.barrier()  # what hangs on it may do so for a moment only, and not be known here
         if (held := self.store.lease(lease_id)) is None:
             return
-        hanging = [*(What(one[0], one[1]) for one in held.instances), *(What(key=key) for key in held.keys)]
-        if not all(self.access.may(*consul_names.right_for("register", one)) for one in hanging):
-            raise refusal(self.access, "register", "what hangs on this lease")
+        hanging = [*(AccessTarget(one[0], one[1]) for one in held.instances), *(AccessTarget(key=key) for key in held.keys)]
+        if not all(self.access.allows(*consul_names.required_permission("register", one)) for one in hanging):
+            raise permission_error(self.access, "register", "what hangs on this lease")
 
     # Query
 
@@ -240,40 +240,40 @@ class Call:
         value = self.option(name)
         return None if value is None else codec.decimal(name, value)
 
-    def holder(self) -> int:
+    def lease_option(self) -> int:
         """``?lease=`` as a number, 0 when absent."""
         value = self.option("lease")
         return 0 if value is None else codec.lease_id("lease", value)
 
     # Reading
 
-    def read(self, value: object, index: int, revision: int) -> web.StreamResponse:
+    def read_response(self, value: object, index: int, revision: int) -> web.StreamResponse:
         """200 with ``value`` as JSON, as it stood at ``revision``."""
-        return self.read_bytes(codec.encode(value), index, revision, JSON, {})
+        return self.bytes_response(codec.encode(value), index, revision, JSON, {})
 
-    def read_bytes(
+    def bytes_response(
         self, body: bytes, index: int, revision: int, content_type: str, extra: Mapping[str, str]
     ) -> web.StreamResponse:
         """200 with ``body``. The revision is that of the reading: the registry may have moved on since."""
-        headers = {**self.as_of(index), REVISION: str(revision), **extra}
-        if self.tagged:
-            headers[hdrs.ETAG] = f'W/"{self.tag(index)}"'
-        if self.brief and content_type is JSON and len(body) < limits.GZIP_BYTES_MIN:
-            return self.app.told(self.request, 200, body, headers)
+        headers = {**self.read_headers(index), REVISION: str(revision), **extra}
+        if self.with_etag:
+            headers[hdrs.ETAG] = f'W/"{self.etag(index)}"'
+        if self.allow_raw and content_type is JSON and len(body) < limits.GZIP_BYTES_MIN:
+            return self.app.respond_json(self.request, 200, body, headers)
         return self.app.respond(200, body, content_type, headers)
 
-    def tag(self, index: int) -> str:
+    def etag(self, index: int) -> str:
         """Equal for equal things: a history has one state at each index, of which everybody sees what he may read."""
         view = self.access.view
         return f"{self.store.history}-{index}-{view}" if view else f"{self.store.history}-{index}"
 
-    def absent(self, error: RegistryError, index: int) -> web.Response:
+    def not_found(self, error: RegistryError, index: int) -> web.Response:
         """A 404 that carries what a reading carries: absence has an index too."""
         response = self.app.problem(error)
-        response.headers.update(self.as_of(index))
+        response.headers.update(self.read_headers(index))
         return response
 
-    def as_of(self, index: int) -> dict[str, str]:
+    def read_headers(self, index: int) -> dict[str, str]:
         """How fresh a reading is, and its index. A strong reading is as fresh as can be."""
         return {STALENESS: "0" if self.strong else str(self.registry.staleness_ms()), INDEX: str(index)}
 
@@ -295,7 +295,7 @@ class Call:
     def actor(self) -> str:
         """Who asks, for events and the log: his address, and the name of his token."""
         remote = self.request.remote or ""
-        return f"{remote} {self.access.who}" if self.access.who else remote
+        return f"{remote} {self.access.name}" if self.access.name else remote
 
     async def _write(self, command: Command) -> Written | TxnDone:
         headers = self.request.headers
@@ -309,7 +309,7 @@ class Call:
         )
 
     @property
-    def keyed(self) -> bool:
+    def has_idempotency_key(self) -> bool:
         """Whether the request carries an ``Idempotency-Key``, so that its answer may be that of an earlier one."""
         return _KEY_HEADER in self.request.headers
 
@@ -318,8 +318,8 @@ class Call:
         key = self.idempotency_key()
         if key is None:
             return None
-        if self.access.who:  # a key is its user's: others could guess it, and take his answer or his place
-            key = hashlib.blake2b(f"{self.access.who} {key}".encode(), digest_size=32).hexdigest()
+        if self.access.name:  # a key is its user's: others could guess it, and take his answer or his place
+            key = hashlib.blake2b(f"{self.access.name} {key}".encode(), digest_size=32).hexdigest()
         target = self.request.raw_path.encode("utf-8", "surrogateescape")
         material = b"\0".join((self.request.method.encode(), target, self.body))
         return Idempotency(key, hashlib.blake2b(material, digest_size=16).digest())
@@ -329,10 +329,10 @@ class Call:
         key = self.request.headers.get(_KEY_HEADER)
         if key is not None and not _KEY.fullmatch(key):
             rule = f"must be 1..{limits.IDEMPOTENCY_KEY_CHARS_MAX} visible ASCII characters"
-            codec.refuse(IDEMPOTENCY_KEY, rule, key)
+            codec.reject(IDEMPOTENCY_KEY, rule, key)
         return key
 
-    async def written(self, result: Written | TxnDone, status: int, value: object = None) -> web.StreamResponse:
+    async def write_response(self, result: Written | TxnDone, status: int, value: object = None) -> web.StreamResponse:
         """The answer to a write, once DNS shows it (or the wait was given up): 204 when there is no ``value``."""
         cluster = self.option("visible") is not None
         seen, missing = await self.registry.visible(result, cluster=cluster)
@@ -340,11 +340,11 @@ class Call:
         if missing:
             headers[MISSING] = ", ".join(missing)
         body = None if value is None else codec.encode(value)
-        return self.app.told(self.request, status, body, headers)
+        return self.app.respond_json(self.request, status, body, headers)
 
-    def renewed(self, value: object) -> web.StreamResponse:
+    def heartbeat_response(self, value: object) -> web.StreamResponse:
         """The answer to a heartbeat: it touches no name, so nothing has to become visible."""
-        return self.app.told(self.request, 200, codec.encode(value), {VISIBLE: "true"})
+        return self.app.respond_json(self.request, 200, codec.encode(value), {VISIBLE: "true"})
 
 
 def _conditional(command: Command, headers: Mapping[str, str]) -> Command:
@@ -354,18 +354,18 @@ def _conditional(command: Command, headers: Mapping[str, str]) -> Command:
     """
     name = hdrs.IF_MATCH if hdrs.IF_MATCH in headers else hdrs.IF_NONE_MATCH
     new = name is hdrs.IF_NONE_MATCH and headers[name].strip() == "*"
-    if not new or not isinstance(command, _ON_CONDITION) or command.if_revision:
+    if not new or not isinstance(command, _CONDITIONAL_COMMANDS) or command.if_revision:
         rule = "is no condition of this write: keys, instances and services take ?if_revision=N, or If-None-Match: *"
-        codec.refuse(str(name), rule, headers[name])
+        codec.reject(str(name), rule, headers[name])
     return msgspec.structs.replace(command, if_revision=0)
 
 
-_ON_CONDITION: Final = (Register, Deregister, SetService, Put, Delete)
+_CONDITIONAL_COMMANDS: Final = (Register, Deregister, SetService, Put, Delete)
 
 
-def refusal(access: Access, right: Right, what: str) -> RegistryError:
+def permission_error(access: Access, right: Permission, what: str) -> RegistryError:
     """What is said to who lacks a right: which one, and never whether there is what he asked for."""
-    if not access.who:
+    if not access.name:
         return Unauthorized(f"this takes a token with the right to {right} {what}: Authorization: Bearer TOKEN")
     return Forbidden(f"this token lacks the right to {right} {what}")
 

@@ -17,7 +17,7 @@ from discovery.api.schema import views
 from discovery.api.schema.codec import encode, seconds
 from discovery.model import InstanceRecord, lease_text
 
-_NONE: Final = b'"lease":null'  # no value that a client chose can hold this: its quotes would be escaped
+_NULL_LEASE: Final = b'"lease":null'  # no value that a client chose can hold this: its quotes would be escaped
 _LEASE: Final = '"lease":{"id":"%s","ttl":%%b,"remaining":%%b}'
 Service = tuple[str, str]
 """Namespace and name."""
@@ -25,7 +25,7 @@ State = tuple[str, int]
 """A history and the index of a service in it: as long as it is the same, so is the list."""
 
 
-class Listed(msgspec.Struct, frozen=True, gc=False):
+class CachedList(msgspec.Struct, frozen=True, gc=False):
     """All instances of a service.
 
     Args:
@@ -35,62 +35,62 @@ class Listed(msgspec.Struct, frozen=True, gc=False):
 
     state: State
     leases: tuple[int, ...]
-    form: bytes
+    template: bytes
 
-    def text(self, ttls: Sequence[int], remaining: Mapping[int, int | None], revision: int) -> bytes:
+    def render(self, ttls: Sequence[int], remaining: Mapping[int, int | None], revision: int) -> bytes:
         """The list as it stands at a revision, with the TTL of each lease (0: unknown) and its rest, milliseconds."""
         leases = zip(self.leases, ttls, strict=True)
         numbers = [seconds(milliseconds) for id, ttl_ms in leases for milliseconds in (ttl_ms or None, remaining[id])]
         numbers.append(revision)
-        return self.form % tuple(encode(numbers)[1:-1].split(b","))
+        return self.template % tuple(encode(numbers)[1:-1].split(b","))
 
 
-def listed(state: State, records: Sequence[InstanceRecord], zone: str) -> Listed:
+def build_list(state: State, records: Sequence[InstanceRecord], zone: str) -> CachedList:
     """The list of these instances."""
     shown = [views.instance(record, None, None, zone) for record in records]
-    first, *others = encode(views.page("instances", shown, None, 0)).replace(b"%", b"%%").split(_NONE)
-    leases = [(_LEASE % lease_text(record.lease)).encode() if record.lease else _NONE for record in records]
+    first, *others = encode(views.page("instances", shown, None, 0)).replace(b"%", b"%%").split(_NULL_LEASE)
+    leases = [(_LEASE % lease_text(record.lease)).encode() if record.lease else _NULL_LEASE for record in records]
     form = first + b"".join([part for both in zip(leases, others, strict=True) for part in both])
-    return Listed(state, tuple([record.lease for record in records if record.lease]), form.removesuffix(b"0}") + b"%b}")
+    return CachedList(state, tuple([record.lease for record in records if record.lease]), form.removesuffix(b"0}") + b"%b}")
 
 
-class Lists:
+class ListCache:
     """The lists that were asked for last, as far as ``limits.LISTS_BYTES_MAX`` goes."""
 
     def __init__(self) -> None:
-        self._kept: Final[dict[Service, Listed]] = {}
+        self._entries: Final[dict[Service, CachedList]] = {}
         self._store: Callable[[], object] = lambda: None
         self.bytes = 0
 
-    def of(self, store: object) -> Lists:
+    def for_store(self, store: object) -> ListCache:
         """These lists, which are all made anew once another state is in the place of ``store``."""
         if self._store() is not store:  # an edge that went wrong reads the same revisions again, rightly
             self._store = weakref.ref(store)
-            self._kept.clear()
+            self._entries.clear()
             self.bytes = 0
         return self
 
     def __contains__(self, service: Service) -> bool:
         """Whether there is a list of it, of whatever state."""
-        return service in self._kept
+        return service in self._entries
 
-    def get(self, service: Service, state: State) -> Listed | None:
+    def get(self, service: Service, state: State) -> CachedList | None:
         """The list of a service in this state, if it is there."""
-        known = self._kept.get(service)
+        known = self._entries.get(service)
         return known if known is not None and known.state == state else None
 
-    def put(self, service: Service, made: Listed) -> None:
+    def put(self, service: Service, made: CachedList) -> None:
         """Keep it, and let the oldest go for it."""
         self._drop(service)
-        self._kept[service] = made
+        self._entries[service] = made
         self.bytes += _size(made)
         while self.bytes > limits.LISTS_BYTES_MAX:
-            self._drop(next(iter(self._kept)))
+            self._drop(next(iter(self._entries)))
 
     def _drop(self, service: Service) -> None:
-        old = self._kept.pop(service, None)
+        old = self._entries.pop(service, None)
         self.bytes -= 0 if old is None else _size(old)
 
 
-def _size(made: Listed) -> int:
-    return 500 + len(made.form) + 50 * len(made.leases)
+def _size(made: CachedList) -> int:
+    return 500 + len(made.template) + 50 * len(made.leases)

@@ -15,7 +15,7 @@ from discovery.api.schema.codec import decimal
 
 _Item = TypeVar("_Item")
 SLICE: Final = 200  # native list items that take about a millisecond to format
-LOOKED_AT: Final = 1_000  # things that are passed over: the same
+SCAN_STEP: Final = 1_000  # things that are passed over: the same
 CHECKPOINT_ITEMS: Final = 32  # the same for the most expensive items, those of Consul's health lists
 PAGE_QUERY: Final = frozenset({"limit", "after"})
 
@@ -40,10 +40,10 @@ def names_after(names: Sequence[str], after: str | None) -> Iterator[str]:
     return (names[position] for position in range(start, len(names)))
 
 
-def only(names: Iterable[str], wanted: Callable[[str], bool]) -> Iterator[str | None]:
-    """The names that are wanted. ``None`` stands where :data:`LOOKED_AT` were looked at: the loop may turn then."""
+def filter_names(names: Iterable[str], wanted: Callable[[str], bool]) -> Iterator[str | None]:
+    """The names that are wanted. ``None`` stands where :data:`SCAN_STEP` were looked at: the loop may turn then."""
     for number, name in enumerate(names, 1):
-        if number % LOOKED_AT == 0:
+        if number % SCAN_STEP == 0:
             yield None
         if wanted(name):
             yield name
@@ -61,16 +61,16 @@ async def in_slices(items: Iterable[_Item | None]) -> AsyncIterator[_Item]:
             await read_budget.checkpoint()
 
 
-def len_of_nothing(_: object) -> int:
+def zero_size(_: object) -> int:
     """The size of items that are short by their nature."""
     return 0
 
 
-async def cut(
+async def take_page(
     items: Iterable[_Item | None],
     limit: int,
     name: Callable[[_Item], str],
-    size: Callable[[_Item], int] = len_of_nothing,
+    size: Callable[[_Item], int] = zero_size,
 ) -> tuple[list[_Item], str | None]:
     """The first ``limit`` items, and the name of the last one when there are more.
 

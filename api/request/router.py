@@ -14,13 +14,13 @@ import msgspec
 
 from discovery.api.schema.codec import percent_decode
 from discovery.api.schema.types import Body
-from discovery.core.acl import Right
+from discovery.core.acl import Permission
 
 Kind = Literal["read", "write", "follow", "plain"]
-Over = Literal["path", "query", "each", "all", "default", "consul key", "consul keys"]
+Scope = Literal["path", "query", "each", "all", "default", "consul key", "consul keys"]
 
 
-class Guarded(msgspec.Struct, frozen=True, kw_only=True):
+class AccessRule(msgspec.Struct, frozen=True, kw_only=True):
     """What every endpoint must say: which right it takes, and over what (:mod:`discovery.api.auth`).
 
     Args:
@@ -30,11 +30,11 @@ class Guarded(msgspec.Struct, frozen=True, kw_only=True):
             there is. Of Consul's API: the namespace ``default``, the key in the path, or all of Consul's keys.
     """
 
-    right: Right
-    over: Over = "path"
+    permission: Permission
+    scope: Scope = "path"
 
 
-class Endpoint(Guarded, frozen=True):
+class Endpoint(AccessRule, frozen=True):
     """One method of one path.
 
     Args:
@@ -58,13 +58,13 @@ class Endpoint(Guarded, frozen=True):
     kind: Kind
     query: frozenset[str] = frozenset()
     body_max: int = 0
-    streams: bool = False
+    streams_body: bool = False
     topic: Any = None
-    tagged: bool = False
-    personal: bool = False
+    etag: bool = False
+    per_client: bool = False
     urgent: bool = False
     body: Body | None = None
-    answers: Mapping[int, Any] = {}
+    responses: Mapping[int, Any] = {}
     media: str = "application/json"
 
 
@@ -85,11 +85,11 @@ class Route(msgspec.Struct, frozen=True):
 
 
 class _Node:
-    __slots__ = ("children", "parameter", "rest", "route", "under")
+    __slots__ = ("children", "parameter", "rest", "route", "parameter_child")
 
     def __init__(self) -> None:
         self.children: dict[str, _Node] = {}
-        self.under: _Node | None = None
+        self.parameter_child: _Node | None = None
         self.parameter = ""
         self.rest: tuple[str, Route] | None = None
         self.route: Route | None = None
@@ -111,7 +111,7 @@ class Router:
                 node.rest = (segment[1:-2], route)
                 return
             node = (
-                _under(node, segment[1:-1]) if segment.startswith("{") else node.children.setdefault(segment, _Node())
+                _parameter_child(node, segment[1:-1]) if segment.startswith("{") else node.children.setdefault(segment, _Node())
             )
         node.route = route
 
@@ -132,17 +132,17 @@ class Router:
                 name, route = node.rest
                 parameters[name] = "/".join([segment, *segments])
                 return route, parameters
-            elif node.under is not None and segment:
-                node = node.under
+            elif node.parameter_child is not None and segment:
+                node = node.parameter_child
                 parameters[node.parameter] = segment if is_plain else percent_decode(node.parameter, segment)
             else:
                 return None
         return None if node.route is None else (node.route, parameters)
 
 
-def _under(node: _Node, parameter: str) -> _Node:
-    if node.under is None:
-        node.under = _Node()
-        node.under.parameter = parameter
-    assert node.under.parameter == parameter, "one position, one parameter name"
-    return node.under
+def _parameter_child(node: _Node, parameter: str) -> _Node:
+    if node.parameter_child is None:
+        node.parameter_child = _Node()
+        node.parameter_child.parameter = parameter
+    assert node.parameter_child.parameter == parameter, "one position, one parameter name"
+    return node.parameter_child

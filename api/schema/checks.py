@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from discovery import limits
-from discovery.api.schema.codec import refuse, seconds
+from discovery.api.schema.codec import reject, seconds
 from discovery.model import Check, Checks, Instance, Port
 
 
@@ -27,12 +27,12 @@ class CheckView(msgspec.Struct, gc=False):
     service: str | msgspec.UnsetType = msgspec.UNSET
 
 
-def shown(spec: Instance) -> tuple[CheckView, ...]:
+def check_views(spec: Instance) -> tuple[CheckView, ...]:
     """The checks of an instance as it is shown."""
-    return tuple([_shown(one, spec.addresses[one.place]) for one in spec.checks.items]) if spec.checks else ()
+    return tuple([_check_view(one, spec.addresses[one.place]) for one in spec.checks.items]) if spec.checks else ()
 
 
-def _shown(one: Check, address: str) -> CheckView:
+def _check_view(one: Check, address: str) -> CheckView:
     return CheckView(
         one.type,
         address,
@@ -47,7 +47,7 @@ def _shown(one: Check, address: str) -> CheckView:
     )
 
 
-def checks(
+def parse_checks(
     given: Sequence[Mapping[str, Any]], addresses: tuple[str, ...], ports: tuple[Port, ...], node: str
 ) -> Checks | None:
     """What a registration says of checks, for an instance with these addresses and ports; ``node`` takes it.
@@ -65,7 +65,7 @@ def _check(field: str, given: Mapping[str, Any], addresses: tuple[str, ...], por
     return Check(
         type=given["type"],
         port=_port(field, given.get("port"), ports),
-        place=_place(field, given.get("address"), addresses),
+        place=_address_index(field, given.get("address"), addresses),
         path=given.get("path", "/" if given["type"] == "http" else ""),
         service=given.get("service", ""),
         interval_ms=interval_ms,
@@ -76,11 +76,11 @@ def _check(field: str, given: Mapping[str, Any], addresses: tuple[str, ...], por
     )
 
 
-def _place(field: str, address: str | None, addresses: tuple[str, ...]) -> int:
+def _address_index(field: str, address: str | None, addresses: tuple[str, ...]) -> int:
     if address is None:
         return 0
     if address not in addresses:
-        refuse(f"{field}.address", "must be one of the addresses of the instance", address)
+        reject(f"{field}.address", "must be one of the addresses of the instance", address)
     return addresses.index(address)
 
 
@@ -89,7 +89,7 @@ def _port(field: str, port: int | str | None, ports: tuple[Port, ...]) -> int:
         return port
     found = next((one.port for one in ports if one.protocol == "tcp" and port in (None, one.name)), None)
     if found is None and port is None:
-        refuse(f"{field}.port", "is required: the instance has no TCP port")
+        reject(f"{field}.port", "is required: the instance has no TCP port")
     if found is None:
-        refuse(f"{field}.port", "must be a number, or the name of a TCP port of the instance", port)
+        reject(f"{field}.port", "must be a number, or the name of a TCP port of the instance", port)
     return found

@@ -20,7 +20,7 @@ import msgspec
 from discovery import limits
 from discovery.errors import FieldError, InvalidInput
 
-SHOWN_CHARS_MAX: Final = 100
+EXCERPT_CHARS_MAX: Final = 100
 INTEGER_MAX: Final = 2**63 - 1
 
 _DURATION: Final = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,6})?)(ms|s|m|h)")
@@ -38,7 +38,7 @@ _encoder: Final = msgspec.json.Encoder()
 encode: Final[Callable[[Any], bytes]] = _encoder.encode
 
 
-def shown(value: object) -> object:
+def excerpt(value: object) -> object:
     """``value`` as a problem may repeat it: bounded, encodable, containers by their kind only."""
     if value is None or isinstance(value, bool):
         return value
@@ -48,21 +48,21 @@ def shown(value: object) -> object:
         return value if math.isfinite(value) else str(value)
     if isinstance(value, str):
         text = value.encode("utf-8", "replace").decode()
-        return text if len(text) <= SHOWN_CHARS_MAX else text[:SHOWN_CHARS_MAX] + "…"
+        return text if len(text) <= EXCERPT_CHARS_MAX else text[:EXCERPT_CHARS_MAX] + "…"
     return "(an object)" if isinstance(value, dict) else "(an array)"
 
 
-def fault(field: str, rule: str, value: object = None) -> FieldError:
+def field_error(field: str, rule: str, value: object = None) -> FieldError:
     """A :class:`FieldError` whose value is safe to repeat."""
-    return FieldError(field, rule, shown(value))
+    return FieldError(field, rule, excerpt(value))
 
 
-def refuse(field: str, rule: str, value: object = None) -> NoReturn:
+def reject(field: str, rule: str, value: object = None) -> NoReturn:
     """Raise :class:`InvalidInput` for one field."""
-    raise InvalidInput(f"{field} {rule}", (fault(field, rule, value),))
+    raise InvalidInput(f"{field} {rule}", (field_error(field, rule, value),))
 
 
-def refuse_all(faults: Iterable[FieldError]) -> None:
+def reject_all(faults: Iterable[FieldError]) -> None:
     """Raise :class:`InvalidInput` when there is any fault; its detail is the first one, and not too many are told."""
     found = tuple(islice(faults, limits.PROBLEM_ERRORS_MAX))
     if found:
@@ -78,19 +78,19 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         seen: set[str] = set()
         for name, _ in pairs:
             if name in seen:
-                refuse(str(shown(name)), "stands twice in one object")
+                reject(str(excerpt(name)), "stands twice in one object")
             seen.add(name)
     return found
 
 
 def _no_constant(name: str) -> NoReturn:
-    refuse("body", f"must be JSON: {name} is no JSON number (RFC 8259 section 6)", name)
+    reject("body", f"must be JSON: {name} is no JSON number (RFC 8259 section 6)", name)
 
 
 _decoder: Final = json.JSONDecoder(object_pairs_hook=_unique, parse_constant=_no_constant)
 
 
-def is_crowded(body: bytes) -> bool:
+def has_too_many_values(body: bytes) -> bool:
     """Whether JSON holds more values than any that is accepted: to decode them would keep all others waiting.
 
     Commas are counted, which takes a moment. Only where there are many it is looked which of them are part of a text.
@@ -109,19 +109,19 @@ def decode_json(body: bytes) -> Any:
     """
     containers = body.count(b"[") + body.count(b"{")
     if containers > limits.JSON_CONTAINERS_MAX:
-        refuse("body", f"must hold at most {limits.JSON_CONTAINERS_MAX} arrays and objects", containers)
-    if is_crowded(body):
-        refuse("body", f"must hold at most {limits.JSON_VALUES_MAX} values")
+        reject("body", f"must hold at most {limits.JSON_CONTAINERS_MAX} arrays and objects", containers)
+    if has_too_many_values(body):
+        reject("body", f"must hold at most {limits.JSON_VALUES_MAX} values")
     try:
         value = _decoder.decode(body.decode())
     except UnicodeDecodeError as error:
-        refuse("body", f"must be UTF-8: byte {error.start} is not")
+        reject("body", f"must be UTF-8: byte {error.start} is not")
     except json.JSONDecodeError as error:
-        refuse("body", f"must be JSON: {error.msg} at line {error.lineno} column {error.colno}")
+        reject("body", f"must be JSON: {error.msg} at line {error.lineno} column {error.colno}")
     except RecursionError:
-        refuse("body", f"must not nest deeper than {limits.JSON_DEPTH_MAX}")
+        reject("body", f"must not nest deeper than {limits.JSON_DEPTH_MAX}")
     except ValueError:  # Python refuses to convert thousands of digits
-        refuse("body", "must hold no number beyond 64 bits")
+        reject("body", "must hold no number beyond 64 bits")
     if b"\\u" in body or containers > limits.JSON_DEPTH_MAX:
         _inspect(value, 0)
     return value
@@ -131,12 +131,12 @@ def _inspect(value: object, depth: int) -> None:
     """Refuse what the decoder lets pass: deep nesting, and text that no UTF-8 can carry."""
     if isinstance(value, str):
         if _SURROGATE.search(value):
-            refuse("body", "must hold no lone surrogate (RFC 8259 section 8.2)", value)
+            reject("body", "must hold no lone surrogate (RFC 8259 section 8.2)", value)
         return
     if not isinstance(value, (dict, list)):
         return
     if depth >= limits.JSON_DEPTH_MAX:
-        refuse("body", f"must not nest deeper than {limits.JSON_DEPTH_MAX}")
+        reject("body", f"must not nest deeper than {limits.JSON_DEPTH_MAX}")
     for item in value if isinstance(value, list) else (*value.keys(), *value.values()):
         if isinstance(item, (str, list, dict)):
             _inspect(item, depth + 1)
@@ -158,11 +158,11 @@ def check_object(
 ) -> dict[str, Any]:
     """``value`` as an object whose names are all in ``known``; ``field`` is its place, empty for the body."""
     if not isinstance(value, dict):
-        refuse(field or "body", "must be a JSON object", value)
+        reject(field or "body", "must be a JSON object", value)
     if not value.keys() <= known:
         prefix = f"{field}." if field else ""
         unknown = [name for name in value if name not in known]
-        refuse_all(fault(prefix + str(shown(name)), _unknown_rule(name, known, later), value[name]) for name in unknown)
+        reject_all(field_error(prefix + str(excerpt(name)), _unknown_rule(name, known, later), value[name]) for name in unknown)
     return value
 
 
@@ -179,7 +179,7 @@ def duration_ms(field: str, value: object) -> int:
     """Milliseconds of a duration: seconds as a number, or text as ``"10s"``, ``"1500ms"``, ``"2m"``."""
     found = _milliseconds(value)
     if found is None or abs(found) > INTEGER_MAX:
-        refuse(field, 'must be a duration: seconds, or text as "10s", "1500ms", "2m"', value)
+        reject(field, 'must be a duration: seconds, or text as "10s", "1500ms", "2m"', value)
     return found
 
 
@@ -201,7 +201,7 @@ def lease_ttl_ms(field: str, value: object) -> int:
     """Milliseconds of a lease's TTL, 1 s to 24 h."""
     ttl_ms = duration_ms(field, value)
     if not limits.LEASE_TTL_MS_MIN <= ttl_ms <= limits.LEASE_TTL_MS_MAX:
-        refuse(field, "must be 1s..24h", value)
+        reject(field, "must be 1s..24h", value)
     return ttl_ms
 
 
@@ -217,20 +217,20 @@ def integer(field: str, value: object, least: int, most: int) -> int:
     if isinstance(value, float) and value.is_integer():
         value = int(value)
     if not isinstance(value, int) or isinstance(value, bool):
-        refuse(field, f"must be a whole number {least}..{most}", value)
+        reject(field, f"must be a whole number {least}..{most}", value)
     if not least <= value <= most:
-        refuse(field, f"must be {least}..{most}", value)
+        reject(field, f"must be {least}..{most}", value)
     return value
 
 
 def text(field: str, value: object) -> str:
     """A JSON string."""
     if not isinstance(value, str):
-        refuse(field, "must be a string", value)
+        reject(field, "must be a string", value)
     return value
 
 
-def lowered(name: str) -> str:
+def ascii_lower(name: str) -> str:
     """``name`` in lower case as DNS compares names: ASCII letters alone (RFC 4343 section 3).
 
     Python would make an ASCII letter of the Kelvin sign too, and a label of what is none.
@@ -241,16 +241,16 @@ def lowered(name: str) -> str:
 def flag(field: str, value: object) -> bool:
     """A JSON boolean."""
     if not isinstance(value, bool):
-        refuse(field, "must be true or false", value)
+        reject(field, "must be true or false", value)
     return value
 
 
 def array(field: str, value: object, most: int) -> list[Any]:
     """A JSON array of at most ``most`` items."""
     if not isinstance(value, list):
-        refuse(field, "must be an array", value)
+        reject(field, "must be an array", value)
     if len(value) > most:
-        refuse(field, f"must hold at most {most} items", len(value))
+        reject(field, f"must hold at most {most} items", len(value))
     return value
 
 
@@ -260,7 +260,7 @@ def lease_id(field: str, value: object) -> int:
         number = int(value, 16)
         if 0 < number <= INTEGER_MAX:
             return number
-    refuse(field, "must be a lease id, 16 hexadecimal digits", value)
+    reject(field, "must be a lease id, 16 hexadecimal digits", value)
 
 
 def decode_base64(field: str, value: object) -> bytes:
@@ -268,7 +268,7 @@ def decode_base64(field: str, value: object) -> bytes:
     try:
         return base64.b64decode(text(field, value), validate=True)
     except (binascii.Error, ValueError):
-        refuse(field, "must be base64 (RFC 4648 section 4)", value)
+        reject(field, "must be base64 (RFC 4648 section 4)", value)
 
 
 def encode_base64(value: bytes) -> str:
@@ -285,11 +285,11 @@ def percent_decode(field: str, raw: str) -> str:
         return raw
     data = raw.encode("utf-8", "surrogateescape")
     if _BAD_ESCAPE.search(data):
-        refuse(field, "must be percent-encoded: % stands before two hexadecimal digits", raw)
+        reject(field, "must be percent-encoded: % stands before two hexadecimal digits", raw)
     try:
         return _ESCAPE.sub(lambda match: bytes((int(match[1], 16),)), data).decode()
     except UnicodeDecodeError:
-        refuse(field, "must be UTF-8", raw)
+        reject(field, "must be UTF-8", raw)
 
 
 def parse_query(raw: str, known: frozenset[str], later: Mapping[str, str]) -> dict[str, str | list[str]]:
@@ -303,7 +303,7 @@ def parse_query(raw: str, known: frozenset[str], later: Mapping[str, str]) -> di
     found: dict[str, str | list[str]] = {}
     parts = raw.split("&", limits.QUERY_PARAMETERS_MAX + 1)
     if len(parts) > limits.QUERY_PARAMETERS_MAX:
-        refuse("query", f"must hold at most {limits.QUERY_PARAMETERS_MAX} parameters", len(parts))
+        reject("query", f"must hold at most {limits.QUERY_PARAMETERS_MAX} parameters", len(parts))
     for part in parts:
         if part:
             name, _, value = part.replace("+", " ").partition("=")
@@ -315,7 +315,7 @@ def _add(
     found: dict[str, str | list[str]], name: str, raw: str, known: frozenset[str], later: Mapping[str, str]
 ) -> None:
     if name not in known:
-        refuse(str(shown(name)), _unknown_rule(name, known, later) if known or later else "is not known here", raw)
+        reject(str(excerpt(name)), _unknown_rule(name, known, later) if known or later else "is not known here", raw)
     value = percent_decode(name, raw)
     if name == "tag":
         tags = found.setdefault(name, [])
@@ -323,19 +323,19 @@ def _add(
         tags.append(value)
         return
     if name in found:
-        refuse(name, "stands twice in the query", value)
+        reject(name, "stands twice in the query", value)
     found[name] = value
 
 
 def decimal(field: str, value: str, least: int = 0, most: int = INTEGER_MAX) -> int:
     """A decimal number of the query in ``least..most``."""
     if not _DECIMAL.fullmatch(value) or not least <= int(value) <= most:
-        refuse(field, f"must be a whole number {least}..{most}", value)
+        reject(field, f"must be a whole number {least}..{most}", value)
     return int(value)
 
 
-def switch(field: str, value: str) -> bool:
+def query_flag(field: str, value: str) -> bool:
     """``true`` or ``false`` of the query."""
     if value not in ("true", "false"):
-        refuse(field, "must be true or false", value)
+        reject(field, "must be true or false", value)
     return value == "true"

@@ -9,8 +9,8 @@ import msgspec
 
 from discovery import limits
 from discovery.api.schema import codec, views
-from discovery.api.schema.checks import checks
-from discovery.api.schema.codec import refuse, refuse_all, text
+from discovery.api.schema.checks import parse_checks
+from discovery.api.schema.codec import reject, reject_all, text
 from discovery.api.schema.types import (
     DURATION,
     DURATION_SCHEMA,
@@ -24,34 +24,34 @@ from discovery.api.schema.types import (
     Kind,
     choice,
     described,
-    either,
+    object_or,
     list_of,
     map_of,
     nullable,
-    scalar,
-    whole,
+    number_or_text,
+    integer_range,
 )
 from discovery.core import validation
 from discovery.errors import FieldError
 from discovery.model import CHECK_TYPES, ON_FAILURE, PROTOCOLS, STATUSES, Instance, Port, Service, ServiceType, Status
 
 
-def _lowered(field: str, value: object) -> str:
-    return codec.lowered(text(field, value))
+def _lower(field: str, value: object) -> str:
+    return codec.ascii_lower(text(field, value))
 
 
 def _dns_ttl(field: str, value: object) -> int:
     """Whole seconds of a record TTL (RFC 2181 section 8)."""
     seconds, rest = divmod(codec.duration_ms(field, value), 1000)
     if rest or not 0 <= seconds <= limits.DNS_TTL_S_MAX:
-        refuse(field, f"must be whole seconds 0..{limits.DNS_TTL_S_MAX}", value)
+        reject(field, f"must be whole seconds 0..{limits.DNS_TTL_S_MAX}", value)
     return seconds
 
 
 def _fraction(field: str, value: object) -> int:
     """A fraction as the state keeps it: in millionths, so that every node computes with it alike."""
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= 1:
-        refuse(field, "must be a fraction 0..1", value)
+        reject(field, "must be a fraction 0..1", value)
     return round(value * views.PPM)
 
 
@@ -64,36 +64,36 @@ def _label(field: str, value: object) -> str:
 
 
 LABEL: Final = described(Kind(_label, LABEL_SCHEMA), "an RFC 1123 label; taken in lower case")
-HOST_LABEL: Final = described(Kind(_lowered, LABEL_SCHEMA), "an RFC 1123 label; taken in lower case")
+HOST_LABEL: Final = described(Kind(_lower, LABEL_SCHEMA), "an RFC 1123 label; taken in lower case")
 _SERVICE_NAME: Final = "^([0-9]-?)*[A-Za-z](-?[A-Za-z0-9])*$"  # what stands before its first letter, that, the rest
 PORT_NAME: Final = described(
-    Kind(_lowered, {"type": "string", "maxLength": limits.PORT_NAME_CHARS_MAX, "pattern": _SERVICE_NAME}),
+    Kind(_lower, {"type": "string", "maxLength": limits.PORT_NAME_CHARS_MAX, "pattern": _SERVICE_NAME}),
     "an RFC 6335 service name, at most 15 characters; taken in lower case",
 )
-HOST_NAME: Final = described(Kind(_lowered, TEXT.schema), "a host name; taken in lower case")
+HOST_NAME: Final = described(Kind(_lower, TEXT.schema), "a host name; taken in lower case")
 _LITERAL: Final = {"type": "string", "anyOf": [{"format": "ipv4"}, {"format": "ipv6"}]}
 ADDRESS: Final = described(Kind(_canonical, _LITERAL), "an IPv4 or IPv6 literal")
 DNS_TTL: Final = Kind(_dns_ttl, {**DURATION_SCHEMA, "description": "whole seconds"})
 FRACTION: Final = Kind(_fraction, {"type": "number", "minimum": 0, "maximum": 1})
 PORT: Final = Body(
     {
-        "port": Field(whole(1, validation.PORT_MAX), required=True),
+        "port": Field(integer_range(1, validation.PORT_MAX), required=True),
         "name": Field(nullable(PORT_NAME), "RFC 6335 service name; without one there is no SRV record"),
         "protocol": Field(choice(*PROTOCOLS)),
     }
 )
-PORTS: Final = either(
-    described(map_of(whole(1, validation.PORT_MAX), limits.PORTS_PER_INSTANCE_MAX), "TCP ports by name"),
+PORTS: Final = object_or(
+    described(map_of(integer_range(1, validation.PORT_MAX), limits.PORTS_PER_INSTANCE_MAX), "TCP ports by name"),
     list_of(PORT.kind, limits.PORTS_PER_INSTANCE_MAX),
 )
-PLACED: Final = Body({"address": Field(ADDRESS, required=True), "network": Field(nullable(LABEL))})
-_THRESHOLD: Final = whole(1, limits.CHECK_THRESHOLD_MAX)
+NETWORK_ADDRESS: Final = Body({"address": Field(ADDRESS, required=True), "network": Field(nullable(LABEL))})
+_THRESHOLD: Final = integer_range(1, limits.CHECK_THRESHOLD_MAX)
 CHECK: Final = Body(
     {
         "type": Field(choice(*CHECK_TYPES), required=True),
         "address": Field(ADDRESS, "one of the instance's, by default its first; names are not resolved"),
         "port": Field(
-            scalar(whole(1, validation.PORT_MAX), PORT_NAME),
+            number_or_text(integer_range(1, validation.PORT_MAX), PORT_NAME),
             "a number, or the name of one of the instance's ports; by default its first TCP port",
         ),
         "path": Field(TEXT, "of type http: what is asked for, default /; passed by 200 to 299, redirects are none"),
@@ -109,13 +109,13 @@ STATUS: Final = choice(*STATUSES)
 INSTANCE: Final = Body(
     {
         "address": Field(ADDRESS, "either this or addresses"),
-        "addresses": Field(list_of(either(PLACED.kind, ADDRESS), limits.ADDRESSES_PER_INSTANCE_MAX)),
+        "addresses": Field(list_of(object_or(NETWORK_ADDRESS.kind, ADDRESS), limits.ADDRESSES_PER_INSTANCE_MAX)),
         "ports": Field(PORTS),
         "ttl": Field(nullable(LEASE_TTL), "of a lease of its own; null: for ever; default 15 s, or null with checks"),
         "lease": Field(nullable(LEASE_ID), "joins this lease, instead of ttl"),
         "hostname": Field(nullable(HOST_LABEL), "its label below the service's name"),
-        "weight": Field(whole(0, validation.UINT16_MAX), "of its SRV records, default 1"),
-        "priority": Field(whole(0, validation.UINT16_MAX), "of its SRV records, default 0"),
+        "weight": Field(integer_range(0, validation.UINT16_MAX), "of its SRV records, default 1"),
+        "priority": Field(integer_range(0, validation.UINT16_MAX), "of its SRV records, default 0"),
         "dns_ttl": Field(nullable(DNS_TTL)),
         "tags": Field(list_of(TEXT, limits.TAGS_PER_INSTANCE_MAX)),
         "meta": Field(map_of(TEXT, limits.META_PAIRS_MAX)),
@@ -125,7 +125,7 @@ INSTANCE: Final = Body(
             "run by the nodes: while all pass, they renew a lease of its own",
         ),
     },
-    more={"oneOf": [{"required": ["address"]}, {"required": ["addresses"]}]},
+    extra_schema={"oneOf": [{"required": ["address"]}, {"required": ["addresses"]}]},
 )
 SET_STATUS: Final = Body({"status": Field(STATUS, required=True)})
 SERVICE: Final = Body(
@@ -157,7 +157,7 @@ _Small = Annotated[int, msgspec.Meta(ge=0, le=limits.LEASE_TTL_MS_MAX // 1000)]
 """As large as a TTL in seconds may be; so no port or weight that is right is refused by it."""
 
 
-class _Usual(TypedDict, total=False):
+class _FastFields(TypedDict, total=False):
     """The fields of a registration that need no other judgement than :mod:`discovery.core.validation`'s."""
 
     address: str
@@ -167,20 +167,20 @@ class _Usual(TypedDict, total=False):
     weight: _Small
 
 
-_usual_decoder: Final = msgspec.json.Decoder(_Usual)
+_fast_decoder: Final = msgspec.json.Decoder(_FastFields)
 
 
 def names(namespace: str, service: str, instance_id: str | None = None) -> tuple[str, str, str]:
     """Names of a path as the state knows them: namespace and service in lower case, all of them valid."""
-    namespace, service = codec.lowered(namespace), codec.lowered(service)
-    refuse_all(validation.names(namespace, service, instance_id))
+    namespace, service = codec.ascii_lower(namespace), codec.ascii_lower(service)
+    reject_all(validation.names(namespace, service, instance_id))
     return namespace, service, instance_id or ""
 
 
 def label(field: str, raw: str) -> str:
     """A name that is one label, in lower case."""
-    name = codec.lowered(raw)
-    refuse_all(validation.label(name, field))
+    name = codec.ascii_lower(raw)
+    reject_all(validation.label(name, field))
     return name
 
 
@@ -190,10 +190,10 @@ def registration(namespace: str, service: str, instance_id: str, body: bytes, no
     Raises:
         InvalidInput: names every field at fault.
     """
-    return _usual(namespace, service, instance_id, body) or _strict(namespace, service, instance_id, body, node)
+    return _parse_fast(namespace, service, instance_id, body) or _parse_strict(namespace, service, instance_id, body, node)
 
 
-def _usual(namespace: str, service: str, instance_id: str, body: bytes) -> Registration | None:
+def _parse_fast(namespace: str, service: str, instance_id: str, body: bytes) -> Registration | None:
     """A short, well-formed registration at an IPv4 address, decoded by its type in a fifth of the time.
 
     Whatever is unusual or wrong is ``None``, and left to the strict way, which names the fault. Every name in an object
@@ -202,19 +202,19 @@ def _usual(namespace: str, service: str, instance_id: str, body: bytes) -> Regis
     if len(body) > limits.USUAL_BODY_BYTES_MAX or b"\\" in body:
         return None
     try:
-        given = _usual_decoder.decode(body)
+        given = _fast_decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return None
     named, address = given.get("ports"), given.get("address")
     if address is None or body.count(b":") != len(given) + len(named or ()):
         return None
     ttl_ms = given["ttl"] * 1000 if "ttl" in given else None
-    ports = _usual_ports(tuple(named.items())) if named else ()
+    ports = _cached_ports(tuple(named.items())) if named else ()
     if ports is None or (ttl_ms is not None and validation.ttl(ttl_ms)):
         return None
     tags, weight = given.get("tags", ()), given.get("weight", 1)
     spec = Instance(
-        codec.lowered(namespace), codec.lowered(service), instance_id, (address,), ports, None, weight, tags=tags
+        codec.ascii_lower(namespace), codec.ascii_lower(service), instance_id, (address,), ports, None, weight, tags=tags
     )
     if validation.identity(spec) or validation.address_rule(address) or validation.tags(tags):
         return None
@@ -222,20 +222,20 @@ def _usual(namespace: str, service: str, instance_id: str, body: bytes) -> Regis
 
 
 @lru_cache(limits.USUAL_PORTS_MAX)
-def _usual_ports(named: tuple[tuple[str, int], ...]) -> tuple[Port, ...] | None:
+def _cached_ports(named: tuple[tuple[str, int], ...]) -> tuple[Port, ...] | None:
     """Ports by name, which all instances of a service have alike; ``None`` when they break a rule."""
     ports = _ports(dict(named))
     return None if validation.ports(ports) else ports
 
 
-def _strict(namespace: str, service: str, instance_id: str, body: bytes, node: str) -> Registration:
+def _parse_strict(namespace: str, service: str, instance_id: str, body: bytes, node: str) -> Registration:
     fields = INSTANCE.read(body)
     ttl_ms, ttl_given, join = _lease(fields)
     addresses, networks = _addresses(fields)
     ports = _ports(fields.get("ports", ()))
     spec = Instance(
-        namespace=codec.lowered(namespace),
-        service=codec.lowered(service),
+        namespace=codec.ascii_lower(namespace),
+        service=codec.ascii_lower(service),
         id=instance_id,
         addresses=addresses,
         ports=ports,
@@ -247,9 +247,9 @@ def _strict(namespace: str, service: str, instance_id: str, body: bytes, node: s
         meta=tuple(sorted(fields.get("meta", {}).items())),
         status=fields.get("status", "ready"),
         networks=networks,
-        checks=checks(fields.get("checks", ()), addresses, ports, node),
+        checks=parse_checks(fields.get("checks", ()), addresses, ports, node),
     )
-    refuse_all(_named_as_given(validation.instance(spec), "address" in fields))
+    reject_all(_rename_address_errors(validation.instance(spec), "address" in fields))
     return Registration(spec, "status" in fields, ttl_ms, ttl_given, join)
 
 
@@ -261,7 +261,7 @@ def _lease(fields: dict[str, Any]) -> tuple[int | None, bool, int]:
         # Checks without a TTL mean no lease: there is no client to register the instance again after an outage.
         return fields.get("ttl"), ttl_given or bool(fields.get("checks")), 0
     if ttl_given:
-        refuse("lease", "must not stand beside ttl: an instance joins a lease or has its own", f"{join:016x}")
+        reject("lease", "must not stand beside ttl: an instance joins a lease or has its own", f"{join:016x}")
     return None, True, join
 
 
@@ -269,16 +269,16 @@ def _addresses(fields: dict[str, Any]) -> tuple[tuple[str, ...], tuple[str | Non
     """Addresses, and the networks that they name, if any does."""
     if "address" in fields:
         if "addresses" in fields:
-            refuse("addresses", "must not stand beside address: give one of them")
+            reject("addresses", "must not stand beside address: give one of them")
         return (fields["address"],), ()
     if "addresses" not in fields:
-        refuse("address", "is required (or addresses)")
-    pairs = [_placed(item) for item in fields["addresses"]]
+        reject("address", "is required (or addresses)")
+    pairs = [_address_and_network(item) for item in fields["addresses"]]
     networks = tuple([network for _, network in pairs])
     return tuple([address for address, _ in pairs]), networks if any(networks) else ()
 
 
-def _placed(item: str | dict[str, Any]) -> tuple[str, str | None]:
+def _address_and_network(item: str | dict[str, Any]) -> tuple[str, str | None]:
     """One address and its network: ``"10.0.0.7"`` or ``{"address": "10.1.0.7", "network": "blue"}``."""
     return (item, None) if isinstance(item, str) else (item["address"], item.get("network"))
 
@@ -286,11 +286,11 @@ def _placed(item: str | dict[str, Any]) -> tuple[str, str | None]:
 def _ports(given: Any) -> tuple[Port, ...]:
     """Ports from ``[{"name", "port", "protocol"}]`` or ``{"http": 8080}``."""
     if isinstance(given, dict):
-        return tuple([Port(codec.lowered(name), number) for name, number in given.items()])
+        return tuple([Port(codec.ascii_lower(name), number) for name, number in given.items()])
     return tuple([Port(one.get("name"), one["port"], one.get("protocol", "tcp")) for one in given])
 
 
-def _named_as_given(faults: list[FieldError], single: bool) -> list[FieldError]:
+def _rename_address_errors(faults: list[FieldError], single: bool) -> list[FieldError]:
     """Faults under the name that the client used: ``address`` instead of ``addresses[0]``."""
     if not single:
         return faults
@@ -328,5 +328,5 @@ def service(namespace: str, name: str, body: bytes) -> Service:
         min_healthy_ppm=fields.get("min_healthy"),
         brake_timeout_ms=fields.get("brake_timeout"),
     )
-    refuse_all(validation.service(spec))
+    reject_all(validation.service(spec))
     return spec

@@ -32,7 +32,7 @@ class Field(msgspec.Struct, frozen=True):
     """A field of a body."""
 
     kind: Kind
-    about: str = ""
+    description: str = ""
     required: bool = False
 
 
@@ -45,16 +45,16 @@ class Body(msgspec.Struct, frozen=True):
     """
 
     fields: Mapping[str, Field]
-    later: Mapping[str, str] = {}
-    more: Schema = {}
+    reserved: Mapping[str, str] = {}
+    extra_schema: Schema = {}
 
     def read(self, body: bytes) -> dict[str, Any]:
         """The fields that are given, read. Raises InvalidInput."""
-        return self.read_object("", codec.decode_object(body, frozenset(self.fields), self.later))
+        return self.read_object("", codec.decode_object(body, frozenset(self.fields), self.reserved))
 
     def read_value(self, field: str, value: object) -> dict[str, Any]:
         """The same of an object within a body."""
-        return self.read_object(field, codec.check_object(value, field, frozenset(self.fields), self.later))
+        return self.read_object(field, codec.check_object(value, field, frozenset(self.fields), self.reserved))
 
     def read_object(self, field: str, given: Mapping[str, Any]) -> dict[str, Any]:
         """Read each field of an object whose names are known."""
@@ -62,7 +62,7 @@ class Body(msgspec.Struct, frozen=True):
         fields = self.fields
         for name, one in fields.items():
             if one.required and name not in given:
-                codec.refuse(f"{prefix}{name}", "is required")
+                codec.reject(f"{prefix}{name}", "is required")
         return {name: fields[name].kind.read(f"{prefix}{name}", value) for name, value in given.items()}
 
     @property
@@ -70,12 +70,12 @@ class Body(msgspec.Struct, frozen=True):
         """Of the object."""
         found: dict[str, Any] = {
             "type": "object",
-            "properties": {name: _described(one) for name, one in self.fields.items()},
+            "properties": {name: _field_schema(one) for name, one in self.fields.items()},
             "additionalProperties": False,
         }
         if required := [name for name, one in self.fields.items() if one.required]:
             found["required"] = required
-        return {**found, **self.more}
+        return {**found, **self.extra_schema}
 
     @property
     def kind(self) -> Kind:
@@ -83,8 +83,8 @@ class Body(msgspec.Struct, frozen=True):
         return Kind(self.read_value, self.schema)
 
 
-def _described(field: Field) -> dict[str, Any]:
-    return {**field.kind.schema, "description": field.about} if field.about else dict(field.kind.schema)
+def _field_schema(field: Field) -> dict[str, Any]:
+    return {**field.kind.schema, "description": field.description} if field.description else dict(field.kind.schema)
 
 
 TEXT: Final = Kind(codec.text, {"type": "string"})
@@ -101,7 +101,7 @@ BASE64: Final = Kind(codec.decode_base64, {"type": "string", "contentEncoding": 
 ANYTHING: Final = Kind(lambda field, value: value, {})
 
 
-def whole(least: int, most: int) -> Kind:
+def integer_range(least: int, most: int) -> Kind:
     """A whole number in a range."""
     schema = {"type": "integer", "minimum": least, "maximum": most}
     return Kind(lambda field, value: codec.integer(field, value, least, most), schema)
@@ -112,7 +112,7 @@ def choice(*values: str) -> Kind:
 
     def read(field: str, value: object) -> str:
         if not isinstance(value, str) or value not in values:
-            codec.refuse(field, f"must be one of {', '.join(values)}", value)
+            codec.reject(field, f"must be one of {', '.join(values)}", value)
         return value
 
     return Kind(read, {"type": "string", "enum": list(values)})
@@ -139,21 +139,21 @@ def map_of(kind: Kind, most: int) -> Kind:
 
     def read(field: str, value: object) -> dict[str, Any]:
         if not isinstance(value, dict):
-            codec.refuse(field, "must be an object", value)
+            codec.reject(field, "must be an object", value)
         if len(value) > most:
-            codec.refuse(field, f"must hold at most {most} items", len(value))
-        return {name: kind.read(f"{field}.{codec.shown(name)}", one) for name, one in value.items()}
+            codec.reject(field, f"must hold at most {most} items", len(value))
+        return {name: kind.read(f"{field}.{codec.excerpt(name)}", one) for name, one in value.items()}
 
     return Kind(read, {"type": "object", "additionalProperties": dict(kind.schema), "maxProperties": most})
 
 
-def either(obj: Kind, other: Kind) -> Kind:
+def object_or(obj: Kind, other: Kind) -> Kind:
     """An object of one kind, or anything else of another."""
     schema = {"anyOf": [dict(obj.schema), dict(other.schema)]}
     return Kind(lambda field, value: (obj if isinstance(value, dict) else other).read(field, value), schema)
 
 
-def scalar(number: Kind, text: Kind) -> Kind:
+def number_or_text(number: Kind, text: Kind) -> Kind:
     """A text of one kind, or anything else of another."""
     schema = {"anyOf": [dict(number.schema), dict(text.schema)]}
     return Kind(lambda field, value: (text if isinstance(value, str) else number).read(field, value), schema)

@@ -9,7 +9,7 @@ from typing import Any, Final, TypedDict
 
 import msgspec
 
-from discovery.api.schema.checks import CheckView, shown
+from discovery.api.schema.checks import CheckView, check_views
 from discovery.api.schema.codec import encode_base64, seconds
 from discovery.command import OpResult
 from discovery.model import (
@@ -128,7 +128,7 @@ def instance(record: InstanceRecord, held: Lease | None, remaining_ms: int | Non
         record.mod_revision,
         (name, f"{host_label(spec)}.{name}"),
         spec.networks or msgspec.UNSET,
-        shown(spec) if spec.checks else msgspec.UNSET,
+        check_views(spec) if spec.checks else msgspec.UNSET,
     )
 
 
@@ -230,15 +230,15 @@ def operation(result: OpResult, revision: int) -> dict[str, Any]:
     return {"put": {"revision": revision}}
 
 
-_MOMENT_MAX: Final = 253_402_300_799_999
+_TIMESTAMP_MS_MAX: Final = 253_402_300_799_999
 """The end of the year 9999: RFC 3339 has no later one."""
 
 
-def moment(milliseconds: int | None) -> str | None:
+def timestamp(milliseconds: int | None) -> str | None:
     """Unix milliseconds as RFC 3339 in UTC; what that cannot say as the nearest that it can."""
     if milliseconds is None:
         return None
-    whole, rest = divmod(min(max(milliseconds, 0), _MOMENT_MAX), 1000)
+    whole, rest = divmod(min(max(milliseconds, 0), _TIMESTAMP_MS_MAX), 1000)
     when = datetime.datetime.fromtimestamp(whole, datetime.UTC).replace(microsecond=rest * 1000)
     return when.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
@@ -265,9 +265,9 @@ def event(happened: Event) -> EventView:
         "service": happened.service,
         "id": happened.id,
         "revision": happened.revision,
-        "time": moment(happened.time_ms),
+        "time": timestamp(happened.time_ms),
         "actor": happened.actor,
-        "last_heartbeat": moment(happened.last_heartbeat_ms),
+        "last_heartbeat": timestamp(happened.last_heartbeat_ms),
         "detail": happened.detail,
     }
 

@@ -17,17 +17,17 @@ from discovery.api.schema import codec, views
 from discovery.model import Change, Group, InstanceRecord, KeyRecord, Lease, ServiceRecord, lease_text
 from discovery.registry.topics import Topic
 
-PIECE_BYTES: Final = 32 * 1024
+CHUNK_BYTES: Final = 32 * 1024
 STEP: Final = 100  # lines made, or ten times as many changes looked at, before the loop may turn: about a millisecond
-LOOKED_AT: Final = 1_000
-SORTED: Final = 1_000  # things put in order at once
+SCAN_STEP: Final = 1_000
+SORT_STEP: Final = 1_000  # things put in order at once
 
-Thing = InstanceRecord | ServiceRecord | tuple[str, KeyRecord]
+Entry = InstanceRecord | ServiceRecord | tuple[str, KeyRecord]
 """What a state holds."""
-_Marked = tuple[int, Change, bool] | None
+_Item = tuple[int, Change, bool] | None
 
 
-class Style(msgspec.Struct, frozen=True):
+class Format(msgspec.Struct, frozen=True):
     """How lines go over the wire.
 
     Args:
@@ -41,7 +41,7 @@ class Style(msgspec.Struct, frozen=True):
     feed: bool = False
 
 
-class Piece(msgspec.Struct, frozen=True, gc=False):
+class Chunk(msgspec.Struct, frozen=True, gc=False):
     """Some lines.
 
     Args:
@@ -51,12 +51,12 @@ class Piece(msgspec.Struct, frozen=True, gc=False):
     """
 
     data: bytes
-    top: int
-    revision: int
+    last_revision: int
+    complete_revision: int
     always: bool = False
 
 
-class Shown:
+class ChangeEncoder:
     """Changes as objects.
 
     Args:
@@ -77,14 +77,14 @@ class Shown:
             found["namespace"], found["service"] = change.namespace, change.service
             if change.resource == "instance":
                 found["id"] = change.name
-        self._put(found, change.record)
+        self._add_record(found, change.record)
         if change.record is None:
             found["reason"] = change.reason
         if more:
             found["more"] = True
         return codec.encode(found)
 
-    def _put(self, found: dict[str, Any], record: InstanceRecord | ServiceRecord | KeyRecord | None) -> None:
+    def _add_record(self, found: dict[str, Any], record: InstanceRecord | ServiceRecord | KeyRecord | None) -> None:
         if isinstance(record, InstanceRecord):
             found["instance"] = self._instance(record)
         elif isinstance(record, KeyRecord):
@@ -113,7 +113,7 @@ def matches(topic: Topic, change: Change) -> bool:
     return kind == "catalog" or (kind == "namespace" and change.namespace == topic[1])
 
 
-def of_groups(topic: Topic, groups: Iterable[Group]) -> Iterator[_Marked]:
+def changes_of_groups(topic: Topic, groups: Iterable[Group]) -> Iterator[_Item]:
     """The changes of the topic, each with its revision and whether more of that revision follow.
 
     ``None`` stands where much was looked at and nothing found.
@@ -122,7 +122,7 @@ def of_groups(topic: Topic, groups: Iterable[Group]) -> Iterator[_Marked]:
     for group in groups:
         chosen = [change for change in group.changes if matches(topic, change)]
         looked += len(group.changes)
-        if not chosen and looked >= LOOKED_AT:
+        if not chosen and looked >= SCAN_STEP:
             looked = 0
             yield None
         last = len(chosen) - 1
@@ -130,15 +130,15 @@ def of_groups(topic: Topic, groups: Iterable[Group]) -> Iterator[_Marked]:
             yield group.revision, change, position < last
 
 
-def of_state(topic: Topic, things: Sequence[Thing]) -> Iterator[_Marked]:
+def changes_of_state(topic: Topic, things: Sequence[Entry]) -> Iterator[_Item]:
     """Things that are there, in the order of their revisions: whoever has some of them can go on from there too.
 
     Args:
         things: in any order; keys that do not belong to the topic may be among them.
     """
     parts = []
-    for start in range(0, len(things), SORTED):
-        found = [change for change in map(_put, things[start : start + SORTED]) if matches(topic, change)]
+    for start in range(0, len(things), SORT_STEP):
+        found = [change for change in map(_put, things[start : start + SORT_STEP]) if matches(topic, change)]
         parts.append(sorted([(_revision(change), change) for change in found], key=itemgetter(0)))
         yield None
     before: tuple[int, Change] | None = None
@@ -150,7 +150,7 @@ def of_state(topic: Topic, things: Sequence[Thing]) -> Iterator[_Marked]:
         yield *before, False
 
 
-def _put(thing: Thing) -> Change:
+def _put(thing: Entry) -> Change:
     if isinstance(thing, InstanceRecord):
         spec = thing.spec
         return Change("put", "instance", spec.namespace, spec.service, spec.id, thing)
@@ -164,26 +164,26 @@ def _revision(change: Change) -> int:
     return change.record.mod_revision
 
 
-def packed(changes: Iterable[_Marked], style: Style, shown: Shown) -> Iterator[Piece | None]:
+def encode_chunks(changes: Iterable[_Item], style: Format, shown: ChangeEncoder) -> Iterator[Chunk | None]:
     """The changes as pieces; ``None`` stands for work without a result. The loop may turn after each."""
     lines: list[bytes] = []
     size = top = revision = 0
     for marked in changes:
         if marked is not None:
             top, change, more = marked
-            lines.append(framed(shown.line(top, change, more), style, None if more else top))
+            lines.append(frame_line(shown.line(top, change, more), style, None if more else top))
             size += len(lines[-1])
             revision = revision if more else top
-        if lines and (marked is None or size >= PIECE_BYTES or len(lines) >= STEP):
-            yield Piece(chunk(b"".join(lines), style), top, revision)
+        if lines and (marked is None or size >= CHUNK_BYTES or len(lines) >= STEP):
+            yield Chunk(transfer_encode(b"".join(lines), style), top, revision)
             lines, size, revision = [], 0, 0
         elif marked is None:
             yield None
     if lines:
-        yield Piece(chunk(b"".join(lines), style), top, revision)
+        yield Chunk(transfer_encode(b"".join(lines), style), top, revision)
 
 
-def framed(line: bytes, style: Style, id: int | None) -> bytes:
+def frame_line(line: bytes, style: Format, id: int | None) -> bytes:
     """One object as a line, or as an event whose ``id`` is the revision to resume after."""
     if not style.sse:
         return line + b"\n"
@@ -191,18 +191,18 @@ def framed(line: bytes, style: Style, id: int | None) -> bytes:
     return b"%sdata: %s\n\n" % (head, line)
 
 
-def chunk(data: bytes, style: Style) -> bytes:
+def transfer_encode(data: bytes, style: Format) -> bytes:
     """Bytes of the body as they go over the wire."""
     return b"%x\r\n%s\r\n" % (len(data), data) if style.chunked else data
 
 
-def note(kind: str, revision: int, style: Style) -> Piece:
+def marker(kind: str, revision: int, style: Format) -> Chunk:
     """``synced`` or ``progress``: all changes up to the revision were sent."""
     line = codec.encode({"kind": kind, "revision": revision})
-    return Piece(chunk(framed(line, style, revision), style), revision, revision, True)
+    return Chunk(transfer_encode(frame_line(line, style, revision), style), revision, revision, True)
 
 
-def end(revision: int, reason: str, detail: str, style: Style) -> bytes:
+def end_line(revision: int, reason: str, detail: str, style: Format) -> bytes:
     """The last line: why there is no more, and after which revision to resume."""
     line = codec.encode({"kind": "end", "revision": revision, "reason": reason, "detail": detail})
-    return chunk(framed(line, style, None), style)
+    return transfer_encode(frame_line(line, style, None), style)

@@ -1,6 +1,6 @@
 """All who watch one topic in one style: each group of changes is made into bytes once, and written to all of them.
 
-Work comes in small steps, see :meth:`Channel.step`: making the next piece, or writing what there is to the next
+Work comes in small steps, see :meth:`WatchGroup.step`: making the next piece, or writing what there is to the next
 watcher. A watcher whose connection is full is passed over and gets the rest when it has room; what is kept for such
 is bounded, and who falls behind that goes on from the change log, or is cut off.
 """
@@ -12,18 +12,18 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from discovery import limits
-from discovery.api.watch.encoding import Piece, Style
+from discovery.api.watch.encoding import Chunk, Format
 from discovery.model import Group
 from discovery.registry.topics import Topic
 
-Pieces = Callable[[Topic, list[Group], Style], Iterator[Piece | None]]
+Encoder = Callable[[Topic, list[Group], Format], Iterator[Chunk | None]]
 
 if TYPE_CHECKING:
-    from discovery.api.watch.initial_state import State
+    from discovery.api.watch.initial_state import InitialState
     from discovery.api.watch.watcher import Watcher
 
 
-class Channel:
+class WatchGroup:
     """One topic in one style; ``pieces`` makes the bytes.
 
     Attributes:
@@ -35,25 +35,25 @@ class Channel:
         tokens: those that edges were told last.
     """
 
-    def __init__(self, topic: Topic, style: Style, pieces: Pieces, now: Callable[[], float]) -> None:
+    def __init__(self, topic: Topic, style: Format, pieces: Encoder, now: Callable[[], float]) -> None:
         self.topic: Final = topic
-        self.style: Final = style
+        self.format: Final = style
         self.users: Final[dict[Watcher, None]] = {}
         self.watchers: Final[dict[Watcher, None]] = {}
         self.behind: Final[dict[Watcher, None]] = {}
-        self.end = 0
+        self.next_position = 0
         self.bytes = 0
-        self.state: State | None = None
+        self.state: InitialState | None = None
         self.quiet_since = now()
         self.tokens: object = None
         self._now: Final = now
-        self._make_pieces: Final = pieces
+        self._encode: Final = pieces
         self._groups: list[Group] = []
         self._batches: deque[list[Group]] = deque()
-        self._making: Iterator[Piece | None] | None = None
-        self._pieces: deque[Piece] = deque()
+        self._encoding: Iterator[Chunk | None] | None = None
+        self._chunks: deque[Chunk] = deque()
         self._round: deque[Watcher] = deque()
-        self._again = False
+        self._needs_round = False
 
     # What comes in
 
@@ -61,9 +61,9 @@ class Channel:
         """A group that touches the topic was applied."""
         self._groups.append(group)
 
-    def tell(self, piece: Piece) -> None:
+    def broadcast(self, piece: Chunk) -> None:
         """Send something to all."""
-        self._keep(piece)
+        self._append(piece)
 
     def join(self, watcher: Watcher) -> None:
         """A watcher that has everything up to now follows from here on.
@@ -73,7 +73,7 @@ class Channel:
         if self._groups:
             self._batches.append(self._groups)
             self._groups = []
-        watcher.position = self.end
+        watcher.position = self.next_position
         self.watchers[watcher] = None
 
     def leave(self, watcher: Watcher) -> None:
@@ -84,7 +84,7 @@ class Channel:
     @property
     def idle(self) -> bool:
         """Whether all that was applied has been written to everybody who has room."""
-        return not (self._groups or self._batches or self._making or self._round or self._again)
+        return not (self._groups or self._batches or self._encoding or self._round or self._needs_round)
 
     # Work
 
@@ -94,63 +94,63 @@ class Channel:
             watcher = self._round.popleft()
             if watcher in self.watchers:
                 watcher.push()
-        elif self._again:
-            self._again = False
+        elif self._needs_round:
+            self._needs_round = False
             self._round.extend(self.watchers)
-        elif self._making is not None:
-            self._make()
+        elif self._encoding is not None:
+            self._encode_next()
         elif self._batches or self._groups:
-            self._begin()
-        if not self._round and not self._again:
+            self._start_batch()
+        if not self._round and not self._needs_round:
             self._trim()
         return not self.idle
 
-    def _begin(self) -> None:
+    def _start_batch(self) -> None:
         if not self._batches:
             self._batches.append(self._groups)
             self._groups = []
-        self._making = self._make_pieces(self.topic, self._batches.popleft(), self.style)
+        self._encoding = self._encode(self.topic, self._batches.popleft(), self.format)
 
-    def _make(self) -> None:
-        assert self._making is not None
+    def _encode_next(self) -> None:
+        assert self._encoding is not None
         try:
-            piece = next(self._making)
+            piece = next(self._encoding)
         except StopIteration:
-            self._making = None
+            self._encoding = None
             return
         if piece is not None:
-            self._keep(piece)
+            self._append(piece)
 
-    def _keep(self, piece: Piece) -> None:
-        self._pieces.append(piece)
-        self.end += 1
+    def _append(self, piece: Chunk) -> None:
+        self._chunks.append(piece)
+        self.next_position += 1
         self.bytes += len(piece.data)
-        self._again = True
+        self._needs_round = True
         self.quiet_since = self._now()
 
-    def after(self, position: int) -> Piece | None:
+    def chunk_at(self, position: int) -> Chunk | None:
         """The piece of that number; ``None`` when it was not kept."""
-        place = position - (self.end - len(self._pieces))
-        return self._pieces[place] if place >= 0 else None
+        place = position - (self.next_position - len(self._chunks))
+        return self._chunks[place] if place >= 0 else None
 
     def _trim(self) -> None:
         """Keep what those that are behind still need, up to the limit."""
-        if not self._pieces:
+        if not self._chunks:
             return
-        needed = min((watcher.position for watcher in self.behind), default=self.end)
-        while self._pieces and (self.end - len(self._pieces) < needed or self.bytes > limits.WATCH_BACKLOG_BYTES_MAX):
-            self.bytes -= len(self._pieces.popleft().data)
+        needed = min((watcher.position for watcher in self.behind), default=self.next_position)
+        while self._chunks and (self.next_position - len(self._chunks) < needed or self.bytes > limits.WATCH_BACKLOG_BYTES_MAX):
+            self.bytes -= len(self._chunks.popleft().data)
 
-    def drop(self) -> None:
+    def drop_backlog(self) -> None:
         """Keep nothing: all channels together keep too much. Who is behind goes on from the change log."""
-        self._pieces.clear()
+        self._chunks.clear()
         self.bytes = 0
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """The state is another: nothing that was to be sent is sent, and everybody looks what he lacks."""
-        self.drop()
+        self.drop_backlog()
         self._groups.clear()
         self._batches.clear()
-        self._making = None
+        self._encoding = None
         for watcher in list(self.watchers):
-            watcher.lag()
+            watcher.fall_behind()

@@ -10,15 +10,15 @@ from itertools import chain
 from typing import Final
 
 from discovery.api.watch import encoding
-from discovery.api.watch.encoding import Piece, Shown, Style, Thing
+from discovery.api.watch.encoding import Chunk, ChangeEncoder, Format, Entry
 from discovery.registry.topics import Topic
 from discovery.store import Store
 
-SHARED: Final = 2_000  # things of a state whose bytes are kept for others
-LARGE: Final = 100  # things of a state, of which only so many are under way at once
+SHARED_ENTRIES_MAX: Final = 2_000  # things of a state whose bytes are kept for others
+LARGE_ENTRIES: Final = 100  # things of a state, of which only so many are under way at once
 
 
-class State:
+class InitialState:
     """What belongs to a topic, as it was at a revision.
 
     Attributes:
@@ -26,57 +26,57 @@ class State:
         readers: how many do.
     """
 
-    def __init__(self, store: Store, topic: Topic, style: Style, shown: Shown) -> None:
-        self.things: Final = _THINGS[topic[0]](store, *topic[1:])
+    def __init__(self, store: Store, topic: Topic, style: Format, shown: ChangeEncoder) -> None:
+        self.entries: Final = _ENTRIES_BY_TOPIC[topic[0]](store, *topic[1:])
         self.revision: Final = store.revision
         self.history: Final = store.history
-        self.large: Final = len(self.things) > LARGE
+        self.large: Final = len(self.entries) > LARGE_ENTRIES
         self.readers = 0
-        self.shared: Final = len(self.things) <= SHARED
-        self._making: Final = encoding.packed(encoding.of_state(topic, self.things), style, shown)
-        self._made: Final[list[Piece]] = []
+        self.shared: Final = len(self.entries) <= SHARED_ENTRIES_MAX
+        self._source: Final = encoding.encode_chunks(encoding.changes_of_state(topic, self.entries), style, shown)
+        self._chunks: Final[list[Chunk]] = []
 
-    def pieces(self) -> Iterator[Piece | None]:
+    def chunks(self) -> Iterator[Chunk | None]:
         """All pieces; ``None`` stands for work without a result. The loop may turn after each."""
         if not self.shared:
-            yield from self._making
+            yield from self._source
             return
         position = 0
         while True:
-            while position < len(self._made):
+            while position < len(self._chunks):
                 position += 1
-                yield self._made[position - 1]
+                yield self._chunks[position - 1]
             try:
-                piece = next(self._making)
+                piece = next(self._source)
             except StopIteration:
-                if position == len(self._made):
+                if position == len(self._chunks):
                     return
                 continue
             if piece is None:
                 yield None
             else:
-                self._made.append(piece)
+                self._chunks.append(piece)
 
 
-def _service(store: Store, namespace: str, service: str) -> list[Thing]:
+def _service(store: Store, namespace: str, service: str) -> list[Entry]:
     record = store.service(namespace, service)
     return [*([] if record is None else [record]), *store.instances(namespace, service).values()]
 
 
-def _namespace(store: Store, namespace: str) -> list[Thing]:
+def _namespace(store: Store, namespace: str) -> list[Entry]:
     return list(chain.from_iterable(_service(store, namespace, name) for name in store.services(namespace)))
 
 
-def _catalog(store: Store) -> list[Thing]:
+def _catalog(store: Store) -> list[Entry]:
     return [*store.all_services(), *store.all_instances()]
 
 
-def _prefix(store: Store, prefix: str) -> list[Thing]:
-    few = store.keys(prefix, None, SHARED + 1)
-    return list(few if len(few) <= SHARED else store.all_keys())
+def _prefix(store: Store, prefix: str) -> list[Entry]:
+    few = store.keys(prefix, None, SHARED_ENTRIES_MAX + 1)
+    return list(few if len(few) <= SHARED_ENTRIES_MAX else store.all_keys())
 
 
-_THINGS: Final[dict[str, Callable[..., list[Thing]]]] = {
+_ENTRIES_BY_TOPIC: Final[dict[str, Callable[..., list[Entry]]]] = {
     "service": _service,
     "namespace": _namespace,
     "catalog": _catalog,

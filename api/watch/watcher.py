@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING, Final
 
 from discovery.api.http import read_budget
 from discovery.api.http.server import Connection
-from discovery.api.watch.encoding import Piece
-from discovery.api.watch.group import Channel
+from discovery.api.watch.encoding import Chunk
+from discovery.api.watch.group import WatchGroup
 from discovery.model import Group
 from discovery.registry.topics import index_of
 
 if TYPE_CHECKING:
-    from discovery.api.watch.manager import Watching
+    from discovery.api.watch.manager import WatchManager
 
 log: Final = logging.getLogger(__name__)
 
-GROUPS: Final = 1_024  # of the change log that are looked at before the log is asked again
+CATCH_UP_GROUPS: Final = 1_024  # of the change log that are looked at before the log is asked again
 SLOW: Final = "slow_reader"
 
 
@@ -44,204 +44,204 @@ class Watcher:
     __slots__ = (
         "_connection",
         "_history",
-        "_hub",
+        "_manager",
         "_joined_at",
         "_mid_group",
         "_since",
         "_slow",
-        "_woken",
-        "channel",
-        "ended",
-        "full_since",
+        "_wakeup",
+        "group",
+        "end_reason",
+        "blocked_since",
         "position",
         "revision",
     )
 
     def __init__(
-        self, hub: Watching, channel: Channel, connection: Connection, since: int | None, history: str
+        self, hub: WatchManager, channel: WatchGroup, connection: Connection, since: int | None, history: str
     ) -> None:
-        self._hub: Final = hub
+        self._manager: Final = hub
         self._connection: Final = connection
         self._history: Final = history
         self._since = since
-        self._woken: asyncio.Future[None] | None = None
+        self._wakeup: asyncio.Future[None] | None = None
         self._mid_group = False
         self._joined_at = 0
         self._slow = False
-        self.channel: Final = channel
+        self.group: Final = channel
         self.position = 0
         self.revision = 0 if since is None else since
-        self.ended = ""
-        self.full_since: float | None = None
+        self.end_reason = ""
+        self.blocked_since: float | None = None
 
     async def run(self) -> None:
         """Write until the client goes or is cut off."""
         if self._since is None:
-            await self._state()
+            await self._send_state()
         await self._catch_up()
-        self._greet()
-        while not self.ended:
+        self._send_synced()
+        while not self.end_reason:
             self._join()
             await self.sleep()
             await self._catch_up()
-            if self.channel.style.feed:  # it may have missed more than changes
-                self._greet()
+            if self.group.format.feed:  # it may have missed more than changes
+                self._send_synced()
 
-    def _greet(self) -> None:
-        if not self.ended:
-            self._write(self._hub.synced(self.revision, self.channel.style))
+    def _send_synced(self) -> None:
+        if not self.end_reason:
+            self._write(self._manager.synced(self.revision, self.group.format))
 
     # How it is woken
 
     async def sleep(self) -> None:
         """Until somebody wakes it."""
-        if not self.ended:
-            self._woken = asyncio.get_running_loop().create_future()
-            await self._woken
-            self._woken = None
+        if not self.end_reason:
+            self._wakeup = asyncio.get_running_loop().create_future()
+            await self._wakeup
+            self._wakeup = None
 
     def wake(self) -> None:
         """Let it look again."""
-        if self._woken is not None and not self._woken.done():
-            self._woken.set_result(None)
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
 
-    async def _room(self) -> None:
+    async def _wait_writable(self) -> None:
         """Return when the connection takes more, or it ended."""
-        while self.full and not self.ended:
+        while self.blocked and not self.end_reason:
             await self.sleep()
 
     @property
-    def full(self) -> bool:
+    def blocked(self) -> bool:
         """Whether the client has not taken what was written."""
         return self._connection.writing_paused
 
-    def filled(self) -> None:
+    def on_paused(self) -> None:
         """The connection takes no more."""
-        self.full_since = self._hub.now()
-        self._hub.full[self] = None
+        self.blocked_since = self._manager.now()
+        self._manager.blocked[self] = None
 
-    def drained(self) -> None:
+    def on_resumed(self) -> None:
         """The connection takes more."""
-        self._hub.full.pop(self, None)
-        self.full_since = None
-        if self in self.channel.watchers:
+        self._manager.blocked.pop(self, None)
+        self.blocked_since = None
+        if self in self.group.watchers:
             self.push()
         else:
             self.wake()
 
     # The end
 
-    def end(self) -> None:
+    def close(self) -> None:
         """The client has gone."""
-        self._finish("gone" if self.full_since is None else SLOW)
+        self._finish("gone" if self.blocked_since is None else SLOW)
 
-    def cut(self, reason: str, detail: str) -> None:
+    def terminate(self, reason: str, detail: str) -> None:
         """Say why there is no more, and write no more."""
-        if self.ended:
+        if self.end_reason:
             return
-        log.info("a watch of %s is cut off: %s (%s)", " ".join(self.channel.topic), reason, detail)
+        log.info("a watch of %s is cut off: %s (%s)", " ".join(self.group.topic), reason, detail)
         transport = self._connection.transport
         if transport is not None and not transport.is_closing():
-            transport.write(self._hub.last(self.revision, reason, detail, self.channel.style))
+            transport.write(self._manager.end_message(self.revision, reason, detail, self.group.format))
         self._finish(reason)
 
     def _finish(self, reason: str) -> None:
-        if not self.ended:
-            self.ended = reason
-            self._hub.finished(reason)
-        self.channel.leave(self)
-        self._hub.full.pop(self, None)
+        if not self.end_reason:
+            self.end_reason = reason
+            self._manager.count_end(reason)
+        self.group.leave(self)
+        self._manager.blocked.pop(self, None)
         self.wake()
 
     # What is written
 
-    def _write(self, piece: Piece) -> None:
+    def _write(self, piece: Chunk) -> None:
         transport = self._connection.transport
         if transport is None or transport.is_closing():
-            self.end()
+            self.close()
             return
         transport.write(piece.data)
-        if piece.revision:
-            self.revision = piece.revision
-        self._mid_group = piece.revision != piece.top
+        if piece.complete_revision:
+            self.revision = piece.complete_revision
+        self._mid_group = piece.complete_revision != piece.last_revision
 
-    async def _state(self) -> None:
+    async def _send_state(self) -> None:
         """The present state, in the order of revisions."""
-        state = await self._hub.begin(self)
+        state = await self._manager.acquire_state(self)
         if state is None:
             return
-        revision = self._hub.store.revision
+        revision = self._manager.store.revision
         try:
-            await self._all(state.pieces())
+            await self._write_all(state.chunks())
         finally:
-            self._hub.done(self, state)
-        if not self.ended:
+            self._manager.release_state(self, state)
+        if not self.end_reason:
             self.revision = revision
 
-    async def _all(self, pieces: Iterator[Piece | None]) -> None:
+    async def _write_all(self, pieces: Iterator[Chunk | None]) -> None:
         """Write pieces as they are taken, within the read budget, which has a lane for each topic."""
-        read_budget.take_ticket(" ".join(self.channel.topic))
+        read_budget.take_ticket(" ".join(self.group.topic))
         for piece in pieces:
             if piece is not None:
                 self._write(piece)
-                if self.full:
-                    await self._room()
-            if self.ended:
+                if self.blocked:
+                    await self._wait_writable()
+            if self.end_reason:
                 return
             await read_budget.checkpoint()
 
     async def _catch_up(self) -> None:
         """Write what the change log has after the revision reached, until nothing is missing any more."""
-        while not self.ended:
-            await self._room()
-            store = self._hub.store
+        while not self.end_reason:
+            await self._wait_writable()
+            store = self._manager.store
             if store.history != self._history:
-                self.cut("history", "another history began: read the state anew")
+                self.terminate("history", "another history began: read the state anew")
             elif self.revision < store.floor:
                 self._compacted()
             elif self._mid_group:
-                self.cut("interrupted", "it fell behind in the middle of a revision: resume after the last whole one")
-            elif index_of(store, self.channel.topic) <= self.revision:
+                self.terminate("interrupted", "it fell behind in the middle of a revision: resume after the last whole one")
+            elif index_of(store, self.group.topic) <= self.revision:
                 self.revision = store.revision
                 return
             else:
-                await self._missed(store.changes_since(self.revision)[:GROUPS])
+                await self._send_missed(store.changes_since(self.revision)[:CATCH_UP_GROUPS])
 
-    async def _missed(self, groups: list[Group]) -> None:
-        channel = self.channel
+    async def _send_missed(self, groups: list[Group]) -> None:
+        channel = self.group
         await read_budget.checkpoint()
-        if not self.ended:
-            await self._all(self._hub.pieces(channel.topic, groups, channel.style))
-        if not self.ended:
+        if not self.end_reason:
+            await self._write_all(self._manager.encode(channel.topic, groups, channel.format))
+        if not self.end_reason:
             self.revision = groups[-1].revision
 
     def _compacted(self) -> None:
         detail = f"changes after revision {self.revision} were compacted: read the state anew"
-        self.cut(SLOW if self._slow else "compacted", detail)
+        self.terminate(SLOW if self._slow else "compacted", detail)
 
     def _join(self) -> None:
         self._joined_at = self.revision
         self._slow = False
-        self.channel.join(self)
+        self.group.join(self)
 
     def push(self) -> None:
         """Write all that the channel has and the connection takes."""
-        channel = self.channel
-        while self.position < channel.end:
-            if self.full:
+        channel = self.group
+        while self.position < channel.next_position:
+            if self.blocked:
                 channel.behind[self] = None
                 return
-            piece = channel.after(self.position)
+            piece = channel.chunk_at(self.position)
             if piece is None:
                 self._slow = True
-                self.lag()
+                self.fall_behind()
                 return
             self.position += 1
-            if piece.always or piece.top > self._joined_at:
+            if piece.always or piece.last_revision > self._joined_at:
                 self._write(piece)
         channel.behind.pop(self, None)
 
-    def lag(self) -> None:
+    def fall_behind(self) -> None:
         """What comes next is not kept: go on from the change log."""
-        self.channel.leave(self)
+        self.group.leave(self)
         self.wake()

@@ -30,7 +30,7 @@ class Code(IntEnum):
     UNAUTHENTICATED = 16
 
 
-class Ended(Exception):
+class GrpcError(Exception):
     """A call ends with this status.
 
     Args:
@@ -45,7 +45,7 @@ class Ended(Exception):
         self.reason = reason or code.name.lower()
 
 
-def trailers(ended: Ended) -> Headers:
+def trailers(ended: GrpcError) -> Headers:
     """What closes a call."""
     message = quote(ended.detail, safe=" !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~")
     return [("grpc-status", str(int(ended.code))), ("grpc-message", message)]
@@ -56,7 +56,7 @@ def prefix(size: int) -> bytes:
     return b"\0" + size.to_bytes(4)
 
 
-def pieces(parts: Iterable[bytes], size: int) -> Iterator[bytes]:
+def chunks(parts: Iterable[bytes], size: int) -> Iterator[bytes]:
     """The same bytes in pieces of ``size``, the last one shorter: nothing is copied before it is taken."""
     gathered = bytearray()
     for part in parts:
@@ -72,7 +72,7 @@ def pieces(parts: Iterable[bytes], size: int) -> Iterator[bytes]:
         yield bytes(gathered)
 
 
-class Inbox:
+class MessageBuffer:
     """Messages out of the bytes as they come."""
 
     __slots__ = ("_data",)
@@ -87,17 +87,17 @@ class Inbox:
         """More bytes. Raises Ended when they are more than may wait."""
         self._data += data
         if len(self._data) > limits.XDS_REQUEST_BYTES_MAX:
-            raise Ended(Code.RESOURCE_EXHAUSTED, f"requests must be at most {limits.XDS_REQUEST_BYTES_MAX} bytes")
+            raise GrpcError(Code.RESOURCE_EXHAUSTED, f"requests must be at most {limits.XDS_REQUEST_BYTES_MAX} bytes")
 
     def next(self) -> bytes | None:
         """The next whole message, if there is one. Raises Ended: it is compressed."""
         if len(self._data) < PREFIX_BYTES:
             return None
         if self._data[0]:
-            raise Ended(Code.UNIMPLEMENTED, "messages must not be compressed")
+            raise GrpcError(Code.UNIMPLEMENTED, "messages must not be compressed")
         end = PREFIX_BYTES + int.from_bytes(self._data[1:PREFIX_BYTES])
         if end > limits.XDS_REQUEST_BYTES_MAX:
-            raise Ended(Code.RESOURCE_EXHAUSTED, f"requests must be at most {limits.XDS_REQUEST_BYTES_MAX} bytes")
+            raise GrpcError(Code.RESOURCE_EXHAUSTED, f"requests must be at most {limits.XDS_REQUEST_BYTES_MAX} bytes")
         if len(self._data) < end:
             return None
         message = bytes(self._data[PREFIX_BYTES:end])

@@ -14,17 +14,17 @@ import msgspec
 from discovery import limits
 from discovery.api.xds.protobuf import (
     Malformed,
-    Write,
-    choice,
+    Encoder,
+    enum,
     fields,
     integer,
-    many,
+    repeated,
     message,
-    one,
-    text,
+    embedded,
+    string,
     varint,
-    words,
-    written,
+    decode_string,
+    pre_encoded,
 )
 
 CLUSTER: Final = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
@@ -35,68 +35,68 @@ _STATUS_FIELDS_MAX: Final = 64
 _OTHER_FIELDS_MAX: Final = 64  # of a request, besides the names
 
 _socket: Final = message(
-    {"protocol": choice(1, {"TCP": 0, "UDP": 1}), "address": text(2), "port_value": integer(3)},
+    {"protocol": enum(1, {"TCP": 0, "UDP": 1}), "address": string(2), "port_value": integer(3)},
 )
-_endpoint: Final = message({"address": one(1, message({"socket_address": one(1, _socket)})), "hostname": text(3)})
-_health: Final = choice(2, {"HEALTHY": 1, "UNHEALTHY": 2, "DRAINING": 3})
-_weight: Final = one(4, integer(1))
-endpoint: Final[Write] = one(
-    2, message({"endpoint": one(1, _endpoint), "health_status": _health, "load_balancing_weight": _weight})
+_endpoint: Final = message({"address": embedded(1, message({"socket_address": embedded(1, _socket)})), "hostname": string(3)})
+_health: Final = enum(2, {"HEALTHY": 1, "UNHEALTHY": 2, "DRAINING": 3})
+_weight: Final = embedded(4, integer(1))
+endpoint: Final[Encoder] = embedded(
+    2, message({"endpoint": embedded(1, _endpoint), "health_status": _health, "load_balancing_weight": _weight})
 )
 """An LbEndpoint as part of its group."""
-_group: Final = message({"lb_endpoints": written, "priority": integer(5)})
-_assignment: Final = message({"cluster_name": text(1), "endpoints": many(2, _group)})
+_group: Final = message({"lb_endpoints": pre_encoded, "priority": integer(5)})
+_assignment: Final = message({"cluster_name": string(1), "endpoints": repeated(2, _group)})
 
-_version: Final = choice(6, {"V3": 2})
-_service: Final = message({"envoy_grpc": one(1, message({"cluster_name": text(1)}))})
+_version: Final = enum(6, {"V3": 2})
+_service: Final = message({"envoy_grpc": embedded(1, message({"cluster_name": string(1)}))})
 _api: Final = message(
     {
-        "api_type": choice(1, {"GRPC": 2}),
-        "transport_api_version": choice(8, {"V3": 2}),
-        "grpc_services": many(4, _service),
+        "api_type": enum(1, {"GRPC": 2}),
+        "transport_api_version": enum(8, {"V3": 2}),
+        "grpc_services": repeated(4, _service),
     }
 )
 _source: Final = message(
-    {"ads": one(3, message({})), "api_config_source": one(2, _api), "resource_api_version": _version}
+    {"ads": embedded(3, message({})), "api_config_source": embedded(2, _api), "resource_api_version": _version}
 )
 _cluster: Final = message(
     {
-        "name": text(1),
-        "type": choice(2, {"EDS": 3}),
-        "eds_cluster_config": one(3, message({"eds_config": one(1, _source)})),
-        "common_lb_config": one(27, message({"healthy_panic_threshold": one(1, message({}))})),
+        "name": string(1),
+        "type": enum(2, {"EDS": 3}),
+        "eds_cluster_config": embedded(3, message({"eds_config": embedded(1, _source)})),
+        "common_lb_config": embedded(27, message({"healthy_panic_threshold": embedded(1, message({}))})),
     }
 )
-_BODIES: Final[dict[str, Write]] = {ENDPOINTS: _assignment, CLUSTER: _cluster}
+_ENCODERS: Final[dict[str, Encoder]] = {ENDPOINTS: _assignment, CLUSTER: _cluster}
 
 
-class Told(msgspec.Struct, frozen=True, gc=False):
+class EncodedResource(msgspec.Struct, frozen=True, gc=False):
     """A resource as part of a response, and a digest of it: equal on all nodes for equal resources."""
 
     data: bytes
     digest: int
 
 
-def told(resource: dict[str, Any]) -> Told:
+def encode_resource(resource: dict[str, Any]) -> EncodedResource:
     """A resource in its JSON form, ``@type`` included, as an ``Any`` of a response."""
     type_url = resource["@type"]
-    body = _BODIES[type_url]({name: value for name, value in resource.items() if name != "@type"})
+    body = _ENCODERS[type_url]({name: value for name, value in resource.items() if name != "@type"})
     digest = int.from_bytes(hashlib.blake2b(body, digest_size=8).digest())
-    return Told(_any({"type_url": type_url, "value": body}), digest)
+    return EncodedResource(_any({"type_url": type_url, "value": body}), digest)
 
 
-def _data(number: int) -> Write:
+def _bytes_field(number: int) -> Encoder:
     tag = varint(number << 3 | 2)
     return lambda value: b"%b%b%b" % (tag, varint(len(value)), value)
 
 
-_any: Final = one(2, message({"type_url": text(1), "value": _data(2)}))
+_any: Final = embedded(2, message({"type_url": string(1), "value": _bytes_field(2)}))
 _response: Final = message(
     {
-        "version_info": text(1),
-        "type_url": text(4),
-        "nonce": text(5),
-        "control_plane": one(6, message({"identifier": text(1)})),
+        "version_info": string(1),
+        "type_url": string(4),
+        "nonce": string(5),
+        "control_plane": embedded(6, message({"identifier": string(1)})),
     }
 )
 
@@ -125,33 +125,33 @@ class Request(msgspec.Struct, gc=False):
     error: str | None = None
 
 
-def request(data: bytes) -> Request:
+def decode_request(data: bytes) -> Request:
     """Read a DiscoveryRequest. Raises Malformed."""
     found, names = Request(), []
     for number, value in fields(data, limits.ENVOY_RESOURCES_MAX + _OTHER_FIELDS_MAX):
         if number == 3:
-            names.append(words(value))
+            names.append(decode_string(value))
         elif number == 1:
-            found.version = words(value)
+            found.version = decode_string(value)
         elif number == 2:
-            found.node = _text_in(value, 1, _NODE_FIELDS_MAX)
+            found.node = _nested_string(value, 1, _NODE_FIELDS_MAX)
         elif number == 4:
-            found.type_url = words(value)
+            found.type_url = decode_string(value)
         elif number == 5:
-            found.nonce = words(value)
+            found.nonce = decode_string(value)
         elif number == 6:
-            found.error = _text_in(value, 2, _STATUS_FIELDS_MAX)
+            found.error = _nested_string(value, 2, _STATUS_FIELDS_MAX)
     if len(names) > limits.ENVOY_RESOURCES_MAX:
         raise Malformed(f"resource_names has more than {limits.ENVOY_RESOURCES_MAX} items")
     found.names = tuple(names)
     return found
 
 
-def _text_in(value: int | bytes, number: int, most: int) -> str:
+def _nested_string(value: int | bytes, number: int, most: int) -> str:
     """One text of a nested message, which has it among its first fields or not at all."""
     if isinstance(value, int):
         raise Malformed("a number stands where a message belongs")
     for _, (at, inner) in zip(range(most), fields(value, len(value)), strict=False):
         if at == number:
-            return words(inner)
+            return decode_string(inner)
     return ""

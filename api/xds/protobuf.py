@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
-Write = Callable[[Any], bytes]
+Encoder = Callable[[Any], bytes]
 """A value to bytes."""
 
 VARINT: Final = 0
 FIXED64: Final = 1
 LENGTH: Final = 2
 FIXED32: Final = 5
-_FIXED: Final = {FIXED64: 8, FIXED32: 4}
+_FIXED_BYTES: Final = {FIXED64: 8, FIXED32: 4}
 
 
 class Malformed(ValueError):
@@ -38,7 +38,7 @@ def varint(value: int) -> bytes:
     return bytes(out)
 
 
-def message(fields: Mapping[str, Write]) -> Write:
+def message(fields: Mapping[str, Encoder]) -> Encoder:
     """A message; what is empty or zero is left out, as proto3 has it. A field that the table lacks is a defect."""
 
     def write(value: Mapping[str, Any]) -> bytes:
@@ -47,7 +47,7 @@ def message(fields: Mapping[str, Write]) -> Write:
     return write
 
 
-def text(number: int) -> Write:
+def string(number: int) -> Encoder:
     """A ``string``."""
     tag = varint(number << 3 | LENGTH)
 
@@ -58,19 +58,19 @@ def text(number: int) -> Write:
     return write
 
 
-def integer(number: int) -> Write:
+def integer(number: int) -> Encoder:
     """A ``uint32``, ``uint64`` or ``bool``."""
     tag = varint(number << 3 | VARINT)
     return lambda value: tag + varint(value)
 
 
-def choice(number: int, values: Mapping[str, int]) -> Write:
+def enum(number: int, values: Mapping[str, int]) -> Encoder:
     """An ``enum``, by the names of its values."""
     known = {name: varint(number << 3 | VARINT) + varint(value) for name, value in values.items()}
     return known.__getitem__
 
 
-def one(number: int, write: Write) -> Write:
+def embedded(number: int, write: Encoder) -> Encoder:
     """A message in a message."""
     tag = varint(number << 3 | LENGTH)
 
@@ -81,13 +81,13 @@ def one(number: int, write: Write) -> Write:
     return nested
 
 
-def many(number: int, write: Write) -> Write:
+def repeated(number: int, write: Encoder) -> Encoder:
     """``repeated`` messages."""
-    each = one(number, write)
+    each = embedded(number, write)
     return lambda values: b"".join(map(each, values))
 
 
-def written(parts: Iterable[bytes]) -> bytes:
+def pre_encoded(parts: Iterable[bytes]) -> bytes:
     """``repeated`` messages that were written before, with their tags."""
     return b"".join(parts)
 
@@ -105,17 +105,17 @@ def fields(data: bytes, most: int) -> Iterator[tuple[int, int | bytes]]:
     for _ in range(most):
         if at == end:
             return
-        key, at = _number(data, at)
+        key, at = _read_varint(data, at)
         number, kind = key >> 3, key & 7
         if kind == VARINT:
-            value, at = _number(data, at)
+            value, at = _read_varint(data, at)
             yield number, value
             continue
-        size = _FIXED.get(kind)
+        size = _FIXED_BYTES.get(kind)
         if size is None:
             if kind != LENGTH:
                 raise Malformed(f"wire type {kind} is not known")
-            size, at = _number(data, at)
+            size, at = _read_varint(data, at)
         if size > end - at:
             raise Malformed("it ends in the middle of a field")
         yield number, data[at : at + size]
@@ -124,7 +124,7 @@ def fields(data: bytes, most: int) -> Iterator[tuple[int, int | bytes]]:
         raise Malformed(f"it has more than {most} fields")
 
 
-def _number(data: bytes, at: int) -> tuple[int, int]:
+def _read_varint(data: bytes, at: int) -> tuple[int, int]:
     """A number of at most 64 bits, and where the next thing begins."""
     if at < len(data) and (value := data[at]) < 0x80:
         return value, at + 1  # nearly all are
@@ -140,7 +140,7 @@ def _number(data: bytes, at: int) -> tuple[int, int]:
     raise Malformed("a number has more than 64 bits")
 
 
-def words(value: int | bytes) -> str:
+def decode_string(value: int | bytes) -> str:
     """A ``string`` that was read. Raises Malformed."""
     if isinstance(value, int):
         raise Malformed("a number stands where text belongs")

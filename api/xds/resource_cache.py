@@ -13,23 +13,23 @@ from typing import Final, Protocol
 
 from discovery import limits
 from discovery.api.handlers import envoy_endpoints
-from discovery.api.handlers.envoy_endpoints import Wanted
+from discovery.api.handlers.envoy_endpoints import ResourceName
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
 from discovery.api.xds import messages
-from discovery.api.xds.messages import CLUSTER, Told
+from discovery.api.xds.messages import CLUSTER, EncodedResource
 from discovery.errors import Overloaded
 from discovery.model import Group
-from discovery.registry.waiters import Waiting
+from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
 
 Service = tuple[str, str]
 """Namespace and name."""
 
-TURN: Final = 200  # services whose followers are woken in one turn of the loop
+SERVICES_PER_TURN: Final = 200  # services whose followers are woken in one turn of the loop
 
 
-class Node(Protocol):
+class CatalogSource(Protocol):
     """Whose catalogue is told: the registry."""
 
     node_id: str
@@ -39,11 +39,11 @@ class Node(Protocol):
         """The state as it is now."""
 
     @property
-    def waiting(self) -> Waiting:
+    def waiting(self) -> ChangeNotifier:
         """Who tells of revisions."""
 
 
-class Follower(Protocol):
+class Subscriber(Protocol):
     """Who is told."""
 
     def touch(self, resource: Resource | None) -> None:
@@ -53,47 +53,47 @@ class Follower(Protocol):
 class Resource:
     """The endpoints of a service under one of its names, while somebody follows them."""
 
-    __slots__ = ("changes", "followers", "name", "told", "wanted")
+    __slots__ = ("changes", "subscribers", "name", "encoded", "query")
 
-    def __init__(self, name: str, wanted: Wanted) -> None:
+    def __init__(self, name: str, query: ResourceName) -> None:
         self.name: Final = name
-        self.wanted: Final = wanted
-        self.told: Told | None = None
+        self.query: Final = query
+        self.encoded: EncodedResource | None = None
         self.changes = 0
-        self.followers: Final[dict[Follower, None]] = {}
+        self.subscribers: Final[dict[Subscriber, None]] = {}
 
 
-class Clusters:
+class ClusterSet:
     """One cluster for each service, for Envoys that fetch the endpoints in the same way.
 
     Attributes:
         version: a digest of all, equal on all nodes.
     """
 
-    __slots__ = ("_source", "followers", "parts", "version", "whole")
+    __slots__ = ("_source", "subscribers", "parts", "version", "complete")
 
     def __init__(self, source: str) -> None:
         self._source: Final = source
-        self.parts: Final[dict[Service, Told]] = {}
+        self.parts: Final[dict[Service, EncodedResource]] = {}
         self.version = 0
-        self.whole = False
-        self.followers: Final[dict[Follower, None]] = {}
+        self.complete = False
+        self.subscribers: Final[dict[Subscriber, None]] = {}
 
     def set(self, service: Service, there: bool) -> bool:
         """Let the service have a cluster or not. Returns whether that is new."""
         if there == (service in self.parts):
             return False
         if there:
-            told = self.parts[service] = messages.told(cluster(f"{service[1]}.{service[0]}", self._source))
+            told = self.parts[service] = messages.encode_resource(cluster(f"{service[1]}.{service[0]}", self._source))
         else:
             told = self.parts.pop(service)
         self.version ^= told.digest
         return True
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Begin anew."""
         self.parts.clear()
-        self.version, self.whole = 0, False
+        self.version, self.complete = 0, False
 
 
 def cluster(name: str, source: str) -> dict[str, object]:
@@ -117,104 +117,104 @@ def cluster(name: str, source: str) -> dict[str, object]:
     }
 
 
-class Book:
+class ResourceCache:
     """All that is followed on this node.
 
     Args:
         zone: the DNS suffix served.
     """
 
-    def __init__(self, node: Node, zone: str) -> None:
+    def __init__(self, node: CatalogSource, zone: str) -> None:
         self._node: Final = node
         self._zone: Final = zone
         self._resources: Final[dict[str, Resource]] = {}
         self._by_service: Final[dict[Service, dict[Resource, None]]] = {}
-        self._clusters: Final[dict[str, Clusters]] = {}
-        self._touched: Final[dict[Service, None]] = {}
-        self._turning = False
+        self._clusters: Final[dict[str, ClusterSet]] = {}
+        self._changed_services: Final[dict[Service, None]] = {}
+        self._scheduled = False
         self._encoding: Final = asyncio.Lock()
-        self.followed = 0
-        node.waiting.followers.append(self)
+        self.subscription_count = 0
+        node.waiting.listeners.append(self)
 
     @property
-    def known(self) -> bool:
+    def ready(self) -> bool:
         """Whether this node knows a cluster; before that it says nothing: emptiness would take all endpoints away."""
         return bool(self._node.store.history)
 
-    async def breath(self) -> None:
+    async def yield_turn(self) -> None:
         """Wait for the read budget, behind the other streams that have work to do."""
-        await read_budget.turn("xds")
+        await read_budget.wait_in_lane("xds")
 
     # Who follows what
 
-    def parse(self, name: str) -> Wanted:
+    def parse(self, name: str) -> ResourceName:
         """What a resource name is about. Raises InvalidInput."""
         known = self._resources.get(name)
-        return envoy_endpoints.parse("resource_names", name, self._zone) if known is None else known.wanted
+        return envoy_endpoints.parse("resource_names", name, self._zone) if known is None else known.query
 
-    def follow(self, name: str, wanted: Wanted, follower: Follower) -> Resource:
+    def subscribe(self, name: str, wanted: ResourceName, follower: Subscriber) -> Resource:
         """The resource of this name, which the follower is told of from now on."""
         resource = self._resources.get(name)
         if resource is None:
             resource = self._resources[name] = Resource(name, wanted)
             self._by_service.setdefault((wanted.namespace, wanted.service), {})[resource] = None
-        resource.followers[follower] = None
-        self.followed += 1
+        resource.subscribers[follower] = None
+        self.subscription_count += 1
         return resource
 
-    def leave(self, resource: Resource, follower: Follower) -> None:
+    def unsubscribe(self, resource: Resource, follower: Subscriber) -> None:
         """Follow it no longer."""
-        del resource.followers[follower]
-        self.followed -= 1
-        if resource.followers:
+        del resource.subscribers[follower]
+        self.subscription_count -= 1
+        if resource.subscribers:
             return
         del self._resources[resource.name]
-        service = (resource.wanted.namespace, resource.wanted.service)
+        service = (resource.query.namespace, resource.query.service)
         del self._by_service[service][resource]
         if not self._by_service[service]:
             del self._by_service[service]
 
-    def follow_clusters(self, source: str, follower: Follower) -> Clusters:
+    def subscribe_clusters(self, source: str, follower: Subscriber) -> ClusterSet:
         """The clusters of all services, see :func:`cluster`. Raises Overloaded: others have too many sources."""
         if source not in self._clusters and len(self._clusters) >= limits.XDS_SOURCES_MAX:
             raise Overloaded(f"Envoys here reach this node by {limits.XDS_SOURCES_MAX} names of clusters: use theirs")
-        clusters = self._clusters.setdefault(source, Clusters(source))
-        clusters.followers[follower] = None
+        clusters = self._clusters.setdefault(source, ClusterSet(source))
+        clusters.subscribers[follower] = None
         return clusters
 
-    def leave_clusters(self, source: str, follower: Follower) -> None:
+    def unsubscribe_clusters(self, source: str, follower: Subscriber) -> None:
         """Follow them no longer."""
         clusters = self._clusters[source]
-        del clusters.followers[follower]
-        if not clusters.followers:
+        del clusters.subscribers[follower]
+        if not clusters.subscribers:
             del self._clusters[source]
 
     # What is told
 
-    async def endpoints(self, resource: Resource) -> Told:
+    async def endpoints(self, resource: Resource) -> EncodedResource:
         """The endpoints as they are, or were a moment ago: then the followers have been touched meanwhile."""
-        if resource.told is not None:
-            return resource.told
+        if resource.encoded is not None:
+            return resource.encoded
         async with self._encoding:
-            if resource.told is not None:
+            if resource.encoded is not None:
                 return resource.told
             changes = resource.changes
             shown = await envoy_endpoints.assignment(
-                self._node.store, resource.name, resource.wanted, messages.endpoint
+                self._node.store, resource.name, resource.query, messages.endpoint
             )
-            told = messages.told(shown)
+            told = messages.encode_resource(shown)
             if changes == resource.changes:
-                resource.told = told
+                resource.encoded = told
             return told
 
-    async def complete(self, clusters: Clusters) -> None:
+    async def fill_clusters(self, clusters: ClusterSet) -> None:
         """Return once all services have their cluster."""
         async with self._encoding:
-            while not clusters.whole:
+            while not clusters.complete:
                 store = self._node.store
                 async for service in in_slices(list(_services(store))):
                     clusters.set(service, self._has_cluster(service))
-                clusters.whole = store is self._node.store
+                clusters.complete = store is self._node.store
 
     def _has_cluster(self, service: Service) -> bool:
         """Whether the service exists and can have instances."""
@@ -229,46 +229,46 @@ class Book:
     def applied(self, group: Group) -> None:
         """A revision was applied."""
         if self._resources or self._clusters:
-            self._note({(one.namespace, one.service): None for one in group.changes if one.resource != "key"})
+            self._queue_changes({(one.namespace, one.service): None for one in group.changes if one.resource != "key"})
 
     def replaced(self) -> None:
         """The state is another."""
         for clusters in self._clusters.values():
-            clusters.forget()
-            _touch(clusters)
-        self._note(dict.fromkeys(self._by_service))
+            clusters.reset()
+            _notify_subscribers(clusters)
+        self._queue_changes(dict.fromkeys(self._by_service))
 
     def closed(self) -> None:
         """The node ends: its server says so to all."""
 
-    def _note(self, services: dict[Service, None]) -> None:
-        self._touched.update(services)
-        if self._touched and not self._turning:
-            self._turning = True
-            asyncio.get_running_loop().call_soon(self._turn)
+    def _queue_changes(self, services: dict[Service, None]) -> None:
+        self._changed_services.update(services)
+        if self._changed_services and not self._scheduled:
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._process_changes)
 
-    def _turn(self) -> None:
+    def _process_changes(self) -> None:
         """Wake those who follow some of the touched services."""
-        self._turning = False
-        for _ in range(min(TURN, len(self._touched))):
-            service = next(iter(self._touched))
-            del self._touched[service]
-            self._wake(service)
-        self._note({})
+        self._scheduled = False
+        for _ in range(min(SERVICES_PER_TURN, len(self._changed_services))):
+            service = next(iter(self._changed_services))
+            del self._changed_services[service]
+            self._invalidate(service)
+        self._queue_changes({})
 
-    def _wake(self, service: Service) -> None:
+    def _invalidate(self, service: Service) -> None:
         for resource in self._by_service.get(service, ()):
-            resource.told = None
+            resource.encoded = None
             resource.changes += 1
-            for follower in resource.followers:
+            for follower in resource.subscribers:
                 follower.touch(resource)
         for clusters in self._clusters.values():
             if clusters.set(service, self._has_cluster(service)):
-                _touch(clusters)
+                _notify_subscribers(clusters)
 
 
-def _touch(clusters: Clusters) -> None:
-    for follower in clusters.followers:
+def _notify_subscribers(clusters: ClusterSet) -> None:
+    for follower in clusters.subscribers:
         follower.touch(None)
 
 

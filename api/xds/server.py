@@ -16,14 +16,14 @@ from typing import Final, Protocol
 from h2.exceptions import H2Error
 
 from discovery import limits
-from discovery.api.auth import Gate, bearer
+from discovery.api.auth import Authorizer, bearer_token
 from discovery.api.http.accepting import listeners
-from discovery.api.request.context import refusal
+from discovery.api.request.context import permission_error
 from discovery.api.xds import grpc
-from discovery.api.xds.connection import Connection, Exchange
-from discovery.api.xds.grpc import Code, Ended
+from discovery.api.xds.connection import Connection, GrpcCall
+from discovery.api.xds.grpc import Code, GrpcError
 from discovery.api.xds.messages import CLUSTER, ENDPOINTS
-from discovery.api.xds.resource_cache import Book, Node
+from discovery.api.xds.resource_cache import ResourceCache, CatalogSource
 from discovery.api.xds.stream import Stream
 from discovery.core import acl
 from discovery.core.acl import Access
@@ -49,7 +49,7 @@ CODES: Final[dict[type[RegistryError], Code]] = {
 }
 
 
-class Registry(Node, Protocol):
+class Registry(CatalogSource, Protocol):
     """Whose catalogue is told, and how old it is."""
 
     def staleness_ms(self) -> int:
@@ -73,9 +73,9 @@ class Server:
     """
 
     def __init__(
-        self, registry: Registry, zone: str, gate: Gate | None, now: Callable[[], float] = time.monotonic
+        self, registry: Registry, zone: str, gate: Authorizer | None, now: Callable[[], float] = time.monotonic
     ) -> None:
-        self.book: Final = Book(registry, zone)
+        self.cache: Final = ResourceCache(registry, zone)
         self.node_id: Final = registry.node_id
         self.now: Final = now
         self.unread_bytes = 0
@@ -86,8 +86,8 @@ class Server:
         self._registry: Final = registry
         self._gate: Final = gate
         self._connections: Final[dict[str, dict[Connection, None]]] = {}
-        self._heard: Final[dict[Connection, None]] = {}  # whose words wait to be taken up
-        self._streams: Final[dict[Exchange, Stream]] = {}
+        self._pending_input: Final[dict[Connection, None]] = {}  # whose words wait to be taken up
+        self._streams: Final[dict[GrpcCall, Stream]] = {}
         self._servers: list[asyncio.Server] = []
 
     # Its life
@@ -106,9 +106,9 @@ class Server:
         for server in self._servers:
             server.close()
         for call in list(self._streams):
-            call.end(Ended(Code.UNAVAILABLE, "this node is ending: go on at another", "shutdown"))
-        for connection in self._every():
-            connection.farewell()
+            call.end(GrpcError(Code.UNAVAILABLE, "this node is ending: go on at another", "shutdown"))
+        for connection in self._all_connections():
+            connection.go_away()
 
     # Connections
 
@@ -121,31 +121,31 @@ class Server:
         self._connections.setdefault(connection.peer, {})[connection] = None
         return True
 
-    def forget(self, connection: Connection) -> None:
+    def remove_connection(self, connection: Connection) -> None:
         """It was closed."""
         mine = self._connections.get(connection.peer, {})
         mine.pop(connection, None)
         if not mine:
             self._connections.pop(connection.peer, None)
 
-    def heard(self, connection: Connection) -> None:
+    def schedule_input(self, connection: Connection) -> None:
         """A client has said something: it has its turn after those who did so before it."""
-        if not self._heard:
-            asyncio.get_running_loop().call_soon(self._turn)
-        self._heard[connection] = None
+        if not self._pending_input:
+            asyncio.get_running_loop().call_soon(self._process_input)
+        self._pending_input[connection] = None
 
-    def _turn(self) -> None:
+    def _process_input(self) -> None:
         """Take up some of what one client has said; whoever floods us waits for all others each time."""
-        connection = next(iter(self._heard))
-        del self._heard[connection]
+        connection = next(iter(self._pending_input))
+        del self._pending_input[connection]
         try:
-            if connection.take():
-                self._heard[connection] = None
+            if connection.process_input():
+                self._pending_input[connection] = None
         except Exception:
             log.exception("defect in a connection to xDS: report it")
             connection.abort()
-        if self._heard:
-            asyncio.get_running_loop().call_soon(self._turn)
+        if self._pending_input:
+            asyncio.get_running_loop().call_soon(self._process_input)
 
     @property
     def connection_count(self) -> int:
@@ -157,58 +157,58 @@ class Server:
         """Open streams."""
         return len(self._streams)
 
-    def _every(self) -> list[Connection]:
+    def _all_connections(self) -> list[Connection]:
         return [connection for mine in self._connections.values() for connection in mine]
 
     # Streams
 
-    def open(self, call: Exchange) -> None:
+    def open(self, call: GrpcCall) -> None:
         """Take up a call. Raises Ended."""
         headers = call.headers
         path = headers.get(":path", "")
         if not headers.get("content-type", "").startswith(grpc.CONTENT_TYPE):
-            raise Ended(Code.INVALID_ARGUMENT, f"content-type must be {grpc.CONTENT_TYPE}")
+            raise GrpcError(Code.INVALID_ARGUMENT, f"content-type must be {grpc.CONTENT_TYPE}")
         if path not in METHODS:
-            raise Ended(Code.UNIMPLEMENTED, f"{path[:200]} is not spoken here, but {_spoken()}")
+            raise GrpcError(Code.UNIMPLEMENTED, f"{path[:200]} is not spoken here, but {_supported_methods()}")
         mine = sum(len(connection.calls) for connection in self._connections.get(call.peer, ()))
         if len(self._streams) >= limits.XDS_STREAMS_MAX or mine > limits.XDS_STREAMS_PER_CLIENT_MAX:
             self.refused += 1
-            raise Ended(Code.RESOURCE_EXHAUSTED, "too many streams are open")
+            raise GrpcError(Code.RESOURCE_EXHAUSTED, "too many streams are open")
         source = "" if path == AGGREGATED else headers.get(":authority", "")
         call.accept()
         stream = self._streams[call] = Stream(self, call, METHODS[path], source)
-        call.woken = stream.wake
+        call.on_input = stream.wake
         call.task = asyncio.get_running_loop().create_task(self._run(call, stream))
 
-    async def access(self, call: Exchange) -> Access:
+    async def authenticate(self, call: GrpcCall) -> Access:
         """What the client may read. Raises Unauthorized, Forbidden."""
         if self._gate is None:
             return acl.FULL
-        access = await self._gate.access(bearer(call.headers.get("authorization", "")))
-        if not access.somewhere("read"):
-            raise refusal(access, "read", "anything")
+        access = await self._gate.authenticate(bearer_token(call.headers.get("authorization", "")))
+        if not access.allows_any("read"):
+            raise permission_error(access, "read", "anything")
         return access
 
-    def watching(self, access: Access, call: Exchange) -> AbstractContextManager[None]:
+    def watch_token(self, access: Access, call: GrpcCall) -> AbstractContextManager[None]:
         """Have the call end once the token that it showed is worth nothing, within the block."""
-        over = Ended(Code.UNAUTHENTICATED, "this token has expired, or was revoked")
-        return contextlib.nullcontext() if self._gate is None else self._gate.watching(access, lambda: call.end(over))
+        over = GrpcError(Code.UNAUTHENTICATED, "this token has expired, or was revoked")
+        return contextlib.nullcontext() if self._gate is None else self._gate.on_token_invalid(access, lambda: call.end(over))
 
-    async def _run(self, call: Exchange, stream: Stream) -> None:
+    async def _run(self, call: GrpcCall, stream: Stream) -> None:
         try:
             await stream.run()
-            call.end(Ended(Code.OK, "", "gone"))
-        except Ended as problem:
+            call.end(GrpcError(Code.OK, "", "gone"))
+        except GrpcError as problem:
             call.end(problem)
         except RegistryError as problem:
-            call.end(Ended(CODES.get(type(problem), Code.UNAVAILABLE), problem.detail))
+            call.end(GrpcError(CODES.get(type(problem), Code.UNAVAILABLE), problem.detail))
         except H2Error as problem:  # the client has ended it, and h2 knew it first
-            call.end(Ended(Code.UNAVAILABLE, str(problem), "gone"))
+            call.end(GrpcError(Code.UNAVAILABLE, str(problem), "gone"))
         except Exception as defect:
             log.exception("defect in a stream of xDS: report it")
-            call.end(Ended(Code.INTERNAL, f"the node failed ({type(defect).__name__}); its log says more"))
+            call.end(GrpcError(Code.INTERNAL, f"the node failed ({type(defect).__name__}); its log says more"))
 
-    def ended(self, call: Exchange, reason: str) -> None:
+    def stream_ended(self, call: GrpcCall, reason: str) -> None:
         """A stream ended."""
         del self._streams[call]
         self.ends[reason] = self.ends.get(reason, 0) + 1
@@ -217,37 +217,37 @@ class Server:
 
     # Time
 
-    def lost(self) -> Ended | None:
+    def stale_error(self) -> GrpcError | None:
         """How a stream ends while this node knows too little; ``None``: it has a leader, or had one a moment ago."""
         if self._registry.staleness_ms() < limits.XDS_STALE_S_MAX * 1000:
             return None
         text = "this node has not heard from a leader for a while: another may know more"
-        return Ended(Code.UNAVAILABLE, text, "stale")
+        return GrpcError(Code.UNAVAILABLE, text, "stale")
 
     async def watch(self) -> None:
         """End streams whose client owes an answer, or may hear more elsewhere, and connections that nobody uses."""
         while True:
             await asyncio.sleep(TICK_S)
             now = self.now()
-            lost = self.lost()
+            lost = self.stale_error()
             for call, stream in list(self._streams.items()):
                 if lost and now - stream.opened >= limits.XDS_STALE_S_MAX:
                     call.end(lost)
-                elif stream.late(now):
+                elif stream.ack_overdue(now):
                     text = f"a response was neither accepted nor refused for {limits.XDS_ANSWER_S_MAX:.0f} s"
-                    call.cut(Ended(Code.RESOURCE_EXHAUSTED, text, "slow_reader"))
-            for connection in self._every():
-                _judge(connection, now)
+                    call.abort(GrpcError(Code.RESOURCE_EXHAUSTED, text, "slow_reader"))
+            for connection in self._all_connections():
+                _check_idle(connection, now)
 
 
-def _judge(connection: Connection, now: float) -> None:
-    if now - connection.heard >= 2 * limits.XDS_SILENT_S_MAX:
+def _check_idle(connection: Connection, now: float) -> None:
+    if now - connection.last_received >= 2 * limits.XDS_SILENT_S_MAX:
         connection.abort()
-    elif not connection.calls and now - connection.used >= limits.XDS_IDLE_S_MAX:
-        connection.farewell()
-    elif now - connection.heard >= limits.XDS_SILENT_S_MAX:
+    elif not connection.calls and now - connection.last_used >= limits.XDS_IDLE_S_MAX:
+        connection.go_away()
+    elif now - connection.last_received >= limits.XDS_SILENT_S_MAX:
         connection.ping()
 
 
-def _spoken() -> str:
+def _supported_methods() -> str:
     return ", ".join(METHODS)

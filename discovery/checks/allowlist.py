@@ -20,7 +20,7 @@ Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 _LOOPBACK: Final = "must not be checked on loopback, as the node is not on loopback itself"
 _METADATA: Final = "must not be checked: a cloud answers there with secrets of the host"
 _EMBEDDED: Final = "must not be checked: an IPv4 address is hidden in it"
-_NEVER: Final[tuple[tuple[str, str], ...]] = (
+_FORBIDDEN: Final[tuple[tuple[str, str], ...]] = (
     ("169.254.0.0/16", "must not be checked: it is link-local, as are the metadata of clouds"),
     ("fe80::/10", "must not be checked: it is link-local"),
     ("fd00:ec2::/32", _METADATA),  # AWS
@@ -37,7 +37,7 @@ _NEVER: Final[tuple[tuple[str, str], ...]] = (
 )
 
 
-class Allowed:
+class Allowlist:
     """The rule of one node.
 
     Args:
@@ -48,25 +48,25 @@ class Allowed:
     def __init__(self, networks: Iterable[str] = CHECKS_ALLOW, *, loopback: bool = False) -> None:
         self._networks: Final = tuple(map(ipaddress.ip_network, networks))
         self._loopback: Final = loopback
-        self._never: Final = tuple((ipaddress.ip_network(network), rule) for network, rule in _NEVER)
+        self._forbidden: Final = tuple((ipaddress.ip_network(network), rule) for network, rule in _FORBIDDEN)
 
-    def rule(self, address: str) -> str | None:
+    def violation(self, address: str) -> str | None:
         """The rule that a check of this address breaks, if any."""
         ip = ipaddress.ip_address(address)
         if ip.is_loopback:
             if not self._loopback:
                 return _LOOPBACK
-        elif (rule := next((rule for network, rule in self._never if ip in network), None)) is not None:
+        elif (rule := next((rule for network, rule in self._forbidden if ip in network), None)) is not None:
             return rule
         if any(ip in network for network in self._networks):
             return None
         return "must not be checked: it is in none of the networks of checks.allow"
 
-    def faults(self, spec: Instance) -> Iterator[FieldError]:
+    def errors(self, spec: Instance) -> Iterator[FieldError]:
         """Of the checks of an instance those that must not be."""
         if spec.checks is None:
             return
         for position, one in enumerate(spec.checks.items):
             address = spec.addresses[one.place]
-            if rule := self.rule(address):
+            if rule := self.violation(address):
                 yield FieldError(f"checks[{position}].address", rule, address)

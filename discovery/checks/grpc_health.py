@@ -27,16 +27,16 @@ from h2.exceptions import ProtocolError
 from discovery import limits
 from discovery.config.validation import join_address
 
-_SLICE: Final = 256  # bytes taken at once: many small frames are noticed before all are worked on, 0.05 ms each
+_CHUNK_BYTES: Final = 256  # bytes taken at once: many small frames are noticed before all are worked on, 0.05 ms each
 _PREFIX: Final = struct.Struct("!BI")  # whether compressed, length: before each message of gRPC
 _STATES: Final = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
-_FAULTS: Final = {
+_STATUS_ERRORS: Final = {
     "5": "the server does not know this service",
     "12": "the server does not offer grpc.health.v1",
 }
 
 
-class _Answer(msgspec.Struct):
+class _Response(msgspec.Struct):
     """What came so far."""
 
     headers: dict[bytes, bytes] = {}
@@ -55,7 +55,7 @@ async def ask(address: str, port: int, service: str) -> str:
     reader, writer = await asyncio.open_connection(address, port)
     connection = H2Connection(H2Configuration(client_side=True, header_encoding=None))
     try:
-        return _judged(await _exchange(connection, reader, writer, join_address(address, port), service))
+        return _evaluate(await _exchange(connection, reader, writer, join_address(address, port), service))
     except ProtocolError as error:
         raise ValueError("no HTTP/2") from error
     finally:
@@ -65,7 +65,7 @@ async def ask(address: str, port: int, service: str) -> str:
 
 async def _exchange(
     connection: H2Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, authority: str, service: str
-) -> _Answer:
+) -> _Response:
     connection.initiate_connection()
     stream = connection.get_next_available_stream_id()
     connection.send_headers(
@@ -79,22 +79,22 @@ async def _exchange(
             ("te", "trailers"),
         ],
     )
-    message = request(service)
+    message = encode_request(service)
     connection.send_data(stream, _PREFIX.pack(0, len(message)) + message, end_stream=True)
-    answer, left = _Answer(), limits.CHECK_ANSWER_BYTES_MAX
+    answer, left = _Response(), limits.CHECK_ANSWER_BYTES_MAX
     while not answer.ended:
         writer.write(connection.data_to_send())
         data = await reader.read(left)
         left -= len(data)
         if not data or not left:
             raise ValueError("no whole answer")
-        for start in range(0, len(data), _SLICE):
-            for event in connection.receive_data(data[start : start + _SLICE]):
-                _take(answer, event)
+        for start in range(0, len(data), _CHUNK_BYTES):
+            for event in connection.receive_data(data[start : start + _CHUNK_BYTES]):
+                _on_event(answer, event)
     return answer
 
 
-def _take(answer: _Answer, event: Event) -> None:
+def _on_event(answer: _Response, event: Event) -> None:
     answer.events += 1
     if answer.events > limits.CHECK_FRAMES_MAX:
         raise ValueError("more frames than an answer takes")
@@ -108,24 +108,24 @@ def _take(answer: _Answer, event: Event) -> None:
         raise ValueError("the server ended it")
 
 
-def _judged(answer: _Answer) -> str:
+def _evaluate(answer: _Response) -> str:
     http, status = answer.headers.get(b":status"), answer.headers.get(b"grpc-status", b"").decode("ascii", "replace")
     if http != b"200" or not status.isdecimal():
         raise ValueError("no answer of gRPC")
     if status != "0":
-        return _FAULTS.get(status, f"gRPC status {status[:3]}")
-    state = response(bytes(answer.data[_PREFIX.size :]))
+        return _STATUS_ERRORS.get(status, f"gRPC status {status[:3]}")
+    state = decode_response(bytes(answer.data[_PREFIX.size :]))
     return "" if state == 1 else f"answered {_STATES.get(state, 'an unknown state')}"
 
 
-def request(service: str) -> bytes:
+def encode_request(service: str) -> bytes:
     """``HealthCheckRequest {string service = 1}`` as protobuf; ``service`` has at most 255 characters of ASCII."""
     name = service.encode("ascii")
     length = bytes((len(name) & 0x7F | 0x80, len(name) >> 7)) if len(name) > 0x7F else bytes((len(name),))
     return b"\x0a" + length + name if name else b""
 
 
-def response(message: bytes) -> int:
+def decode_response(message: bytes) -> int:
     """``HealthCheckResponse {ServingStatus status = 1}``; the default, 0, is left out on the wire.
 
     Raises:

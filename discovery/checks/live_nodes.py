@@ -17,13 +17,13 @@ from discovery.lease.leadership import Consensus, Leadership
 from discovery.raft.protocol.types import RaftStatus
 
 KIND: Final = "living"
-TELL_S: Final = 0.5
-SILENT_S: Final = 2.0
+BROADCAST_INTERVAL_S: Final = 0.5
+CONTACT_TIMEOUT_S: Final = 2.0
 """A node that the leader has not heard for so long does not live."""
-BELIEVED_S: Final = 3.0
+LIST_TTL_S: Final = 3.0
 """For so long a node believes what it was told."""
 
-_names: Final = msgspec.msgpack.Decoder(list[str])
+_decoder: Final = msgspec.msgpack.Decoder(list[str])
 
 
 class Registry(Protocol):
@@ -39,7 +39,7 @@ class Registry(Protocol):
         """Raft, to tell the others."""
 
 
-class Living:
+class LiveNodes:
     """Of one node; make it before Raft starts, :meth:`run` is its task.
 
     Args:
@@ -59,48 +59,48 @@ class Living:
         self._needed = needed
         self._changed = changed
         self._clock = clock
-        self._told: tuple[float, frozenset[str]] = (float("-inf"), frozenset())
-        registry.consensus().on_request(KIND, self._on_told)
+        self._latest: tuple[float, frozenset[str]] = (float("-inf"), frozenset())
+        registry.consensus().on_request(KIND, self._on_broadcast)
 
     def nodes(self) -> frozenset[str]:
         """The living; nobody when that is not known."""
-        when, nodes = self._told
-        return nodes if self._clock() - when <= BELIEVED_S else frozenset()
+        when, nodes = self._latest
+        return nodes if self._clock() - when <= LIST_TTL_S else frozenset()
 
     async def run(self) -> None:
         """While this node leads, tell the others and itself."""
         while True:
             if self._registry.lead.ready and self._needed():
-                self._tell()
-            await asyncio.sleep(TELL_S)
+                self._broadcast()
+            await asyncio.sleep(BROADCAST_INTERVAL_S)
 
-    def _tell(self) -> None:
+    def _broadcast(self) -> None:
         status = self._registry.status()
         heard = [
             member.id
             for member in status.members
-            if member.alive and member.last_contact_ms is not None and member.last_contact_ms < SILENT_S * 1000
+            if member.alive and member.last_contact_ms is not None and member.last_contact_ms < CONTACT_TIMEOUT_S * 1000
         ]
         nodes = frozenset((*heard, status.node))
         payload = msgspec.msgpack.encode(sorted(nodes))
         for node in nodes - {status.node}:
-            self._registry.consensus().request(node, KIND, payload, TELL_S).add_done_callback(_retrieve)
-        self._believe(nodes)
+            self._registry.consensus().request(node, KIND, payload, BROADCAST_INTERVAL_S).add_done_callback(_ignore_error)
+        self._update(nodes)
 
-    def _on_told(self, peer: str, payload: bytes) -> bytes:
+    def _on_broadcast(self, peer: str, payload: bytes) -> bytes:
         if peer == self._registry.lead.leader:
             with contextlib.suppress(msgspec.MsgspecError):
-                self._believe(frozenset(_names.decode(payload)))
+                self._update(frozenset(_decoder.decode(payload)))
         return b""
 
-    def _believe(self, nodes: frozenset[str]) -> None:
+    def _update(self, nodes: frozenset[str]) -> None:
         before = self.nodes()
-        self._told = (self._clock(), nodes)
+        self._latest = (self._clock(), nodes)
         if nodes != before:
             self._changed()
 
 
-def _retrieve(done: asyncio.Future[bytes]) -> None:
+def _ignore_error(done: asyncio.Future[bytes]) -> None:
     """Who cannot be told now is told again."""
     if not done.cancelled():
         done.exception()

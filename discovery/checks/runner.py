@@ -14,33 +14,33 @@ from typing import Final, Protocol
 
 from discovery import limits
 from discovery.checks import live_nodes
-from discovery.checks.allowlist import Allowed
-from discovery.checks.live_nodes import Living
+from discovery.checks.allowlist import Allowlist
+from discovery.checks.live_nodes import LiveNodes
 from discovery.checks.probes import Prober
-from discovery.checks.scheduler import Probe, Rota
-from discovery.command import Command, Judge, TxnDone, Written
+from discovery.checks.scheduler import Probe, Scheduler
+from discovery.command import Command, ReportChecks, TxnDone, Written
 from discovery.errors import RegistryError
 from discovery.feed.frames import Sample
-from discovery.lease.heartbeats import Heartbeats
-from discovery.lease.leadership import Tasks
+from discovery.lease.heartbeats import HeartbeatResult
+from discovery.lease.leadership import BackgroundTasks
 from discovery.model import CHECK_TYPES, Group, InstanceRecord
-from discovery.registry.waiters import Waiting
+from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
 
 log: Final = logging.getLogger(__name__)
 
 PASSED, FAILED = "passed", "failed"
-LOOK_S: Final = 0.5
+POLL_INTERVAL_S: Final = 0.5
 """How often it is looked at whether others live now, whatever happens."""
-RENEW_S: Final = 0.2
-GATHER_S: Final = 0.2
+RENEW_INTERVAL_S: Final = 0.2
+BATCH_DELAY_S: Final = 0.2
 """What changes within this time is written together."""
 RETRY_S: Final = 0.5
-SLICE: Final = 2_000
+INSTANCES_PER_TURN: Final = 2_000
 """Instances that are looked at in one turn of the loop, a few milliseconds."""
-STARTS: Final = 16
+PROBES_PER_ROUND: Final = 16
 """Tries that are begun in one turn of the loop, some 2 ms."""
-BREATH_S: Final = 0.02
+ROUND_INTERVAL_S: Final = 0.02
 """Between two looks at what is due: a few tries begin together, which costs less than one by one."""
 
 
@@ -48,12 +48,12 @@ class Registry(live_nodes.Registry, Protocol):
     """What the runner asks of ``discovery.registry.service.Registry``."""
 
     store: Store
-    waiting: Waiting
+    waiting: ChangeNotifier
 
     async def write(self, command: Command, *, actor: str = "") -> Written | TxnDone:
         """Apply a command through Raft."""
 
-    async def heartbeat(self, items: Sequence[tuple[str, str, str, int]]) -> Heartbeats:
+    async def heartbeat(self, items: Sequence[tuple[str, str, str, int]]) -> HeartbeatResult:
         """Renew the leases of instances."""
 
 
@@ -69,43 +69,43 @@ class Runner:
     def __init__(
         self,
         registry: Registry,
-        allowed: Allowed,
+        allowed: Allowlist,
         fatal: Callable[[str, BaseException], object],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._registry = registry
-        self.allowed = allowed
+        self.allowlist = allowed
         self._clock = clock
-        self._tasks = Tasks(fatal)
-        self._rota = Rota(registry.node_id)
+        self._tasks = BackgroundTasks(fatal)
+        self._scheduler = Scheduler(registry.node_id)
         self._wake = asyncio.Event()
-        self._said = asyncio.Event()
+        self._verdicts_ready = asyncio.Event()
         self._prober = Prober(registry.node_id)
-        self._living = Living(registry, lambda: bool(self._rota.charges), self._wake.set, clock)
-        self._trying: dict[asyncio.Task[None], None] = {}
+        self._live_nodes = LiveNodes(registry, lambda: bool(self._scheduler.instances), self._wake.set, clock)
+        self._probes: dict[asyncio.Task[None], None] = {}
         self._results = {(kind, result): 0 for kind in CHECK_TYPES for result in (PASSED, FAILED)}
-        self._other_state = True
-        registry.waiting.followers.append(self)
+        self._needs_reload = True
+        registry.waiting.listeners.append(self)
 
     async def start(self) -> None:
         """Run the checks from now on."""
-        self._tasks.spawn("who lives", self._living.run())
+        self._tasks.spawn("who lives", self._live_nodes.run())
         self._tasks.spawn("checks", self._run())
         self._tasks.spawn("leases of checks", self._renew())
-        self._tasks.spawn("verdicts of checks", self._write())
+        self._tasks.spawn("verdicts of checks", self._write_verdicts())
 
     async def stop(self) -> None:
         """End; another node takes over once this one is gone."""
         self._tasks.cancel()
-        for task in list(self._trying):
+        for task in list(self._probes):
             task.cancel()
-        await asyncio.gather(*self._trying, return_exceptions=True)
+        await asyncio.gather(*self._probes, return_exceptions=True)
 
     def samples(self) -> Iterator[Sample]:
         """For ``/metrics``."""
-        yield Sample("checks_assigned", (), sum(len(charge.checks) for charge in self._rota.ours.values()))
-        yield Sample("checks_open", (), len(self._trying))
-        yield Sample("checks_late_seconds", (), self._rota.late_s(self._clock()))
+        yield Sample("checks_assigned", (), sum(len(charge.checks) for charge in self._scheduler.assigned.values()))
+        yield Sample("checks_open", (), len(self._probes))
+        yield Sample("checks_late_seconds", (), self._scheduler.late_s(self._clock()))
         for (kind, result), count in self._results.items():
             yield Sample("checks_tried_total", (("result", result), ("type", kind)), count)
 
@@ -118,33 +118,33 @@ class Runner:
                 continue
             if isinstance(change.record, InstanceRecord) and change.record.spec.checks is not None:
                 self._put(change.record)
-            elif self._rota.charges:
-                self._rota.drop((change.namespace, change.service, change.name))
+            elif self._scheduler.instances:
+                self._scheduler.drop((change.namespace, change.service, change.name))
 
     def replaced(self) -> None:
         """The state is another."""
-        self._other_state = True
+        self._needs_reload = True
         self._wake.set()
 
     def closed(self) -> None:
         """The node ends; :meth:`stop` comes later."""
 
     def _put(self, record: InstanceRecord) -> None:
-        self._rota.put(record, self._ttl_ms(record), self._clock())
+        self._scheduler.put(record, self._ttl_ms(record), self._clock())
         self._wake.set()
 
     def _ttl_ms(self, record: InstanceRecord) -> int:
         """Of the lease of a registration, whatever else hangs on it; one that was granted apart is for its holder."""
         held = self._registry.store.lease_terms().get(record.lease)
-        return held.ttl_ms if held is not None and held.own else 0
+        return held.ttl_ms if held is not None and held.implicit else 0
 
-    async def _read(self) -> None:
+    async def _reload(self) -> None:
         """All instances of another state, in slices; what changes meanwhile is applied, and read as it is then."""
-        self._other_state = False
-        self._rota.clear()
+        self._needs_reload = False
+        self._scheduler.clear()
         records = list(self._registry.store.all_instances())
-        for start in range(0, len(records), SLICE):
-            for record in records[start : start + SLICE]:
+        for start in range(0, len(records), INSTANCES_PER_TURN):
+            for record in records[start : start + INSTANCES_PER_TURN]:
                 if record.spec.checks is not None:
                     spec = record.spec
                     now = self._registry.store.instance(spec.namespace, spec.service, spec.id)
@@ -152,13 +152,13 @@ class Runner:
                         self._put(now)
             await asyncio.sleep(0)
 
-    async def _settle(self) -> None:
+    async def _reassign(self) -> None:
         """Divide the checks anew when others live than before."""
-        if not self._rota.live(self._living.nodes()):
+        if not self._scheduler.set_live_nodes(self._live_nodes.nodes()):
             return
-        charges = list(self._rota.charges.values())
-        for start in range(0, len(charges), SLICE):
-            self._rota.settle(charges[start : start + SLICE], self._clock())
+        charges = list(self._scheduler.instances.values())
+        for start in range(0, len(charges), INSTANCES_PER_TURN):
+            self._scheduler.reassign(charges[start : start + INSTANCES_PER_TURN], self._clock())
             await asyncio.sleep(0)
 
     # What is done
@@ -166,36 +166,36 @@ class Runner:
     async def _run(self) -> None:
         while True:
             self._wake.clear()
-            if self._other_state:
-                await self._read()
-            await self._settle()
-            room = limits.CHECKS_OPEN_MAX - len(self._trying)
-            for probe in self._rota.due(self._clock(), min(STARTS, room)):
-                task = asyncio.get_running_loop().create_task(self._try(probe))
-                self._trying[task] = None
-                task.add_done_callback(self._tried)
-            await self._until_due()
+            if self._needs_reload:
+                await self._reload()
+            await self._reassign()
+            room = limits.CHECKS_OPEN_MAX - len(self._probes)
+            for probe in self._scheduler.due(self._clock(), min(PROBES_PER_ROUND, room)):
+                task = asyncio.get_running_loop().create_task(self._run_probe(probe))
+                self._probes[task] = None
+                task.add_done_callback(self._on_probe_done)
+            await self._wait_until_due()
 
-    async def _until_due(self) -> None:
+    async def _wait_until_due(self) -> None:
         """Return when something may be to be done; without room only the end of a try changes that."""
-        full = len(self._trying) >= limits.CHECKS_OPEN_MAX
-        wait_s = LOOK_S if full else self._rota.due_s() - self._clock()
-        if wait_s <= 0 or self._rota.waiting:
-            await asyncio.sleep(BREATH_S)  # more is due than is begun at once: the node has heartbeats to answer
+        full = len(self._probes) >= limits.CHECKS_OPEN_MAX
+        wait_s = POLL_INTERVAL_S if full else self._scheduler.due_s() - self._clock()
+        if wait_s <= 0 or self._scheduler.waiting:
+            await asyncio.sleep(ROUND_INTERVAL_S)  # more is due than is begun at once: the node has heartbeats to answer
             return
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(min(max(wait_s, BREATH_S), LOOK_S)):
+            async with asyncio.timeout(min(max(wait_s, ROUND_INTERVAL_S), POLL_INTERVAL_S)):
                 await self._wake.wait()
 
-    def _tried(self, task: asyncio.Task[None]) -> None:
-        full = len(self._trying) >= limits.CHECKS_OPEN_MAX
-        self._trying.pop(task, None)
+    def _on_probe_done(self, task: asyncio.Task[None]) -> None:
+        full = len(self._probes) >= limits.CHECKS_OPEN_MAX
+        self._probes.pop(task, None)
         if full:
             self._wake.set()
 
-    async def _try(self, probe: Probe) -> None:
+    async def _run_probe(self, probe: Probe) -> None:
         check = probe.check
-        if rule := self.allowed.rule(probe.address):
+        if rule := self.allowlist.violation(probe.address):
             fault = f"{probe.address} {rule}"
         else:
             try:
@@ -204,38 +204,38 @@ class Runner:
                 log.exception("defect in a %s check, it counts as failed: report it", check.type)
                 fault = "could not be tried"
         self._results[check.type, FAILED if fault else PASSED] += 1
-        self._rota.result(probe, fault, self._clock())
-        if self._rota.said:
-            self._said.set()
+        self._scheduler.record_result(probe, fault, self._clock())
+        if self._scheduler.has_verdicts:
+            self._verdicts_ready.set()
 
     async def _renew(self) -> None:
         """Renew the leases of those that pass."""
         while True:
-            await asyncio.sleep(RENEW_S)
-            items = self._rota.renewals(self._clock(), limits.HEARTBEATS_PER_REQUEST_MAX)
+            await asyncio.sleep(RENEW_INTERVAL_S)
+            items = self._scheduler.renewals(self._clock(), limits.HEARTBEATS_PER_REQUEST_MAX)
             if not items:
                 continue
             try:
                 await self._registry.heartbeat(items)
             except RegistryError as error:
                 log.debug("leases of checked instances were not renewed: %s", error.detail)
-                self._rota.not_renewed(items)
+                self._scheduler.retry_renewals(items)
 
-    async def _write(self) -> None:
+    async def _write_verdicts(self) -> None:
         """Write what the checks say, those of many together; without a majority it waits."""
         while True:
-            await self._said.wait()
-            await asyncio.sleep(GATHER_S)
-            self._said.clear()
-            while verdicts := self._rota.verdicts(self._clock(), limits.VERDICTS_PER_COMMAND_MAX, self._brake_s):
+            await self._verdicts_ready.wait()
+            await asyncio.sleep(BATCH_DELAY_S)
+            self._verdicts_ready.clear()
+            while verdicts := self._scheduler.take_verdicts(self._clock(), limits.VERDICTS_PER_COMMAND_MAX, self._brake_s):
                 done = False
                 try:
-                    await self._registry.write(Judge(tuple(verdicts)), actor=self._registry.node_id)
+                    await self._registry.write(ReportChecks(tuple(verdicts)), actor=self._registry.node_id)
                     done = True
                 except RegistryError as error:
                     log.info("what checks found out waits: %s", error.detail)
                     await asyncio.sleep(RETRY_S)
-                self._rota.written(verdicts, done=done)
+                self._scheduler.verdicts_written(verdicts, done=done)
 
     def _brake_s(self, namespace: str, service: str) -> float:
         timeout_ms = self._registry.store.brake_timeout_ms(namespace, service)

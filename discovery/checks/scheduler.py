@@ -14,26 +14,26 @@ from typing import Final
 import msgspec
 
 from discovery import limits
-from discovery.checks.assignment import first_s, next_s, number_of, runner
-from discovery.checks.concurrency import Room
+from discovery.checks.assignment import first_probe_s, next_probe_s, instance_hash, assigned_node
+from discovery.checks.concurrency import ProbeLimiter
 from discovery.checks.health import Health
 from discovery.model import Check, InstanceRecord, Verdict
 
 Key = tuple[str, str, str]
-RENEWALS: Final = 3
+RENEWALS_PER_TTL: Final = 3
 """How often a lease is renewed within its TTL."""
 PASSED: Final = "its checks pass"
-_SPARE: Final = 1024
-_FOR_WHO_WAITED: Final = 2  # the part of each look that is theirs, however many others are due
-_LOOKED_AT_MAX: Final = 512  # in one look, a millisecond
+_STALE_ENTRIES_MAX: Final = 1024
+_WAITING_SHARE_DIVISOR: Final = 2  # the part of each look that is theirs, however many others are due
+_ENTRIES_PER_ROUND_MAX: Final = 512  # in one look, a millisecond
 
 
-class Charge(msgspec.Struct, eq=False):
+class CheckedInstance(msgspec.Struct, eq=False):
     """An instance that has checks.
 
     Args:
         record: as it is in the state.
-        number: of :func:`~discovery.checks.assignment.number_of`.
+        number: of :func:`~discovery.checks.assignment.instance_hash`.
         ttl_ms: of the lease that its checks renew; 0: there is none.
         turn: moves when what is planned or under way counts no more.
         health: of each check; empty on nodes that do not run them.
@@ -43,13 +43,13 @@ class Charge(msgspec.Struct, eq=False):
     """
 
     record: InstanceRecord
-    number: int
+    hash: int
     ttl_ms: int
-    turn: int = 0
+    generation: int = 0
     health: list[Health] = []
     renew_s: float = 0.0
     failed_s: float | None = None
-    fault: str = ""
+    last_failure: str = ""
 
     @property
     def checks(self) -> tuple[Check, ...]:
@@ -61,18 +61,18 @@ class Charge(msgspec.Struct, eq=False):
 class Probe(msgspec.Struct, frozen=True, eq=False):
     """A try that is to be made now: ``check`` is the one at ``place`` of the instance's."""
 
-    charge: Charge
-    turn: int
-    place: int
+    instance: CheckedInstance
+    generation: int
+    position: int
     check: Check
     address: str
 
 
-Planned = tuple[float, int, Charge, int, int]
+QueueEntry = tuple[float, int, CheckedInstance, int, int]
 """When, a number, of whom, of which turn, and which of its checks."""
 
 
-class Rota:
+class Scheduler:
     """Of one node.
 
     Args:
@@ -86,12 +86,12 @@ class Rota:
     def __init__(self, node: str) -> None:
         self._node: Final = node
         self._alive: frozenset[str] = frozenset()
-        self._planned: list[Planned] = []
-        self._room: Final[Room[Planned]] = Room(_counts)
-        self._numbers: Final = count()
-        self._said: dict[Key, Verdict] = {}
-        self.charges: dict[Key, Charge] = {}
-        self.ours: dict[Key, Charge] = {}
+        self._queue: list[QueueEntry] = []
+        self._limiter: Final[ProbeLimiter[QueueEntry]] = ProbeLimiter(_is_current)
+        self._sequence: Final = count()
+        self._verdicts: dict[Key, Verdict] = {}
+        self.instances: dict[Key, CheckedInstance] = {}
+        self.assigned: dict[Key, CheckedInstance] = {}
 
     # Whose they are
 
@@ -102,185 +102,185 @@ class Rota:
             ttl_ms: of the lease that its checks renew, 0 when there is none.
         """
         key = _key(record)
-        old = self.charges.get(key)
+        old = self.instances.get(key)
         if record.spec.checks is None:
             self.drop(key)
-        elif old is None or not _alike(old.record, record):
+        elif old is None or not _same_checks(old.record, record):
             self.drop(key)
-            charge = self.charges[key] = Charge(record, number_of(*key), ttl_ms)
-            self.settle((charge,), now)
-            charge.renew_s = now + ttl_ms / 1000 / RENEWALS
+            charge = self.instances[key] = CheckedInstance(record, instance_hash(*key), ttl_ms)
+            self.reassign((charge,), now)
+            charge.renew_s = now + ttl_ms / 1000 / RENEWALS_PER_TTL
         else:
             if record.lease != old.record.lease or ttl_ms != old.ttl_ms:
-                old.renew_s = now + ttl_ms / 1000 / RENEWALS
+                old.renew_s = now + ttl_ms / 1000 / RENEWALS_PER_TTL
             old.record, old.ttl_ms = record, ttl_ms
-            if key in self._said:
-                self._judge(old)  # of the instance as it is now
+            if key in self._verdicts:
+                self._evaluate(old)  # of the instance as it is now
 
     def drop(self, key: Key) -> None:
         """An instance is gone, or has no checks any more."""
-        charge = self.charges.pop(key, None)
+        charge = self.instances.pop(key, None)
         if charge is not None:
-            self._leave(key, charge)
+            self._unassign(key, charge)
 
     def clear(self) -> None:
         """The state is another one."""
-        for key in list(self.charges):
+        for key in list(self.instances):
             self.drop(key)
-        self._planned.clear()
-        self._room.tidy()
+        self._queue.clear()
+        self._limiter.prune()
 
-    def live(self, nodes: Collection[str]) -> bool:
+    def set_live_nodes(self, nodes: Collection[str]) -> bool:
         """These nodes live, nobody else; whether that is news, and all charges must be settled anew."""
         changed = self._alive != frozenset(nodes)
         self._alive = frozenset(nodes)
         return changed
 
-    def settle(self, charges: Iterable[Charge], now: float) -> None:
+    def reassign(self, charges: Iterable[CheckedInstance], now: float) -> None:
         """Begin to run those that are ours now, and leave those that are not."""
         for charge in charges:
             key = _key(charge.record)
             checks = charge.record.spec.checks
-            if checks is None or self.charges.get(key) is not charge:
+            if checks is None or self.instances.get(key) is not charge:
                 continue
-            ours = runner(checks.node, charge.number, self._alive) == self._node
-            if ours and key not in self.ours:
-                self._begin(key, charge, now)
-            elif not ours and key in self.ours:
-                self._leave(key, charge)
+            ours = assigned_node(checks.node, charge.hash, self._alive) == self._node
+            if ours and key not in self.assigned:
+                self._assign(key, charge, now)
+            elif not ours and key in self.assigned:
+                self._unassign(key, charge)
 
-    def _begin(self, key: Key, charge: Charge, now: float) -> None:
+    def _assign(self, key: Key, charge: CheckedInstance, now: float) -> None:
         """Whoever ran them before may have died a while ago: the lease is renewed at once, the checks follow soon."""
-        self.ours[key] = charge
+        self.assigned[key] = charge
         passing = charge.record.spec.status != "not_ready"
         charge.health = [Health(passing) for _ in charge.checks]
         charge.renew_s, charge.failed_s = now, None
         for place, check in enumerate(charge.checks):
-            self._plan(charge, place, first_s(now, check.interval_ms / 1000, charge.number))
+            self._schedule(charge, place, first_probe_s(now, check.interval_ms / 1000, charge.hash))
 
-    def _leave(self, key: Key, charge: Charge) -> None:
-        charge.turn += 1
+    def _unassign(self, key: Key, charge: CheckedInstance) -> None:
+        charge.generation += 1
         charge.health = []
-        self.ours.pop(key, None)
-        self._said.pop(key, None)
+        self.assigned.pop(key, None)
+        self._verdicts.pop(key, None)
 
     # What is to be done
 
-    def _plan(self, charge: Charge, place: int, when: float) -> None:
-        known = len(self._planned) + self._room.waiting
-        if known > _SPARE + 2 * limits.CHECKS_PER_INSTANCE_MAX * len(self.ours):
-            self._planned = list(filter(_counts, self._planned))  # of many that came and went
-            heapq.heapify(self._planned)
-            self._room.tidy()
-        heapq.heappush(self._planned, (when, next(self._numbers), charge, charge.turn, place))
+    def _schedule(self, charge: CheckedInstance, place: int, when: float) -> None:
+        known = len(self._queue) + self._limiter.waiting
+        if known > _STALE_ENTRIES_MAX + 2 * limits.CHECKS_PER_INSTANCE_MAX * len(self.assigned):
+            self._queue = list(filter(_is_current, self._queue))  # of many that came and went
+            heapq.heapify(self._queue)
+            self._limiter.prune()
+        heapq.heappush(self._queue, (when, next(self._sequence), charge, charge.generation, place))
 
     def due_s(self) -> float:
         """When the next try is due, of those that do not wait for others; ``inf``: there is none."""
-        return self._planned[0][0] if self._planned else float("inf")
+        return self._queue[0][0] if self._queue else float("inf")
 
     @property
     def waiting(self) -> bool:
         """Whether any wait for others."""
-        return bool(self._room.waiting)
+        return bool(self._limiter.waiting)
 
     def late_s(self, now: float) -> float:
         """For how long a try has been due."""
-        return max(0.0, now - min((one[0] for one in self._room.first()), default=now), now - self.due_s())
+        return max(0.0, now - min((one[0] for one in self._limiter.oldest_waiting()), default=now), now - self.due_s())
 
     def due(self, now: float, most: int) -> list[Probe]:
-        """At most so many tries that are to be made now; each must come to a :meth:`result`."""
-        self._room.look(most)
-        found = list(self._room.waited(most // _FOR_WHO_WAITED))
-        for _ in range(_LOOKED_AT_MAX):
-            if not self._room.left or self.due_s() > now:
+        """At most so many tries that are to be made now; each must come to a :meth:`record_result`."""
+        self._limiter.start_round(most)
+        found = list(self._limiter.resume_waiting(most // _WAITING_SHARE_DIVISOR))
+        for _ in range(_ENTRIES_PER_ROUND_MAX):
+            if not self._limiter.left or self.due_s() > now:
                 break
-            one = heapq.heappop(self._planned)
+            one = heapq.heappop(self._queue)
             spec = one[2].record.spec
-            if _counts(one) and self._room.enter(spec.namespace, spec.service, one):
+            if _is_current(one) and self._limiter.acquire(spec.namespace, spec.service, one):
                 found.append(one)
-        found += self._room.waited(most)
+        found += self._limiter.resume_waiting(most)
         return list(map(_probe, found))
 
     def renewals(self, now: float, most: int) -> list[tuple[str, str, str, int]]:
         """At most so many leases to renew now, each after its instance's names; none of which a check has failed."""
         found: list[tuple[str, str, str, int]] = []
-        for key, charge in self.ours.items():
+        for key, charge in self.assigned.items():
             if charge.ttl_ms and charge.renew_s <= now and charge.failed_s is None and len(found) < most:
-                charge.renew_s = now + charge.ttl_ms / 1000 / RENEWALS
+                charge.renew_s = now + charge.ttl_ms / 1000 / RENEWALS_PER_TTL
                 found.append((*key, charge.record.lease))
         return found
 
-    def not_renewed(self, items: Iterable[tuple[str, str, str, int]]) -> None:
+    def retry_renewals(self, items: Iterable[tuple[str, str, str, int]]) -> None:
         """They could not be: again at once."""
         for *names, _ in items:
-            charge = self.ours.get((names[0], names[1], names[2]))
+            charge = self.assigned.get((names[0], names[1], names[2]))
             if charge is not None:
                 charge.renew_s = float("-inf")
 
     # What came of it
 
     @property
-    def said(self) -> bool:
+    def has_verdicts(self) -> bool:
         """Whether there are verdicts to be written."""
-        return bool(self._said)
+        return bool(self._verdicts)
 
-    def result(self, probe: Probe, fault: str, now: float) -> None:
+    def record_result(self, probe: Probe, fault: str, now: float) -> None:
         """What a try came to; ``fault`` is empty when it passed, else it says for people what was wrong."""
-        spec = probe.charge.record.spec
-        self._room.leave(spec.namespace, spec.service)
-        if probe.turn == probe.charge.turn:
-            self._take(probe, fault, now)
+        spec = probe.instance.record.spec
+        self._limiter.release(spec.namespace, spec.service)
+        if probe.generation == probe.instance.generation:
+            self._update_health(probe, fault, now)
 
-    def _take(self, probe: Probe, fault: str, now: float) -> None:
-        charge, check = probe.charge, probe.check
-        charge.health[probe.place] = charge.health[probe.place].after(check, not fault)
-        self._plan(charge, probe.place, next_s(now, check.interval_ms / 1000, charge.number))
+    def _update_health(self, probe: Probe, fault: str, now: float) -> None:
+        charge, check = probe.instance, probe.check
+        charge.health[probe.position] = charge.health[probe.position].after(check, not fault)
+        self._schedule(charge, probe.position, next_probe_s(now, check.interval_ms / 1000, charge.hash))
         failed = any(health.failed(check) for health, check in zip(charge.health, charge.checks, strict=True))
         if not failed:
             charge.failed_s = None
         elif charge.failed_s is None:
             charge.failed_s = now
-        charge.fault = fault or charge.fault
-        self._judge(charge)
+        charge.last_failure = fault or charge.last_failure
+        self._evaluate(charge)
 
-    def _judge(self, charge: Charge) -> None:
+    def _evaluate(self, charge: CheckedInstance) -> None:
         """What the state should say of the instance, if that is something else than it does."""
         record, key = charge.record, _key(charge.record)
         status = record.spec.status
         pairs = list(zip(charge.health, charge.checks, strict=True))
-        self._said.pop(key, None)
+        self._verdicts.pop(key, None)
         lost = any(one.failed(check) and check.on_failure == "deregister" for one, check in pairs)
         if lost and status != "maintenance":
-            self._said[key] = Verdict(*key, record.mod_revision, "gone", charge.fault)
+            self._verdicts[key] = Verdict(*key, record.mod_revision, "gone", charge.last_failure)
         elif all(one.passing for one, _ in pairs):
             if status == "not_ready":
-                self._said[key] = Verdict(*key, record.mod_revision, "ready", PASSED)
+                self._verdicts[key] = Verdict(*key, record.mod_revision, "ready", PASSED)
         elif status == "ready":
-            self._said[key] = Verdict(*key, record.mod_revision, "not_ready", charge.fault)
+            self._verdicts[key] = Verdict(*key, record.mod_revision, "not_ready", charge.last_failure)
 
-    def verdicts(self, now: float, most: int, brake_s: Callable[[str, str], float]) -> list[Verdict]:
+    def take_verdicts(self, now: float, most: int, brake_s: Callable[[str, str], float]) -> list[Verdict]:
         """At most so many verdicts that are to be written now; what comes to nothing is said again at the next try.
 
         Args:
             brake_s: for how long the brake of a service holds.
         """
         found = []
-        for key in list(self._said)[:most]:
-            verdict, since = self._said.pop(key), self.ours[key].failed_s
+        for key in list(self._verdicts)[:most]:
+            verdict, since = self._verdicts.pop(key), self.assigned[key].failed_s
             overdue = since is not None and now - since >= brake_s(*key[:2])
             found.append(msgspec.structs.replace(verdict, overdue=overdue) if overdue else verdict)
         return found
 
-    def written(self, verdicts: Iterable[Verdict], *, done: bool) -> None:
+    def verdicts_written(self, verdicts: Iterable[Verdict], *, done: bool) -> None:
         """They were taken by the registry, or could not be.
 
         It passes over a verdict on an instance that was changed meanwhile: then the new one is judged. What a brake
         holds back is said again at the next try.
         """
         for verdict in verdicts:
-            charge = self.ours.get((verdict.namespace, verdict.service, verdict.id))
+            charge = self.assigned.get((verdict.namespace, verdict.service, verdict.id))
             if charge is not None and not (done and charge.record.mod_revision == verdict.revision):
-                self._judge(charge)
+                self._evaluate(charge)
 
 
 def _key(record: InstanceRecord) -> Key:
@@ -288,17 +288,17 @@ def _key(record: InstanceRecord) -> Key:
     return spec.namespace, spec.service, spec.id
 
 
-def _counts(one: Planned) -> bool:
+def _is_current(one: QueueEntry) -> bool:
     """Whether a plan still counts."""
-    return one[2].turn == one[3]
+    return one[2].generation == one[3]
 
 
-def _probe(one: Planned) -> Probe:
+def _probe(one: QueueEntry) -> Probe:
     _, _, charge, turn, place = one
     check = charge.checks[place]
     return Probe(charge, turn, place, check, charge.record.spec.addresses[check.place])
 
 
-def _alike(old: InstanceRecord, new: InstanceRecord) -> bool:
+def _same_checks(old: InstanceRecord, new: InstanceRecord) -> bool:
     """Whether the checks are the same ones, so that what they found out goes on to count."""
     return old.spec.checks == new.spec.checks and old.spec.addresses == new.spec.addresses

@@ -8,7 +8,7 @@ import os
 import sys
 
 PYTHON_MIN = (3, 11)
-_NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+_DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
 def main() -> None:
@@ -28,7 +28,7 @@ def main() -> None:
     try:
         group(prog_name="discovery")
     except OSError as problem:
-        if problem.errno not in _NO_ROOM:
+        if problem.errno not in _DISK_FULL_ERRNOS:
             raise
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # what is still to be written at the end would fail again
         sys.exit(f"error: the output cannot be written: {problem.strerror}")

@@ -5,8 +5,8 @@ and this process, which they start when it does not run, registers it, renews it
 moment when the container's process dies (a pidfd says so) or when it is told. It may be killed and started again at
 any time: records and leases are in files. While it stays dead, leases run out.
 
-Threads: the main one watches; :class:`Beats` registers and renews; :class:`Farewells` deregisters, so that a death
-never waits for a heartbeat of another container. Who names other servers has two of his own (:class:`Crew`), so that
+Threads: the main one watches; :class:`HeartbeatThread` registers and renews; :class:`DeregistrationThread` deregisters, so that a death
+never waits for a heartbeat of another container. Who names other servers has two of his own (:class:`Workers`), so that
 nobody waits for servers that are not his.
 """
 
@@ -29,74 +29,74 @@ import click
 
 from discovery import limits
 from discovery.cli import oci_hook
-from discovery.containers.hooks.records import POKE_BYTES_MAX, BadRecord, Folder, Record
-from discovery.containers.hooks.tracked_container import AFTER_ERROR_S, FOREVER_S, Attended, Clients
+from discovery.containers.hooks.records import NOTIFICATION_BYTES_MAX, InvalidRecord, RecordDirectory, Record
+from discovery.containers.hooks.tracked_container import ERROR_RETRY_S, IDLE_S, TrackedContainer, ClientPool
 from discovery.containers.linux import liveness, pidfd
 from discovery.system import process
 
-LOOK_S: Final = 1.0  # between looks for processes in network namespaces that have none yet
-LOOK_AT_ALL_S: Final = 5.0  # between looks at all records, for pokes that did not arrive
-LOCK_S_MAX: Final = 1.0  # for one who is just ending
-Say = Callable[[str], None]
+PROCESS_SCAN_INTERVAL_S: Final = 1.0  # between looks for processes in network namespaces that have none yet
+RECORD_SCAN_INTERVAL_S: Final = 5.0  # between looks at all records, for pokes that did not arrive
+LOCK_TIMEOUT_S: Final = 1.0  # for one who is just ending
+LogFunction = Callable[[str], None]
 
 
-class Beats(threading.Thread):
+class HeartbeatThread(threading.Thread):
     """Takes the steps of all containers when they are due, one after the other."""
 
     def __init__(self) -> None:
         super().__init__(name="beats", daemon=True)
-        self._due: list[tuple[float, int, Attended]] = []
-        self._number = 0
-        self._news = threading.Condition()
+        self._due: list[tuple[float, int, TrackedContainer]] = []
+        self._sequence = 0
+        self._condition = threading.Condition()
 
-    def add(self, one: Attended) -> None:
+    def add(self, one: TrackedContainer) -> None:
         """Its first step is due now."""
-        self._put(0.0, one)
+        self._schedule(0.0, one)
 
-    def _put(self, at: float, one: Attended) -> None:
-        with self._news:
-            self._number += 1
-            heapq.heappush(self._due, (at, self._number, one))
-            self._news.notify()
+    def _schedule(self, at: float, one: TrackedContainer) -> None:
+        with self._condition:
+            self._sequence += 1
+            heapq.heappush(self._due, (at, self._sequence, one))
+            self._condition.notify()
 
-    def _next(self) -> Attended:
-        with self._news:
+    def _wait_next_due(self) -> TrackedContainer:
+        with self._condition:
             while not self._due or (left := self._due[0][0] - time.monotonic()) > 0:
-                self._news.wait(left if self._due else None)
+                self._condition.wait(left if self._due else None)
             return heapq.heappop(self._due)[2]
 
     def run(self) -> None:
         """The thread."""
         while True:
-            one = self._next()
-            if one.away:
+            one = self._wait_next_due()
+            if one.inactive:
                 continue  # whoever comes back is added again
             began = time.monotonic()
             try:
                 due = one.step()
             except Exception as problem:  # one container must not cost the others their heartbeats
-                one.say(f"failed: {problem!r}")
-                due = AFTER_ERROR_S
-            self._put(began + due, one)
+                one.log(f"failed: {problem!r}")
+                due = ERROR_RETRY_S
+            self._schedule(began + due, one)
 
 
-class Farewells(threading.Thread):
+class DeregistrationThread(threading.Thread):
     """Deregisters those that died."""
 
     def __init__(self) -> None:
         super().__init__(name="farewells", daemon=True)
-        self._queue: queue.SimpleQueue[Attended] = queue.SimpleQueue()
+        self._queue: queue.SimpleQueue[TrackedContainer] = queue.SimpleQueue()
 
-    def add(self, one: Attended) -> None:
+    def add(self, one: TrackedContainer) -> None:
         """It is to leave now."""
-        one.away = True
+        one.inactive = True
         self._queue.put(one)
 
     def run(self) -> None:
         """The thread."""
-        later: list[tuple[float, int, Attended]] = []
+        later: list[tuple[float, int, TrackedContainer]] = []
         while True:
-            wait_s = max(0.0, later[0][0] - time.monotonic()) if later else FOREVER_S
+            wait_s = max(0.0, later[0][0] - time.monotonic()) if later else IDLE_S
             try:
                 one = self._queue.get(timeout=wait_s)
             except queue.Empty:
@@ -104,183 +104,183 @@ class Farewells(threading.Thread):
                     continue
                 one = heapq.heappop(later)[2]
             try:
-                again_s = one.leave()
+                again_s = one.deregister()
             except Exception as problem:
-                one.say(f"failed: {problem!r}")
-                again_s = AFTER_ERROR_S
+                one.log(f"failed: {problem!r}")
+                again_s = ERROR_RETRY_S
             if again_s is not None:
                 heapq.heappush(later, (time.monotonic() + again_s, id(one), one))
 
 
-class Crew:
+class Workers:
     """The threads for all who name the same servers."""
 
     def __init__(self) -> None:
-        self.beats, self.farewells = Beats(), Farewells()
-        self.beats.start()
-        self.farewells.start()
+        self.heartbeats, self.deregistrations = HeartbeatThread(), DeregistrationThread()
+        self.heartbeats.start()
+        self.deregistrations.start()
 
 
-class Attendant:
+class HookAgent:
     """The main thread: who lives, who is told of, who is gone."""
 
-    def __init__(self, folder: Folder, say: Say) -> None:
-        self._folder = folder
-        self._say = say
-        self._attended: dict[str, Attended] = {}
-        self._watched: dict[str, int] = {}  # key → pidfd
-        self._clients = Clients()
-        self._crews: dict[tuple[str, ...], Crew] = {}
+    def __init__(self, records: RecordDirectory, log: LogFunction) -> None:
+        self._records = records
+        self._log = log
+        self._containers: dict[str, TrackedContainer] = {}
+        self._pidfds: dict[str, int] = {}  # key → pidfd
+        self._clients = ClientPool()
+        self._workers: dict[tuple[str, ...], Workers] = {}
         self._selector = selectors.DefaultSelector()
-        self._pokes = folder.listen()
+        self._notifications = records.listen()
 
     def run(self, stop: socket.socket) -> None:
         """Attend until something arrives at ``stop``."""
-        self._selector.register(self._pokes, selectors.EVENT_READ, self._poked)
+        self._selector.register(self._notifications, selectors.EVENT_READ, self._on_notification)
         self._selector.register(stop, selectors.EVENT_READ, None)
         looked_at_all = looked = float("-inf")
         while True:
             now = time.monotonic()
-            if now >= looked_at_all + LOOK_AT_ALL_S:
-                self._look_at_all()
+            if now >= looked_at_all + RECORD_SCAN_INTERVAL_S:
+                self._load_all_records()
                 looked_at_all = now
-            if now >= looked + LOOK_S:
-                self._look_for_processes()
+            if now >= looked + PROCESS_SCAN_INTERVAL_S:
+                self._scan_processes()
                 looked = now
-            timeout = LOOK_S if self._unwatched() else LOOK_AT_ALL_S
+            timeout = PROCESS_SCAN_INTERVAL_S if self._unwatched() else RECORD_SCAN_INTERVAL_S
             for key, _ in self._selector.select(timeout):
                 if key.data is None:
                     return
                 key.data()
 
-    def _poked(self) -> None:
+    def _on_notification(self) -> None:
         with suppress(BlockingIOError):
-            while data := self._pokes.recv(POKE_BYTES_MAX):
-                self._look_at(os.path.basename(data.decode("ascii", "replace")))
+            while data := self._notifications.recv(NOTIFICATION_BYTES_MAX):
+                self._load_record(os.path.basename(data.decode("ascii", "replace")))
 
-    def _look_at_all(self) -> None:
-        for key in sorted(self._folder.keys()):
-            self._look_at(key)
+    def _load_all_records(self) -> None:
+        for key in sorted(self._records.keys()):
+            self._load_record(key)
 
-    def _look_at(self, key: str) -> None:
+    def _load_record(self, key: str) -> None:
         try:
-            record, parted = self._folder.read(key), self._folder.parted(key)
-            if record != self._folder.read(key):  # deleted or replaced meanwhile, so `parted` may be wrong
+            record, parted = self._records.read(key), self._records.is_gone(key)
+            if record != self._records.read(key):  # deleted or replaced meanwhile, so `parted` may be wrong
                 return None
-        except BadRecord as problem:
-            self._say(str(problem))
-            return self._folder.forget(key)
+        except InvalidRecord as problem:
+            self._log(str(problem))
+            return self._records.remove(key)
         if record is None:
             return None
-        known = self._attended.get(key)
+        known = self._containers.get(key)
         if known is None or known.record != record:
-            known = self._met(key, record)
+            known = self._track(key, record)
         if known is not None and parted and not known.finished:
             self._finish(known)
         return None
 
-    def _met(self, key: str, record: Record) -> Attended | None:
+    def _track(self, key: str, record: Record) -> TrackedContainer | None:
         """One not known before, or told anew: then the old registration is the new one's to replace."""
-        old = self._attended.pop(key, None)
+        old = self._containers.pop(key, None)
         if old is not None:
             self._unwatch(key)
             old.finished = False
-            self._crew(old).farewells.add(old)
-        if len(self._attended) >= limits.CONTAINERS_ATTENDED_MAX:
-            self._say(f"{key}: not attended to, {limits.CONTAINERS_ATTENDED_MAX} are already")
+            self._workers_for(old).deregistrations.add(old)
+        if len(self._containers) >= limits.CONTAINERS_ATTENDED_MAX:
+            self._log(f"{key}: not attended to, {limits.CONTAINERS_ATTENDED_MAX} are already")
             return None
-        leases = {} if old else self._folder.leases(key, record.began)
-        one = Attended(key, record, self._folder, self._clients, self._say, leases)
-        self._attended[key] = one
+        leases = {} if old else self._records.read_leases(key, record.began)
+        one = TrackedContainer(key, record, self._records, self._clients, self._log, leases)
+        self._containers[key] = one
         if record.pid:
             self._watch(one, record.pid, record.began)
-        elif record.netns and liveness.network(record.netns) != tuple(record.space):
+        elif record.netns and liveness.netns_id(record.netns) != tuple(record.space):
             self._finish(one)
-        if not one.away:
-            self._crew(one).beats.add(one)
+        if not one.inactive:
+            self._workers_for(one).heartbeats.add(one)
         return one
 
-    def _crew(self, one: Attended) -> Crew:
+    def _workers_for(self, one: TrackedContainer) -> Workers:
         """Those who speak to its servers. Beyond the limit, lists of servers share the crew of the default one."""
         servers = tuple(one.record.servers)
-        if servers not in self._crews and len(self._crews) >= limits.CONTAINERS_CREWS_MAX:
+        if servers not in self._workers and len(self._workers) >= limits.CONTAINERS_CREWS_MAX:
             servers = ()
-        if servers not in self._crews:
-            self._crews[servers] = Crew()
-        return self._crews[servers]
+        if servers not in self._workers:
+            self._workers[servers] = Workers()
+        return self._workers[servers]
 
     # Lives and deaths
 
-    def _watch(self, one: Attended, pid: int, began: int | None) -> None:
+    def _watch(self, one: TrackedContainer, pid: int, began: int | None) -> None:
         try:
-            fd = liveness.watch(pid, began)
+            fd = liveness.open_pidfd(pid, began)
         except OSError as problem:  # no descriptor is left, say: that is no death, and the next look may have one
             if one.watchable:
-                one.say(f"its death would not be seen, it cannot be watched yet: {problem.strerror}")
+                one.log(f"its death would not be seen, it cannot be watched yet: {problem.strerror}")
             one.watchable = False
             return None
         one.watchable = True
         if fd is None:
-            return self._died(one)
-        self._watched[one.key] = fd
-        self._selector.register(fd, selectors.EVENT_READ, lambda: self._died(one))
+            return self._on_exit(one)
+        self._pidfds[one.key] = fd
+        self._selector.register(fd, selectors.EVENT_READ, lambda: self._on_exit(one))
         return None
 
     def _unwatch(self, key: str) -> None:
-        fd = self._watched.pop(key, None)
+        fd = self._pidfds.pop(key, None)
         if fd is not None:
             self._selector.unregister(fd)
             os.close(fd)
 
-    def _died(self, one: Attended) -> None:
+    def _on_exit(self, one: TrackedContainer) -> None:
         """Its process is gone. Of a network namespace, another one may be there or may come."""
-        code = pidfd.exit_code(self._watched.get(one.key, -1))
+        code = pidfd.exit_code(self._pidfds.get(one.key, -1))
         one.cause = ("container_died", "its process died" if code is None else f"its process ended with {code}")
         self._unwatch(one.key)
         if one.record.pid:
             return self._finish(one)
         space = (one.record.space[0], one.record.space[1])
-        pid = liveness.inhabitants({space}).get(space)
+        pid = liveness.oldest_processes({space}).get(space)
         if pid is not None:
             return self._watch(one, pid, None)
-        one.say("no process is left in its network namespace")
-        self._crew(one).farewells.add(one)
+        one.log("no process is left in its network namespace")
+        self._workers_for(one).deregistrations.add(one)
         return None
 
-    def _finish(self, one: Attended) -> None:
+    def _finish(self, one: TrackedContainer) -> None:
         """It will not come back."""
         self._unwatch(one.key)
-        self._attended.pop(one.key, None)
+        self._containers.pop(one.key, None)
         if not one.finished:
             one.finished = True
-            self._crew(one).farewells.add(one)
+            self._workers_for(one).deregistrations.add(one)
 
-    def _unwatched(self) -> list[Attended]:
-        return [one for key, one in self._attended.items() if key not in self._watched]
+    def _unwatched(self) -> list[TrackedContainer]:
+        return [one for key, one in self._containers.items() if key not in self._pidfds]
 
-    def _look_for_processes(self) -> None:
+    def _scan_processes(self) -> None:
         """Find the processes of those that have none yet, and those whose network namespace is gone."""
-        waiting: dict[liveness.Space, list[Attended]] = {}
+        waiting: dict[liveness.NamespaceId, list[TrackedContainer]] = {}
         for one in self._unwatched():
             if one.record.pid:  # it could not be watched so far
                 self._watch(one, one.record.pid, one.record.began)
-            elif liveness.network(one.record.netns) != (space := (one.record.space[0], one.record.space[1])):
+            elif liveness.netns_id(one.record.netns) != (space := (one.record.space[0], one.record.space[1])):
                 self._finish(one)
             else:
                 waiting.setdefault(space, []).append(one)
-        for space, pid in (liveness.inhabitants(set(waiting)) if waiting else {}).items():
+        for space, pid in (liveness.oldest_processes(set(waiting)) if waiting else {}).items():
             for one in waiting[space]:
                 self._watch(one, pid, None)
-                if one.away and one.key in self._watched:
+                if one.inactive and one.key in self._pidfds:
                     one.cause = ("deregistered", "")
-                    one.back()
-                    self._crew(one).beats.add(one)
+                    one.reactivate()
+                    self._workers_for(one).heartbeats.add(one)
 
 
-def attend_to(folder: Folder, say: Say) -> int:
+def run_hook_agent(folder: RecordDirectory, say: LogFunction) -> int:
     """Be the attendant of a folder until SIGTERM. Returns the exit code; 0 at once when there is one already."""
     process.raise_file_limit()  # one for each container
-    deadline = time.monotonic() + LOCK_S_MAX
+    deadline = time.monotonic() + LOCK_TIMEOUT_S
     while (lock := folder.lock()) is None:
         if time.monotonic() >= deadline:
             say(f"another process attends to {folder.path}")
@@ -291,7 +291,7 @@ def attend_to(folder: Folder, say: Say) -> int:
     signal.set_wakeup_fd(tell.fileno())
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: None)
-    Attendant(folder, say).run(told)
+    HookAgent(folder, say).run(told)
     os.close(lock)
     return 0
 
@@ -310,10 +310,10 @@ started at any time: it goes on with the same leases. While none runs, they run 
 def attend(directory: str) -> None:
     """Keep the containers registered that OCI hooks and the CNI plugin told of."""
     try:
-        folder = Folder(directory)
+        folder = RecordDirectory(directory)
     except OSError as problem:
         raise click.UsageError(str(problem)) from problem
-    sys.exit(attend_to(folder, lambda text: click.echo(f"discovery attend: {text}", err=True)))
+    sys.exit(run_hook_agent(folder, lambda text: click.echo(f"discovery attend: {text}", err=True)))
 
 
 @click.command("oci-hook", add_help_option=False, context_settings={"ignore_unknown_options": True})
@@ -328,7 +328,7 @@ def main(arguments: list[str]) -> Any:
     import syslog
 
     syslog.openlog("discovery-attend", syslog.LOG_PID, syslog.LOG_DAEMON)
-    return attend_to(Folder(*arguments[:1]), lambda text: syslog.syslog(text.replace("\n", "; ")))
+    return run_hook_agent(RecordDirectory(*arguments[:1]), lambda text: syslog.syslog(text.replace("\n", "; ")))
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ from discovery.limits import CONTAINER_HOOK_S_MAX, CONTAINER_STATE_BYTES_MAX
 
 PREFIX: Final = "discovery."
 SERVICE: Final = "discovery.service"
-SERVERS: Final = "DISCOVERY_SERVER"
+SERVERS_ENV: Final = "DISCOVERY_SERVER"
 USAGE: Final = """\
 Usage: discovery oci-hook [--server URL]... [--token-file FILE] [--dir DIR]
 
@@ -57,8 +57,8 @@ class Options:
             elif word in ("--server", "--token-file", "--dir") and rest:
                 self._set(word, rest.pop(0))
             else:
-                say(f"{word!r} is no option of it")
-        self.servers = self.servers or _split(os.environ.get(SERVERS, ""))
+                log(f"{word!r} is no option of it")
+        self.servers = self.servers or _split(os.environ.get(SERVERS_ENV, ""))
 
     def _set(self, word: str, value: str) -> None:
         if word == "--server":
@@ -73,7 +73,7 @@ def _split(text: str) -> list[str]:
     return [url.strip() for url in text.split(",") if url.strip()]
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     """To stderr, which runtimes show or log when they like; never an error."""
     try:
         sys.stderr.write(f"discovery oci-hook: {text}\n")
@@ -88,36 +88,36 @@ def handle(state: Any, options: Options) -> str:
         OSError: the record cannot be written.
         ValueError, TypeError, KeyError: it is no state.
     """
-    from discovery.containers.hooks.notify import part, tell
-    from discovery.containers.hooks.records import Folder, Record, key_of
+    from discovery.containers.hooks.notify import report_stopped, report_started
+    from discovery.containers.hooks.records import RecordDirectory, Record, record_key
     from discovery.containers.linux import liveness
 
     id, status, annotations = str(state["id"]), state["status"], state.get("annotations") or {}
-    key = key_of("oci", id)
+    key = record_key("oci", id)
     if status == "stopped":
-        return f"{id} is gone" if part(Folder(options.directory), key) else f"{id} is not known"
+        return f"{id} is gone" if report_stopped(RecordDirectory(options.directory), key) else f"{id} is not known"
     if SERVICE not in annotations:
         return f"{id} has no annotation {SERVICE}"
     pid = int(state.get("pid") or 0)
     if status not in ("created", "running") or not pid:
         return f"{id} is {status}: nothing to do before it runs"
     labels = {str(name): str(value) for name, value in annotations.items() if name.startswith(PREFIX)}
-    began = liveness.began(pid) or 0
+    began = liveness.start_time(pid) or 0
     instance = id[:12] if len(id) == 64 else id  # as engines show their long ids
-    tell(Folder(options.directory), key, Record(_instance(instance), labels, options.servers, options.token_file,
+    report_started(RecordDirectory(options.directory), key, Record(_instance_id(instance), labels, options.servers, options.token_file,
                                                 pid=pid, began=began))  # fmt: skip
     return f"{id} is told"
 
 
-def _instance(id: str) -> str:
+def _instance_id(id: str) -> str:
     """Runtimes allow more in ids than the registry does."""
     return "".join(letter if letter.isascii() and (letter.isalnum() or letter in "._:-") else "-" for letter in id)[
         :128
     ]
 
 
-def _give_up() -> None:
-    say("took too long; the container goes on")
+def _exit_on_timeout() -> None:
+    log("took too long; the container goes on")
     os._exit(0)
 
 
@@ -125,7 +125,7 @@ def main(arguments: list[str]) -> int:
     """The command. Returns the exit code, always 0."""
     import threading
 
-    watchdog = threading.Timer(CONTAINER_HOOK_S_MAX, _give_up)  # also when a disk or stdin hangs
+    watchdog = threading.Timer(CONTAINER_HOOK_S_MAX, _exit_on_timeout)  # also when a disk or stdin hangs
     watchdog.daemon = True
     try:
         watchdog.start()
@@ -135,9 +135,9 @@ def main(arguments: list[str]) -> int:
             return 0
         import json
 
-        say(handle(json.loads(sys.stdin.buffer.read(CONTAINER_STATE_BYTES_MAX)), options))
+        log(handle(json.loads(sys.stdin.buffer.read(CONTAINER_STATE_BYTES_MAX)), options))
     except Exception as problem:  # whatever it is: the container starts
-        say(f"{type(problem).__name__}: {problem}")
+        log(f"{type(problem).__name__}: {problem}")
     finally:
         watchdog.cancel()
     return 0

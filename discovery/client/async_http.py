@@ -20,11 +20,11 @@ from yarl import URL
 
 from discovery.security import client_tls
 
-CONNECT_S_MAX: Final = 1.0
+CONNECT_TIMEOUT_S: Final = 1.0
 TIMEOUT_S: Final = 12.0  # of the only server: longer than its own 10 s for a write
-NEXT_AFTER_S: Final = 3.0  # of one of several: another may be asked before this one's outcome is known
-PASS_ON: Final = frozenset({429, 502, 503, 504})
-PAGE: Final = 1000
+FAILOVER_TIMEOUT_S: Final = 3.0  # of one of several: another may be asked before this one's outcome is known
+FAILOVER_STATUSES: Final = frozenset({429, 502, 503, 504})
+PAGE_SIZE: Final = 1000
 API: Final = "/api/v1"
 
 
@@ -32,7 +32,7 @@ class Unreachable(Exception):
     """No server could serve the request; the text says why, server by server."""
 
 
-class Answer(msgspec.Struct, frozen=True):
+class Response(msgspec.Struct, frozen=True):
     """An HTTP answer; ``value`` is its JSON, ``None`` without."""
 
     status: int
@@ -44,7 +44,7 @@ class Answer(msgspec.Struct, frozen=True):
         """Whether the request succeeded."""
         return 200 <= self.status < 300
 
-    def problem(self) -> str:
+    def error_text(self) -> str:
         """What the server says was wrong."""
         tree = self.value if isinstance(self.value, dict) else {}
         rules = "; ".join(f"{one.get('field')} {one.get('rule')}" for one in tree.get("errors") or ())
@@ -65,7 +65,7 @@ def instance_path(key: tuple[str, str, str]) -> str:
     return f"{API}/namespaces/{namespace}/services/{service}/instances/{id}"
 
 
-class Registrar:
+class AsyncClient:
     """The servers: the one that answered last comes first, who did not answer last. Use it as an asynchronous context.
 
     Args:
@@ -99,7 +99,7 @@ class Registrar:
         body: object = None,
         *,
         timeout_s: float | None = None,
-    ) -> Answer:
+    ) -> Response:
         """One request, on the first server that can serve it.
 
         Args:
@@ -110,7 +110,7 @@ class Registrar:
         Raises:
             Unreachable: not one could.
         """
-        timeout_s = timeout_s or (NEXT_AFTER_S if len(self._servers) > 1 else TIMEOUT_S)
+        timeout_s = timeout_s or (FAILOVER_TIMEOUT_S if len(self._servers) > 1 else TIMEOUT_S)
         given = {name: str(value) for name, value in (query or {}).items() if value is not None}
         target = f"{path}?{urlencode(given)}" if given else path
         data = None if body is None else json.dumps(body).encode()
@@ -122,20 +122,20 @@ class Registrar:
                 reasons.append(f"{url}: {str(problem) or type(problem).__name__}")
                 self._demote(url)
                 continue
-            if answer.status not in PASS_ON:
+            if answer.status not in FAILOVER_STATUSES:
                 self._prefer(url)
                 self.reachable = True
                 return answer
-            reasons.append(f"{url}: {answer.problem()}")
+            reasons.append(f"{url}: {answer.error_text()}")
         self.reachable = False
         raise Unreachable("; ".join(reasons))
 
     def _headers(self) -> dict[str, str]:
         if self._token_file:
-            self._token = client_tls.token(self._token_file, self._token)
+            self._token = client_tls.read_token(self._token_file, self._token)
         return {"Authorization": f"Bearer {self._token}"} if self._token else {}
 
-    async def _exchange(self, method: str, url: str, target: str, data: bytes | None, timeout_s: float) -> Answer:
+    async def _exchange(self, method: str, url: str, target: str, data: bytes | None, timeout_s: float) -> Response:
         """One request. An edge names the node that takes what it does not (307): that one is shown the token too."""
         status, text, elsewhere = await self._request(method, url, target, data, timeout_s)
         if status == HTTPStatus.TEMPORARY_REDIRECT:
@@ -146,14 +146,14 @@ class Registrar:
             value = None
         if 200 <= status < 300 and text and not isinstance(value, dict):
             raise aiohttp.ClientPayloadError("its answer is no object of JSON: no server of the registry")
-        return Answer(status, value, url)
+        return Response(status, value, url)
 
     async def _request(
         self, method: str, url: str, target: str, data: bytes | None, timeout_s: float
     ) -> tuple[int, bytes, str]:
         """Status, body, and where else to ask. Followed by aiohttp, a request would lose its token on the way."""
         assert self._session is not None
-        timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=min(CONNECT_S_MAX, timeout_s))
+        timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=min(CONNECT_TIMEOUT_S, timeout_s))
         async with self._session.request(
             method, URL(url + target, encoded=True), data=data, timeout=timeout, headers=self._headers(),
             allow_redirects=False,
@@ -169,7 +169,7 @@ class Registrar:
         self._servers.remove(url)
         self._servers.append(url)
 
-    async def listed(self, meta: str) -> list[dict[str, Any]]:
+    async def list_instances(self, meta: str) -> list[dict[str, Any]]:
         """Every instance of the registry with a ``KEY=VALUE`` in its meta data.
 
         Raises:
@@ -178,9 +178,9 @@ class Registrar:
         found: list[dict[str, Any]] = []
         after: str | None = None
         while True:
-            answer = await self.send("GET", f"{API}/instances", {"meta": meta, "limit": PAGE, "after": after})
+            answer = await self.send("GET", f"{API}/instances", {"meta": meta, "limit": PAGE_SIZE, "after": after})
             if not answer.ok:
-                raise Unreachable(f"{answer.server}: {answer.problem()}")
+                raise Unreachable(f"{answer.server}: {answer.error_text()}")
             found += answer.value["instances"]
             after = answer.value.get("next")
             if after is None:

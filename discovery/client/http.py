@@ -20,28 +20,28 @@ from urllib.parse import SplitResult, quote, urlencode, urlsplit
 from discovery.security import client_tls
 
 DEFAULT_SERVER: Final = "http://127.0.0.1:8500"
-CONNECT_S_MAX: Final = 2.0
+CONNECT_TIMEOUT_S: Final = 2.0
 TIMEOUT_S: Final = 15.0  # longer than the server's own 10 s for a write
-PASS_ON: Final = frozenset({502, 503, 504})
+FAILOVER_STATUSES: Final = frozenset({502, 503, 504})
 API: Final = "/api/v1/"
-AS_TYPED: Final = "surrogateescape"  # bytes of the command line that are no UTF-8 are sent, and the server says so
-_BYTES: Final = (f"{API}kv/", f"{API}snapshot")
+ENCODING_ERRORS: Final = "surrogateescape"  # bytes of the command line that are no UTF-8 are sent, and the server says so
+_BINARY_PATHS: Final = (f"{API}kv/", f"{API}snapshot")
 
 Body = bytes | BinaryIO | None
-Take = Callable[[http.client.HTTPResponse], bytes]
-Trust = Callable[[], ssl.SSLContext]
+BodyReader = Callable[[http.client.HTTPResponse], bytes]
+ContextFactory = Callable[[], ssl.SSLContext]
 
 
 class Unreachable(Exception):
     """No server answered; the text has a line for each with its reason."""
 
 
-class BadServer(ValueError):
+class InvalidServer(ValueError):
     """A server's URL is none."""
 
 
 @dataclass(frozen=True)
-class Answer:
+class Response:
     """An HTTP answer, read whole. Header names are lower case."""
 
     status: int
@@ -61,21 +61,21 @@ class Answer:
 
 def path(*segments: str) -> str:
     """A path under ``/api/v1/``: each segment percent-encoded whole."""
-    return API + "/".join(quote(segment, safe="", errors=AS_TYPED) for segment in segments)
+    return API + "/".join(quote(segment, safe="", errors=ENCODING_ERRORS) for segment in segments)
 
 
 def with_query(path: str, query: Mapping[str, object]) -> str:
     """``path`` with those parameters of ``query`` that are not ``None``; a list repeats its parameter."""
     given = {name: value for name, value in query.items() if value is not None and value != ()}
-    return f"{path}?{urlencode(given, doseq=True, errors=AS_TYPED)}" if given else path
+    return f"{path}?{urlencode(given, doseq=True, errors=ENCODING_ERRORS)}" if given else path
 
 
 class Connection:
     """A kept-alive connection to one server; opened when needed, opened again once when the server had closed it."""
 
-    def __init__(self, url: str, trusting: Trust = client_tls.context) -> None:
+    def __init__(self, url: str, tls_context: ContextFactory = client_tls.context) -> None:
         self.url = url
-        self._trusting = trusting
+        self._tls_context = tls_context
         self._parts = _parse(url)
         self._http: http.client.HTTPConnection | None = None
 
@@ -85,12 +85,12 @@ class Connection:
             self._http.close()
             self._http = None
 
-    def wants_https(self, problem: Exception) -> str:
+    def https_hint(self, problem: Exception) -> str:
         """What to write instead when that is why a request by plain HTTP failed; empty: it is not."""
         parts = self._parts
         if parts.scheme != "http" or not isinstance(problem, ConnectionResetError | http.client.BadStatusLine):
             return ""
-        if not client_tls.speaks_tls(parts.hostname or "", parts.port or 80, CONNECT_S_MAX):
+        if not client_tls.speaks_tls(parts.hostname or "", parts.port or 80, CONNECT_TIMEOUT_S):
             return ""
         return f"it speaks HTTPS: write https://{parts.netloc}"
 
@@ -101,8 +101,8 @@ class Connection:
         body: Body,
         headers: Mapping[str, str],
         timeout_s: float,
-        take: Take = http.client.HTTPResponse.read,
-    ) -> Answer:
+        read_body: BodyReader = http.client.HTTPResponse.read,
+    ) -> Response:
         """One request.
 
         Args:
@@ -115,27 +115,27 @@ class Connection:
         """
         kept = self._http is not None
         try:
-            return self._exchange(method, path, body, headers, timeout_s, take)
+            return self._exchange(method, path, body, headers, timeout_s, read_body)
         except (ConnectionError, http.client.BadStatusLine):
             self.close()
             if not kept:
                 raise
-            return self._exchange(method, path, body, headers, timeout_s, take)
+            return self._exchange(method, path, body, headers, timeout_s, read_body)
 
     def _exchange(
-        self, method: str, path: str, body: Body, headers: Mapping[str, str], timeout_s: float, take: Take
-    ) -> Answer:
+        self, method: str, path: str, body: Body, headers: Mapping[str, str], timeout_s: float, read_body: BodyReader
+    ) -> Response:
         try:
             connection = self._open(timeout_s)
             self._send(connection, method, path, body, headers)
             response = connection.getresponse()
-            data = take(response) if 200 <= response.status < 300 else response.read()
+            data = read_body(response) if 200 <= response.status < 300 else response.read()
         except BaseException:
             self.close()
             raise
         if response.will_close:
             self.close()
-        return Answer(response.status, {name.lower(): value for name, value in response.getheaders()}, data, self.url)
+        return Response(response.status, {name.lower(): value for name, value in response.getheaders()}, data, self.url)
 
     def _send(
         self, connection: http.client.HTTPConnection, method: str, path: str, body: Body, headers: Mapping[str, str]
@@ -153,9 +153,9 @@ class Connection:
     def _open(self, timeout_s: float) -> http.client.HTTPConnection:
         if self._http is None:
             host, port = self._parts.hostname or "", self._parts.port
-            connect_s = min(timeout_s, CONNECT_S_MAX)
+            connect_s = min(timeout_s, CONNECT_TIMEOUT_S)
             if self._parts.scheme == "https":
-                context = self._trusting()
+                context = self._tls_context()
                 self._http = http.client.HTTPSConnection(host, port or 443, timeout=connect_s, context=context)
             else:
                 self._http = http.client.HTTPConnection(host, port or 80, timeout=connect_s)
@@ -171,7 +171,7 @@ def _parse(url: str) -> SplitResult:
     except ValueError:
         fine = False
     if not fine:
-        raise BadServer(f"{url!r} is no server: write http://HOST:PORT")
+        raise InvalidServer(f"{url!r} is no server: write http://HOST:PORT")
     return parts
 
 
@@ -192,25 +192,25 @@ class Client:
     token: str = ""
     timeout_s: float = TIMEOUT_S
     token_file: Path | None = None
-    trusting: Trust = client_tls.context
+    tls_context: ContextFactory = client_tls.context
     _connections: list[Connection] = field(init=False)
-    _nodes: dict[str, Connection] = field(init=False, default_factory=dict)
+    _redirect_targets: dict[str, Connection] = field(init=False, default_factory=dict)
 
     def __post_init__(self) -> None:
-        self._connections = [Connection(url, self.trusting) for url in self.servers or (DEFAULT_SERVER,)]
+        self._connections = [Connection(url, self.tls_context) for url in self.servers or (DEFAULT_SERVER,)]
 
-    def get(self, path: str) -> Answer:
+    def get(self, path: str) -> Response:
         """Read. Raises :class:`Unreachable`."""
         return self.send("GET", path)
 
-    def write(self, method: str, path: str, body: object = None) -> Answer:
+    def write(self, method: str, path: str, body: object = None) -> Response:
         """Change something, safely repeated on the next server. Raises :class:`Unreachable`.
 
         Args:
             body: bytes as they are, anything else as JSON, ``None`` for no body.
         """
         if body is not None and not isinstance(body, bytes):
-            body = json.dumps(body, ensure_ascii=False).encode(errors=AS_TYPED)
+            body = json.dumps(body, ensure_ascii=False).encode(errors=ENCODING_ERRORS)
         return self.send(method, path, body, {"Idempotency-Key": uuid.uuid4().hex})
 
     def send(
@@ -221,9 +221,9 @@ class Client:
         headers: Mapping[str, str] | None = None,
         *,
         timeout_s: float | None = None,
-        pass_on: frozenset[int] = PASS_ON,
-        take: Take = http.client.HTTPResponse.read,
-    ) -> Answer:
+        failover_on: frozenset[int] = FAILOVER_STATUSES,
+        read_body: BodyReader = http.client.HTTPResponse.read,
+    ) -> Response:
         """One request, on the first server that can serve it; else the last refusal.
 
         Args:
@@ -236,23 +236,23 @@ class Client:
         """
         sent = dict(headers or {})
         if body is not None:
-            sent["Content-Type"] = "application/octet-stream" if path.startswith(_BYTES) else "application/json"
+            sent["Content-Type"] = "application/octet-stream" if path.startswith(_BINARY_PATHS) else "application/json"
         if self.token_file is not None:
-            self.token = client_tls.token(self.token_file, self.token)
+            self.token = client_tls.read_token(self.token_file, self.token)
         if self.token:
             sent["Authorization"] = f"Bearer {self.token}"
-        refusal: Answer | None = None
+        refusal: Response | None = None
         reasons = []
         for connection in list(self._connections):
             try:
-                answer = connection.request(method, path, body, sent, timeout_s or self.timeout_s, take)
+                answer = connection.request(method, path, body, sent, timeout_s or self.timeout_s, read_body)
                 if answer.status == http.client.TEMPORARY_REDIRECT:
-                    node = self._node(answer.headers.get("location", ""))
-                    answer = node.request(method, path, body, sent, timeout_s or self.timeout_s, take)
-            except (OSError, http.client.HTTPException, BadServer) as problem:
-                reasons.append(f"{connection.url}: {connection.wants_https(problem) or _reason(problem)}")
+                    node = self._redirect_target(answer.headers.get("location", ""))
+                    answer = node.request(method, path, body, sent, timeout_s or self.timeout_s, read_body)
+            except (OSError, http.client.HTTPException, InvalidServer) as problem:
+                reasons.append(f"{connection.url}: {connection.https_hint(problem) or _reason(problem)}")
                 continue
-            if answer.status not in pass_on:
+            if answer.status not in failover_on:
                 self._prefer(connection)
                 return answer
             refusal = answer
@@ -260,10 +260,10 @@ class Client:
             return refusal
         raise Unreachable("no server answered\n" + "\n".join(f"  {reason}" for reason in reasons))
 
-    def _node(self, location: str) -> Connection:
+    def _redirect_target(self, location: str) -> Connection:
         """Of an edge, the node that it names."""
         parts = urlsplit(location)
-        return self._nodes.setdefault(parts.netloc, Connection(f"{parts.scheme}://{parts.netloc}", self.trusting))
+        return self._redirect_targets.setdefault(parts.netloc, Connection(f"{parts.scheme}://{parts.netloc}", self.tls_context))
 
     def _prefer(self, connection: Connection) -> None:
         """Ask ``connection`` first from now on; the others keep their turn."""
@@ -278,7 +278,7 @@ class Client:
 
     def close(self) -> None:
         """Close all connections."""
-        for connection in (*self._connections, *self._nodes.values()):
+        for connection in (*self._connections, *self._redirect_targets.values()):
             connection.close()
 
 

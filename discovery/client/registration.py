@@ -1,6 +1,6 @@
 """Keeping one instance registered: what ``discovery run`` does beside its command.
 
-:class:`Registration` decides one step at a time and has no clock or thread; :class:`Keeper` is the thread that takes
+:class:`Registration` decides one step at a time and has no clock or thread; :class:`KeepAlive` is the thread that takes
 the steps. States: unregistered, registered under a lease, left. A 404 leads back to unregistered at once. A 409 means
 that another holder has the id: nothing is fought over, but once that one is gone the 404 lets us in again.
 """
@@ -15,19 +15,19 @@ from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
 from discovery import limits
-from discovery.client.http import Answer, Unreachable, with_query
+from discovery.client.http import Response, Unreachable, with_query
 from discovery.client.problem import format_problem
 
 HEARTBEATS_PER_TTL: Final = 3
-HEARTBEAT_S_MAX: Final = 5.0  # for one server's answer; then the next is tried
-HEARTBEAT_S_MIN: Final = 0.25
-REGISTER_S_MAX: Final = 10.0
+HEARTBEAT_TIMEOUT_S_MAX: Final = 5.0  # for one server's answer; then the next is tried
+HEARTBEAT_TIMEOUT_S_MIN: Final = 0.25
+REGISTER_TIMEOUT_S_MAX: Final = 10.0
 RETRY_S_MIN: Final = 0.1
 RETRY_S_MAX: Final = 2.0
-OURS: Final = ("ready", "not_ready")  # what checks turn into each other
+CHECK_STATUSES: Final = ("ready", "not_ready")  # what checks turn into each other
 DRAINING: Final = "draining"
-OVER: Final = (204, 200, 404, 409)  # answers to a DELETE under our lease after which nothing of ours is there
-LEAVE_S_MAX: Final = 1.0  # for each of the two last requests to a server
+GONE_STATUSES: Final = (204, 200, 404, 409)  # answers to a DELETE under our lease after which nothing of ours is there
+LEAVE_TIMEOUT_S: Final = 1.0  # for each of the two last requests to a server
 
 
 class Sender(Protocol):
@@ -41,7 +41,7 @@ class Sender(Protocol):
         headers: Mapping[str, str] | None = None,
         *,
         timeout_s: float | None = None,
-    ) -> Answer:
+    ) -> Response:
         """One request on the first server that can serve it; raises Unreachable."""
 
 
@@ -63,30 +63,30 @@ class Registration:
     """
 
     def __init__(
-        self, client: Sender, path: str, body: Mapping[str, object], ttl_s: float | None, say: Callable[[str], None],
+        self, client: Sender, path: str, body: Mapping[str, object], ttl_s: float | None, log: Callable[[str], None],
         *, only_new: bool = False,
     ) -> None:  # fmt: skip
         self._client = client
         self.path = path
         self._body = dict(body if ttl_s is None else {**body, "ttl": ttl_s})
         self._ttl_s = ttl_s or limits.LEASE_TTL_MS_DEFAULT / 1000
-        self._say = say
-        self._said = ""
+        self._log = log
+        self._last_message = ""
         self._failures = 0
         self._condition = {"if_revision": 0} if only_new else {}
-        self._attempt = ""  # its key: an attempt whose outcome is unknown does not stand in its own way
+        self._attempt_key = ""  # its key: an attempt whose outcome is unknown does not stand in its own way
         self._status: str | None = None  # None: as given in the body, else as the registry has it
-        self._told: str | None = None
+        self._reported_status: str | None = None
         self.lease: str | None = None
         self._lost_lease: str | None = None
-        self._conflict: Answer | None = None  # the last response, if it said that the id is taken
+        self._conflict: Response | None = None  # the last response, if it said that the id is taken
 
     @property
     def interval_s(self) -> float:
         """Seconds from one heartbeat to the next."""
         return self._ttl_s / HEARTBEATS_PER_TTL
 
-    def want(self, status: str) -> None:
+    def set_status(self, status: str) -> None:
         """The instance is to have this status from the next step on. Any thread may say so."""
         self._status = status
 
@@ -99,110 +99,110 @@ class Registration:
         try:
             if self.lease is None:
                 return self._register(status)
-            if status != self._told and (due := self._show(status)) is not None:
+            if status != self._reported_status and (due := self._report_status(status)) is not None:
                 return due
-            return self._renewed(self._send("PUT", "/heartbeat", timeout_s=self._patience_s))
+            return self._on_renew_response(self._send("PUT", "/heartbeat", timeout_s=self._heartbeat_timeout_s))
         except Unreachable as problem:
-            return self._failed(str(problem))
+            return self._back_off(str(problem))
         except (ValueError, KeyError, TypeError) as problem:  # a proxy's page, say
-            return self._failed(f"an answer that is none of a registry: {type(problem).__name__}: {problem}")
+            return self._back_off(f"an answer that is none of a registry: {type(problem).__name__}: {problem}")
 
     @property
-    def _patience_s(self) -> float:
-        return min(max(self.interval_s / 2, HEARTBEAT_S_MIN), HEARTBEAT_S_MAX)
+    def _heartbeat_timeout_s(self) -> float:
+        return min(max(self.interval_s / 2, HEARTBEAT_TIMEOUT_S_MIN), HEARTBEAT_TIMEOUT_S_MAX)
 
     def _register(self, status: str | None) -> float:
         if status == DRAINING:  # lost while leaving: nothing to come back for
             return self.interval_s
         # Wait with reads: the cluster stores the result of every attempt under its Idempotency-Key.
         if self._conflict is not None and self._read().ok:
-            return self._registered(self._conflict)
+            return self._on_register_response(self._conflict)
         self._conflict = None
         body = json.dumps(self._body if status is None else {**self._body, "status": status}).encode()
-        self._attempt = self._attempt or uuid.uuid4().hex
-        patience_s = min(max(self.interval_s, 2.0), REGISTER_S_MAX)
-        headers = {"Idempotency-Key": f"{self._attempt}-{status}"} if self._condition else {}
+        self._attempt_key = self._attempt_key or uuid.uuid4().hex
+        patience_s = min(max(self.interval_s, 2.0), REGISTER_TIMEOUT_S_MAX)
+        headers = {"Idempotency-Key": f"{self._attempt_key}-{status}"} if self._condition else {}
         # Naming the lost lease marks the request as the holder's, so that an operator's drain stays in force.
         path = with_lease(with_query(self.path, self._condition), self._lost_lease)
         answer = self._client.send("PUT", path, body, headers, timeout_s=patience_s)
-        self._told = status
+        self._reported_status = status
         if answer.status == 412:
             self._conflict = answer
-        return self._registered(answer)
+        return self._on_register_response(answer)
 
-    def _read(self) -> Answer:
-        return self._client.send("GET", with_query(self.path, {"consistency": "strong"}), timeout_s=self._patience_s)
+    def _read(self) -> Response:
+        return self._client.send("GET", with_query(self.path, {"consistency": "strong"}), timeout_s=self._heartbeat_timeout_s)
 
-    def _show(self, status: str | None) -> float | None:
+    def _report_status(self, status: str | None) -> float | None:
         """Say a new status, unless somebody else has taken the instance out: that is not ours to undo.
 
         ``None``: it stays to be said; a heartbeat is due meanwhile.
         """
         found = self._read()
-        if found.ok and found.json()["status"] not in OURS:
-            self._tell(f"the status is {found.json()['status']}, set by somebody else: left as it is")
-            self._told = None  # our last report was overwritten, so report again after the drain
+        if found.ok and found.json()["status"] not in CHECK_STATUSES:
+            self._log_once(f"the status is {found.json()['status']}, set by somebody else: left as it is")
+            self._reported_status = None  # our last report was overwritten, so report again after the drain
             return None
         if found.ok:
-            found = self._send("PUT", "/status", json.dumps({"status": status}).encode(), timeout_s=self._patience_s)
+            found = self._send("PUT", "/status", json.dumps({"status": status}).encode(), timeout_s=self._heartbeat_timeout_s)
         if not found.ok:
-            return self._renewed(found)
-        self._told = status
+            return self._on_renew_response(found)
+        self._reported_status = status
         return 0.0  # which does not renew the lease
 
-    def _send(self, method: str, more: str, body: bytes | None = None, *, timeout_s: float) -> Answer:
+    def _send(self, method: str, more: str, body: bytes | None = None, *, timeout_s: float) -> Response:
         """Every request but the first names our lease, so that it never touches a successor's registration."""
         return self._client.send(method, with_lease(self.path + more, self.lease), body, timeout_s=timeout_s)
 
-    def _registered(self, answer: Answer) -> float:
+    def _on_register_response(self, answer: Response) -> float:
         if answer.status < 500:
-            self._attempt = ""
+            self._attempt_key = ""
         if not answer.ok:
-            return self._refused("cannot register", answer)
+            return self._on_error_response("cannot register", answer)
         lease = answer.json()["lease"]
         self.lease, self._ttl_s, self._failures = lease["id"], float(lease["ttl"]), 0
-        self._tell(f"registered as {self.path.rsplit('/', 1)[1]} by {answer.server}, lease {self.lease}")
+        self._log_once(f"registered as {self.path.rsplit('/', 1)[1]} by {answer.server}, lease {self.lease}")
         if (status := answer.json().get("status")) in (DRAINING, "maintenance"):
-            self._tell(f"the status is {status}: the instance stays out of DNS until it is set to ready")
+            self._log_once(f"the status is {status}: the instance stays out of DNS until it is set to ready")
         return self.interval_s
 
-    def _renewed(self, answer: Answer) -> float:
+    def _on_renew_response(self, answer: Response) -> float:
         if answer.ok:
             self._failures = 0
-            self._said = ""
+            self._last_message = ""
             return self.interval_s
         if answer.status == 404:
-            self._tell(f"the registration is gone ({answer.server}); registering again")
+            self._log_once(f"the registration is gone ({answer.server}); registering again")
             self._lost_lease, self.lease = self.lease, None
             return 0.0
-        return self._refused("cannot renew", answer)
+        return self._on_error_response("cannot renew", answer)
 
-    def _refused(self, what: str, answer: Answer) -> float:
+    def _on_error_response(self, what: str, answer: Response) -> float:
         """A refusal by the server: soon again when it could not (5xx), or when another one has the place still (412).
 
         At the usual pace when it would not (4xx).
         """
         if answer.status >= 500 or answer.status == 412:
-            return self._failed(f"{what}: {format_problem(answer)}")
-        self._tell(f"{what}: {format_problem(answer)}")
+            return self._back_off(f"{what}: {format_problem(answer)}")
+        self._log_once(f"{what}: {format_problem(answer)}")
         return self.interval_s
 
-    def _failed(self, text: str) -> float:
+    def _back_off(self, text: str) -> float:
         """No server could: again after 0.1, 0.2, 0.4 … 2 s, but never later than a heartbeat is due."""
-        self._tell(f"trying again: {text}")
+        self._log_once(f"trying again: {text}")
         self._failures = min(self._failures + 1, 10)
         return min(RETRY_S_MIN * 2.0 ** (self._failures - 1), RETRY_S_MAX, self.interval_s)
 
-    def _tell(self, text: str) -> None:
+    def _log_once(self, text: str) -> None:
         """Say it, but not the same again and again."""
-        if text != self._said:
-            self._say(text)
-        self._said = text
+        if text != self._last_message:
+            self._log(text)
+        self._last_message = text
 
     def drain(self) -> None:
         """Leave DNS, but stay registered while the last requests are served."""
-        self._status = self._told = DRAINING
-        self._last("PUT", "/status", b'{"status":"draining"}')
+        self._status = self._reported_status = DRAINING
+        self._send_best_effort("PUT", "/status", b'{"status":"draining"}')
 
     def deregister(self, reason: str = "", detail: str = "") -> bool:
         """Remove the registration, if it is ours. Returns whether it is surely gone; else its lease is kept.
@@ -212,30 +212,30 @@ class Registration:
             detail: a line for people, for the event.
         """
         cause = with_query("", {"reason": reason or None, "detail": detail or None})
-        status = self._last("DELETE", cause)
+        status = self._send_best_effort("DELETE", cause)
         if cause and status in (400, 409):  # a cluster of older versions takes no cause
-            status = self._last("DELETE", "")
-        gone = status in OVER
+            status = self._send_best_effort("DELETE", "")
+        gone = status in GONE_STATUSES
         if gone:
             self.lease = None
         return gone
 
-    def _last(self, method: str, more: str, body: bytes | None = None) -> int:
+    def _send_best_effort(self, method: str, more: str, body: bytes | None = None) -> int:
         """A request that may fail: what stays behind leaves when its lease expires. Returns the status, 0 for none."""
         if self.lease is None:
-            return OVER[0]
+            return GONE_STATUSES[0]
         try:
-            answer = self._send(method, more, body, timeout_s=LEAVE_S_MAX)
+            answer = self._send(method, more, body, timeout_s=LEAVE_TIMEOUT_S)
         except Unreachable as problem:
-            self._tell(f"{problem}\nthe registration ends with its lease")
+            self._log_once(f"{problem}\nthe registration ends with its lease")
             return 0
-        if answer.status not in OVER:
-            self._tell(f"{format_problem(answer)}\nthe registration ends with its lease")
+        if answer.status not in GONE_STATUSES:
+            self._log_once(f"{format_problem(answer)}\nthe registration ends with its lease")
         return answer.status
 
 
-class Keeper(threading.Thread):
-    """Takes the steps of a registration until told to leave. :attr:`left` is set when it is deregistered.
+class KeepAlive(threading.Thread):
+    """Takes the steps of a registration until told to leave. :attr:`finished` is set when it is deregistered.
 
     Args:
         drain_s: how long the instance stays registered as draining before it is deregistered.
@@ -246,38 +246,38 @@ class Keeper(threading.Thread):
         self._registration = registration
         self._drain_s = drain_s
         self._leaving = threading.Event()
-        self._hurry = threading.Event()
-        self._news = threading.Event()
-        self.left = threading.Event()
+        self._skip_drain = threading.Event()
+        self._wakeup = threading.Event()
+        self.finished = threading.Event()
 
-    def leave(self, *, hurry: bool = False) -> None:
+    def leave(self, *, skip_drain: bool = False) -> None:
         """Drain and deregister, without a pause between them when in a hurry. Returns at once."""
-        if hurry:
-            self._hurry.set()
+        if skip_drain:
+            self._skip_drain.set()
         self._leaving.set()
-        self._news.set()
+        self._wakeup.set()
 
-    def ready(self, ready: bool) -> None:
+    def set_ready(self, ready: bool) -> None:
         """Let the registry have it that the instance is ready, or not. Returns at once."""
         if not self._leaving.is_set():
-            self._registration.want(OURS[0] if ready else OURS[1])
-            self._news.set()
+            self._registration.set_status(CHECK_STATUSES[0] if ready else CHECK_STATUSES[1])
+            self._wakeup.set()
 
     def run(self) -> None:
         """The thread."""
         try:
-            self._keep(self._leaving, float("inf"))
+            self._run_until(self._leaving, float("inf"))
             self._registration.drain()
-            self._keep(self._hurry, time.monotonic() + self._drain_s)
+            self._run_until(self._skip_drain, time.monotonic() + self._drain_s)
             self._registration.deregister()
         finally:
-            self.left.set()
+            self.finished.set()
 
-    def _keep(self, until: threading.Event, deadline: float) -> None:
+    def _run_until(self, until: threading.Event, deadline: float) -> None:
         """Take steps until ``until`` is set or ``deadline`` (monotonic) is reached."""
         while (now := time.monotonic()) < deadline:
-            self._news.clear()  # before the look at ``until``: whoever sets it afterwards wakes us
+            self._wakeup.clear()  # before the look at ``until``: whoever sets it afterwards wakes us
             if until.is_set():
                 return
             due = now + self._registration.step()
-            self._news.wait(max(0.0, min(due, deadline) - time.monotonic()))
+            self._wakeup.wait(max(0.0, min(due, deadline) - time.monotonic()))

@@ -8,32 +8,32 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from discovery.client.http import API, DEFAULT_SERVER, PASS_ON, Answer, Connection, Unreachable, with_query
+from discovery.client.http import API, DEFAULT_SERVER, FAILOVER_STATUSES, Response, Connection, Unreachable, with_query
 
-SILENT_S_MAX: Final = 40.0  # a node says something every 15 s
-PAUSE_S: Final = 0.2
-PAUSE_S_MAX: Final = 5.0
+READ_TIMEOUT_S: Final = 40.0  # a node says something every 15 s
+RETRY_S_MIN: Final = 0.2
+RETRY_S_MAX: Final = 5.0
 
-Show = Callable[[Sequence[tuple[bytes, Mapping[str, Any]]]], object]
+GroupHandler = Callable[[Sequence[tuple[bytes, Mapping[str, Any]]]], object]
 
 
-class Refused(Exception):
+class WatchRejected(Exception):
     """A server refused the watch for good; ``answer`` says why."""
 
-    def __init__(self, answer: Answer) -> None:
+    def __init__(self, answer: Response) -> None:
         super().__init__(answer.status)
-        self.answer = answer
+        self.response = answer
 
 
-class _Unshown(Exception):
+class _HandlerError(Exception):
     """``show`` failed: a fault of our own output, which must not pass for one of the server."""
 
     def __init__(self, problem: OSError) -> None:
         super().__init__(problem)
-        self.problem = problem
+        self.error = problem
 
 
-class Follow:
+class Watch:
     """A watch.
 
     Args:
@@ -52,17 +52,17 @@ class Follow:
         token: str,
         query: Mapping[str, object],
         since: int | None,
-        show: Show,
-        pause: Callable[[float], object] = time.sleep,
+        on_group: GroupHandler,
+        sleep: Callable[[float], object] = time.sleep,
     ) -> None:
         self.since = since
         self._connections = [Connection(url) for url in servers or (DEFAULT_SERVER,)]
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
         self._query = dict(query)
         self._history: str | None = None
-        self._show = show
-        self._pause = pause
-        self._heard = False
+        self._on_group = on_group
+        self._sleep = sleep
+        self._received = False
 
     def run(self) -> None:
         """Go on for ever.
@@ -72,38 +72,38 @@ class Follow:
             Refused: the request is wrong, or what it goes on from is compacted.
             OSError: of ``show``, whose reader has gone, or whose disk is full.
         """
-        ever, pause_s = False, PAUSE_S
+        ever, pause_s = False, RETRY_S_MIN
         while True:
             reasons = []
-            self._heard = False
+            self._received = False
             for connection in list(self._connections):
                 reasons.append(f"{connection.url}: {self._attempt(connection)}")
-                if self._heard:
+                if self._received:
                     self._connections.append(self._connections.pop(0))
                     break
-            ever |= self._heard
+            ever |= self._received
             if not ever:
                 raise Unreachable("no server answered\n" + "\n".join(f"  {reason}" for reason in reasons))
-            pause_s = PAUSE_S if self._heard else min(pause_s * 2, PAUSE_S_MAX)
-            if not self._heard:
-                self._pause(pause_s)
+            pause_s = RETRY_S_MIN if self._received else min(pause_s * 2, RETRY_S_MAX)
+            if not self._received:
+                self._sleep(pause_s)
 
     def _attempt(self, connection: Connection) -> str:
         """Follow one server until it breaks off; why it did."""
         where = with_query(f"{API}watch", {**self._query, "since": self.since, "history": self._history})
         try:
-            answer = connection.request("GET", where, None, self._headers, SILENT_S_MAX, self._take)
+            answer = connection.request("GET", where, None, self._headers, READ_TIMEOUT_S, self._read_stream)
         except (OSError, http.client.HTTPException) as problem:
             return str(problem) or type(problem).__name__
-        except _Unshown as unshown:
-            raise unshown.problem from None
+        except _HandlerError as unshown:
+            raise unshown.error from None
         finally:
             connection.close()
-        if not answer.ok and answer.status not in PASS_ON:
-            raise Refused(answer)
-        return "broke off" if answer.ok else _refusal(answer)
+        if not answer.ok and answer.status not in FAILOVER_STATUSES:
+            raise WatchRejected(answer)
+        return "broke off" if answer.ok else _describe_error(answer)
 
-    def _take(self, response: http.client.HTTPResponse) -> bytes:
+    def _read_stream(self, response: http.client.HTTPResponse) -> bytes:
         """Read objects for as long as they come; a group is shown once it is whole."""
         history = response.headers.get("X-Registry-History")
         group: list[tuple[bytes, Mapping[str, Any]]] = []
@@ -115,21 +115,21 @@ class Follow:
                 break
             group.append((line, told))
             if not told.get("more"):
-                self._heard = True
+                self._received = True
                 self._history = history
                 self.since = told["revision"]
-                self._pass_on(group)
+                self._deliver(group)
                 group = []
         return b""
 
-    def _pass_on(self, group: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
+    def _deliver(self, group: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
         try:
-            self._show(group)
+            self._on_group(group)
         except OSError as problem:
-            raise _Unshown(problem) from problem
+            raise _HandlerError(problem) from problem
 
 
-def _refusal(answer: Answer) -> str:
+def _describe_error(answer: Response) -> str:
     """Why a server cannot serve the watch now."""
     try:
         return f"answered {answer.status}: {answer.json()['detail']}"

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from discovery.config.schema import Config, Settings, replaced, value_of
+from discovery.config.schema import Config, RawConfig, with_value, value_of
 from discovery.errors import ConfigError
 
 
-def refused(rule: Callable[[Config, Settings], None], config: Config, settings: Settings) -> list[ConfigError]:
+def collect_errors(rule: Callable[[Config, RawConfig], None], config: Config, settings: RawConfig) -> list[ConfigError]:
     """What ``rule`` refuses, until it is content or repeats itself."""
     found: list[ConfigError] = []
     while True:
@@ -16,7 +16,7 @@ def refused(rule: Callable[[Config, Settings], None], config: Config, settings: 
             rule(config, settings)
             return found
         except ConfigError as fault:
-            before, config = config, without(config, fault)
+            before, config = config, without_invalid(config, fault)
             if config == before and fault.errors[0].field in {one.errors[0].field for one in found}:
                 return found  # it follows from leaving out what was refused
             found.append(fault)
@@ -24,14 +24,14 @@ def refused(rule: Callable[[Config, Settings], None], config: Config, settings: 
                 return found
 
 
-def without(config: Config, fault: ConfigError) -> Config:
+def without_invalid(config: Config, fault: ConfigError) -> Config:
     """``config`` without the entry that was refused, or with that option at its default."""
     [error] = fault.errors
-    left = _left(value_of(config, error.field), error.value) or value_of(Config(), error.field)
-    return replaced(config, error.field, left)
+    left = _remaining_entries(value_of(config, error.field), error.value) or value_of(Config(), error.field)
+    return with_value(config, error.field, left)
 
 
-def _left(given: object, value: object) -> object:
+def _remaining_entries(given: object, value: object) -> object:
     """What is left of a list or table without the entry that is or has ``value``; nothing when that is not known."""
     if isinstance(given, tuple) and value in given:
         return tuple(entry for entry in given if entry != value)

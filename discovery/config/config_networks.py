@@ -10,10 +10,10 @@ from typing import Final
 import msgspec
 
 from discovery import limits, model
-from discovery.config.schema import OPTIONS, Config, Settings, value_of
+from discovery.config.schema import OPTIONS, Config, RawConfig, value_of
 
 
-def _networks(config: Config, settings: Settings) -> None:
+def _check_cidrs(config: Config, settings: RawConfig) -> None:
     for key, texts in (
         ("dns.reverse_zones", config.dns.reverse_zones),
         ("dns.forward_clients", config.dns.forward_clients),
@@ -24,44 +24,44 @@ def _networks(config: Config, settings: Settings) -> None:
             try:
                 ipaddress.ip_network(text)
             except ValueError as problem:
-                settings.refuse(key, f"must be networks such as 10.0.0.0/8 ({problem})", text)
+                settings.reject(key, f"must be networks such as 10.0.0.0/8 ({problem})", text)
 
 
-def _checked(config: Config, settings: Settings) -> None:
+def _check_allowlist_size(config: Config, settings: RawConfig) -> None:
     if len(config.checks.allow) > limits.CHECK_NETWORKS_MAX:
-        settings.refuse("checks.allow", f"must be at most {limits.CHECK_NETWORKS_MAX}", len(config.checks.allow))
+        settings.reject("checks.allow", f"must be at most {limits.CHECK_NETWORKS_MAX}", len(config.checks.allow))
 
 
-def _clients(config: Config, settings: Settings) -> None:
+def _check_client_networks(config: Config, settings: RawConfig) -> None:
     """Networks of clients: no address may be on two by the same range."""
     if len(config.networks) > limits.NETWORKS_MAX:
-        settings.refuse("networks", f"must be at most {limits.NETWORKS_MAX}", len(config.networks))
+        settings.reject("networks", f"must be at most {limits.NETWORKS_MAX}", len(config.networks))
     seen: dict[object, str] = {}
     for name, texts in config.networks.items():
         if not model.is_label(name):
-            settings.refuse("networks", "must have names that are DNS labels: a-z, 0-9 and hyphens, at most 63", name)
+            settings.reject("networks", "must have names that are DNS labels: a-z, 0-9 and hyphens, at most 63", name)
         if not 1 <= len(texts) <= limits.NETWORK_RANGES_MAX:
-            settings.refuse("networks", f"must have 1..{limits.NETWORK_RANGES_MAX} ranges each ({name})", len(texts))
+            settings.reject("networks", f"must have 1..{limits.NETWORK_RANGES_MAX} ranges each ({name})", len(texts))
         for text in texts:
             try:
                 part = ipaddress.ip_network(text)
             except ValueError as problem:
-                settings.refuse("networks", f"must be ranges such as 10.1.0.0/16 ({problem})", text)
+                settings.reject("networks", f"must be ranges such as 10.1.0.0/16 ({problem})", text)
             if seen.setdefault(part, name) != name:
-                settings.refuse("networks", f"must not have a range twice, in {seen[part]} and {name}", text)
+                settings.reject("networks", f"must not have a range twice, in {seen[part]} and {name}", text)
 
 
-def _together(config: Config, settings: Settings) -> None:
+def _check_total_size(config: Config, settings: RawConfig) -> None:
     """What children are told fits in one argument: Linux takes 128 KiB, and a node is told of DNS twice."""
-    if _bytes(config) <= limits.OPTIONS_BYTES_MAX:
+    if _json_size(config) <= limits.OPTIONS_BYTES_MAX:
         return
-    longest = max(OPTIONS, key=lambda option: _bytes(value_of(config, option.key))).key
+    longest = max(OPTIONS, key=lambda option: _json_size(value_of(config, option.key))).key
     rule = f"is the longest of all options, which together must have at most {limits.OPTIONS_BYTES_MAX} bytes as JSON"
-    settings.refuse(longest, rule, _bytes(config))
+    settings.reject(longest, rule, _json_size(config))
 
 
-def _bytes(value: object) -> int:
+def _json_size(value: object) -> int:
     return len(json.dumps(msgspec.to_builtins(value)))
 
 
-RULES: Final[tuple[Callable[[Config, Settings], None], ...]] = (_networks, _checked, _clients, _together)
+RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (_check_cidrs, _check_allowlist_size, _check_client_networks, _check_total_size)

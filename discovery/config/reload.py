@@ -10,9 +10,9 @@ from typing import Final
 
 import msgspec
 
-from discovery.config.schema import OPTIONS, Config, replaced, value_of
+from discovery.config.schema import OPTIONS, Config, with_value, value_of
 
-LIVE: Final = frozenset({
+RELOADABLE: Final = frozenset({
     "networks", "dns.ttl", "dns.udp_max", "dns.max_answers", "dns.rate_limit", "dns.rate_slip", "dns.rate_exempt",
     "dns.forward", "dns.forward_clients", "dns.reverse_zones", "dns.tsig_keys", "dns.notify", "dns.update_keys",
     "log.format", "log.level",
@@ -23,22 +23,22 @@ class Change(msgspec.Struct, frozen=True):
     """``config`` holds from now on; ``done``: the keys that changed, ``waiting``: those that wait for a restart."""
 
     config: Config
-    done: tuple[str, ...]
-    waiting: tuple[str, ...]
+    applied: tuple[str, ...]
+    needs_restart: tuple[str, ...]
 
     def __str__(self) -> str:
         """A sentence for the log."""
-        done = f"{', '.join(self.done)} changed" if self.done else "no option changed"
-        verb = "waits" if len(self.waiting) == 1 else "wait"
-        return done + (f"; {', '.join(self.waiting)} {verb} for a restart" if self.waiting else "")
+        done = f"{', '.join(self.applied)} changed" if self.applied else "no option changed"
+        verb = "waits" if len(self.needs_restart) == 1 else "wait"
+        return done + (f"; {', '.join(self.needs_restart)} {verb} for a restart" if self.needs_restart else "")
 
 
 def compare(before: Config, after: Config) -> Change:
     """What changes from ``before``, which holds, to ``after``, which is read."""
     changed = [option.key for option in OPTIONS if value_of(before, option.key) != value_of(after, option.key)]
     config = before
-    for key in LIVE.intersection(changed):
-        config = replaced(config, key, value_of(after, key))
+    for key in RELOADABLE.intersection(changed):
+        config = with_value(config, key, value_of(after, key))
     return Change(
-        config, tuple(key for key in changed if key in LIVE), tuple(key for key in changed if key not in LIVE)
+        config, tuple(key for key in changed if key in RELOADABLE), tuple(key for key in changed if key not in RELOADABLE)
     )

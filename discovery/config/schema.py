@@ -264,7 +264,7 @@ def value_of(config: Config, key: str) -> Any:
     return value
 
 
-def replaced(config: Config, key: str, value: Any) -> Config:
+def with_value(config: Config, key: str, value: Any) -> Config:
     """``config`` with ``value`` under the key of an option."""
     section, _, name = key.rpartition(".")
     if not section:
@@ -273,32 +273,32 @@ def replaced(config: Config, key: str, value: Any) -> Config:
     return msgspec.structs.replace(config, **{section: place})
 
 
-class Settings:
+class RawConfig:
     """The values given, by key, each with where it came from (so that an error can say it), and what is wrong."""
 
     def __init__(self) -> None:
         self.values: dict[str, Any] = {}
         self.origins: dict[str, str] = {}
-        self.faults: list[ConfigError] = []
+        self.errors: list[ConfigError] = []
 
     @contextmanager
-    def noting(self) -> Iterator[None]:
+    def collecting_errors(self) -> Iterator[None]:
         """Note what is refused in the block and go on after it: people want to see all faults at once."""
         try:
             yield
         except ConfigError as fault:
-            self.faults.append(fault)
+            self.errors.append(fault)
 
     def put(self, key: str, value: Any, origin: str) -> None:
         """Set ``key``; a later layer replaces the value of an earlier one whole."""
         self.values[key] = value
         self.origins[key] = origin
 
-    def refuse(self, key: str, rule: str, value: Any = None) -> NoReturn:
+    def reject(self, key: str, rule: str, value: Any = None) -> NoReturn:
         """Raise the :class:`ConfigError` for ``key``, naming file or option, key and rule."""
         option = BY_KEY.get(key)
         origin = self.origins.get(key) or (f"{option.flag} (key {key})" if option else key)
-        raise error(origin, rule, key, value)
+        raise config_error(origin, rule, key, value)
 
     def nested(self) -> dict[str, Any]:
         """The values in the shape of the file."""
@@ -309,7 +309,7 @@ class Settings:
         return tree
 
 
-def error(origin: str, rule: str, key: str = "", value: Any = None) -> ConfigError:
+def config_error(origin: str, rule: str, key: str = "", value: Any = None) -> ConfigError:
     """A configuration error as a sentence: where, which rule, and what was found instead."""
     found = "" if value is None else f" (got {value!r})"
     return ConfigError(f"{origin}: {rule}{found}", (FieldError(key or origin, rule, value),))

@@ -26,7 +26,7 @@ class Target(msgspec.Struct, frozen=True):
     port: int
 
 
-class BadTarget(ValueError):
+class InvalidTarget(ValueError):
     """An entry that names no server."""
 
 
@@ -40,41 +40,41 @@ def parse(entry: str) -> list[Target]:
         return [Target("", host, DNS_PORT) for host in _name_servers(entry)]
     zone, equals, address = entry.rpartition("=")
     if equals and not zone.strip("."):
-        raise BadTarget("must name a zone before =, such as corp.example=10.0.0.1")
-    return [Target(zone.removesuffix(".").lower(), *_address(address))]
+        raise InvalidTarget("must name a zone before =, such as corp.example=10.0.0.1")
+    return [Target(zone.removesuffix(".").lower(), *_parse_address(address))]
 
 
 def _name_servers(path: str) -> list[str]:
     try:
         lines = Path(path).read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError as problem:
-        raise BadTarget(f"cannot be read: {problem.strerror}") from None
+        raise InvalidTarget(f"cannot be read: {problem.strerror}") from None
     words = [line.split() for line in lines]
-    hosts = [_address(word[1])[0] for word in words if len(word) > 1 and word[0] == "nameserver"]
+    hosts = [_parse_address(word[1])[0] for word in words if len(word) > 1 and word[0] == "nameserver"]
     if not hosts:
-        raise BadTarget("has no line with a nameserver")
+        raise InvalidTarget("has no line with a nameserver")
     return list(dict.fromkeys(hosts))
 
 
-def _address(text: str) -> tuple[str, int]:
-    """Canonical host and port. Raises :class:`BadTarget`."""
+def _parse_address(text: str) -> tuple[str, int]:
+    """Canonical host and port. Raises :class:`InvalidTarget`."""
     host, port = text, str(DNS_PORT)
     if not text.endswith("]") and (text.startswith("[") or text.count(":") == 1):
         host, _, port = text.rpartition(":")
     try:
         ip = ipaddress.ip_address(host[1:-1] if host.startswith("[") and host.endswith("]") else host)
     except ValueError:
-        raise BadTarget(FORWARD_RULE) from None
+        raise InvalidTarget(FORWARD_RULE) from None
     if not port.isascii() or not port.isdecimal() or not 1 <= int(port) <= 65535:
-        raise BadTarget("must have a port of 1..65535")
+        raise InvalidTarget("must have a port of 1..65535")
     if ip.is_unspecified or ip.is_multicast or str(ip) == "255.255.255.255":
-        raise BadTarget("must be the address of one server")
+        raise InvalidTarget("must be the address of one server")
     if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is not None:
         ip = ip.ipv4_mapped
     return str(ip), int(port)
 
 
-def others(entry: str, own: Sequence[tuple[str, int]]) -> list[Target]:
+def parse_excluding_self(entry: str, own: Sequence[tuple[str, int]]) -> list[Target]:
     """The servers of an entry that are not ourselves: asking those would go round for ever.
 
     Args:
@@ -86,7 +86,7 @@ def others(entry: str, own: Sequence[tuple[str, int]]) -> list[Target]:
     """
     targets = [target for target in parse(entry) if not is_own(target, own)]
     if not targets:
-        raise BadTarget("is this server itself: its questions would come back for ever")
+        raise InvalidTarget("is this server itself: its questions would come back for ever")
     return targets
 
 

@@ -1,6 +1,6 @@
 """The rules of the configuration that need more than a type: addresses, ids, and what protects what.
 
-Each rule is a function of the whole configuration that refuses through :class:`~discovery.config.schema.Settings`,
+Each rule is a function of the whole configuration that refuses through :class:`~discovery.config.schema.RawConfig`,
 which knows where the value came from. Advertised addresses are filled in here (CONTRACT section 1).
 """
 
@@ -17,7 +17,7 @@ import msgspec
 
 from discovery import limits, model
 from discovery.config import config_edge, config_faults, config_networks, config_servers, upstreams
-from discovery.config.schema import Config, Settings
+from discovery.config.schema import Config, RawConfig
 from discovery.core.acl import INHERIT
 
 SECRET_BYTES_MIN: Final = 16  # a shorter one could be guessed from one recorded handshake
@@ -50,7 +50,7 @@ def join_address(host: str, port: int) -> str:
 def listen_address(text: str) -> tuple[str, int] | None:
     """IP address (canonical text) and port of an address to listen on, or ``None``."""
     parts = split_address(text)
-    ip = _ip(parts[0]) if parts else None
+    ip = _parse_ip(parts[0]) if parts else None
     return (str(ip), parts[1]) if parts and ip else None
 
 
@@ -66,76 +66,76 @@ def is_wildcard(text: str) -> bool:
     return parts is not None and parts[0] in WILDCARDS
 
 
-def _ip(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+def _parse_ip(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     try:
         return ipaddress.ip_address(text)
     except ValueError:
         return None
 
 
-def check(config: Config, settings: Settings) -> Config:
+def validate(config: Config, settings: RawConfig) -> Config:
     """The configuration with defaults filled in; what is refused is noted in ``settings``, and at its default."""
     sound = config
     for rule in _RULES:
-        refused = config_faults.refused(rule, config, settings)
-        settings.faults += refused
+        refused = config_faults.collect_errors(rule, config, settings)
+        settings.errors += refused
         for fault in refused:
-            sound = config_faults.without(sound, fault)
-    return _complete(sound, settings)
+            sound = config_faults.without_invalid(sound, fault)
+    return _normalize(sound, settings)
 
 
-def _identity(config: Config, settings: Settings) -> None:
+def _check_identity(config: Config, settings: RawConfig) -> None:
     if not model.is_label(config.id):
-        settings.refuse("id", "must be a DNS label: a-z, 0-9 and hyphens, at most 63", config.id)
+        settings.reject("id", "must be a DNS label: a-z, 0-9 and hyphens, at most 63", config.id)
     if config.peers and "id" not in settings.origins:
-        settings.refuse("id", "is required with peers")
+        settings.reject("id", "is required with peers")
     if not config.data_dir:
-        settings.refuse("data_dir", "must not be empty")
+        settings.reject("data_dir", "must not be empty")
 
 
-def _zone(config: Config, settings: Settings) -> None:
-    _name_of_zone("zone", config.zone, settings)
+def _check_zones(config: Config, settings: RawConfig) -> None:
+    _check_zone_name("zone", config.zone, settings)
     if not config.dns.consul_zone:
         return
-    _name_of_zone("dns.consul_zone", config.dns.consul_zone, settings)
+    _check_zone_name("dns.consul_zone", config.dns.consul_zone, settings)
     zone, consul = _canonical(config.zone), _canonical(config.dns.consul_zone)
     if f".{zone}".endswith(f".{consul}") or f".{consul}".endswith(f".{zone}"):
-        settings.refuse("dns.consul_zone", "must stand beside the zone, not in or above it", config.dns.consul_zone)
+        settings.reject("dns.consul_zone", "must stand beside the zone, not in or above it", config.dns.consul_zone)
 
 
 def _canonical(zone: str) -> str:
     return zone.removesuffix(".").lower()
 
 
-def _name_of_zone(key: str, given: str, settings: Settings) -> None:
+def _check_zone_name(key: str, given: str, settings: RawConfig) -> None:
     zone = _canonical(given)
     if not zone or len(zone) > limits.ZONE_CHARS_MAX:
-        settings.refuse(key, f"must have 1..{limits.ZONE_CHARS_MAX} characters", given)
+        settings.reject(key, f"must have 1..{limits.ZONE_CHARS_MAX} characters", given)
     if not all(model.is_label(label) for label in zone.split(".")):
-        settings.refuse(key, "must be DNS labels joined by dots", given)
+        settings.reject(key, "must be DNS labels joined by dots", given)
 
 
-def _peers(config: Config, settings: Settings) -> None:
+def _check_peers(config: Config, settings: RawConfig) -> None:
     for peer, address in config.peers.items():
         if not model.is_label(peer):
-            settings.refuse("peers", "must name each peer by its id, a DNS label", peer)
-        _host_port("peers", f"{PEER_RULE} ({peer})", address, settings)
+            settings.reject("peers", "must name each peer by its id, a DNS label", peer)
+        _check_host_port("peers", f"{PEER_RULE} ({peer})", address, settings)
     if len(set(config.peers) | {config.id}) > limits.PEERS_MAX:
-        settings.refuse("peers", f"must make a cluster of at most {limits.PEERS_MAX} nodes")
+        settings.reject("peers", f"must make a cluster of at most {limits.PEERS_MAX} nodes")
     others = [address for peer, address in config.peers.items() if peer != config.id]
     if len(set(others)) != len(others):
-        settings.refuse("peers", "must give each peer its own address")
+        settings.reject("peers", "must give each peer its own address")
 
 
-def _host_port(key: str, rule: str, text: str, settings: Settings) -> None:
+def _check_host_port(key: str, rule: str, text: str, settings: RawConfig) -> None:
     parts = split_address(text)
-    if parts is None or parts[1] == 0 or not (_ip(parts[0]) or HOST_NAME.fullmatch(parts[0])):
-        settings.refuse(key, rule, text)
+    if parts is None or parts[1] == 0 or not (_parse_ip(parts[0]) or HOST_NAME.fullmatch(parts[0])):
+        settings.reject(key, rule, text)
     if parts[0] in WILDCARDS:
-        settings.refuse(key, "must be an address that others can dial", text)
+        settings.reject(key, "must be an address that others can dial", text)
 
 
-def _listeners(config: Config, settings: Settings) -> None:
+def _check_listeners(config: Config, settings: RawConfig) -> None:
     for key, addresses in (
         ("http.listen", config.http.listen),
         ("dns.listen", config.dns.listen),
@@ -145,17 +145,17 @@ def _listeners(config: Config, settings: Settings) -> None:
         ("xds.listen", config.xds.listen),
     ):
         if not addresses and key in ("http.listen", "dns.listen"):
-            settings.refuse(key, "must name at least one address")
+            settings.reject(key, "must name at least one address")
         for address in addresses:
             if listen_address(address) is None:
-                settings.refuse(key, LISTEN_RULE, address)
+                settings.reject(key, LISTEN_RULE, address)
         if len(set(addresses)) != len(addresses):
-            settings.refuse(key, "names an address twice")
+            settings.reject(key, "names an address twice")
 
 
-def _advertised(config: Config, settings: Settings) -> None:
+def _check_advertised(config: Config, settings: RawConfig) -> None:
     if config.http.advertise:
-        url = _url(config.http.advertise)
+        url = _split_url(config.http.advertise)
         if (
             url.scheme not in (("https",) if config.http.cert else ("http", "https"))
             or not url.netloc
@@ -165,17 +165,17 @@ def _advertised(config: Config, settings: Settings) -> None:
             or "@" in url.netloc
         ):
             example = "https://10.0.0.1:8500, as there is a certificate" if config.http.cert else "http://10.0.0.1:8500"
-            settings.refuse("http.advertise", f"must be a URL such as {example}", config.http.advertise)
-        _host_port("http.advertise", "must be http://HOST:PORT", _with_port(url.netloc), settings)
-    if config.dns.advertise and (_ip(config.dns.advertise) is None or config.dns.advertise in WILDCARDS):
-        settings.refuse("dns.advertise", "must be an IP address that others can reach", config.dns.advertise)
+            settings.reject("http.advertise", f"must be a URL such as {example}", config.http.advertise)
+        _check_host_port("http.advertise", "must be http://HOST:PORT", _with_port(url.netloc), settings)
+    if config.dns.advertise and (_parse_ip(config.dns.advertise) is None or config.dns.advertise in WILDCARDS):
+        settings.reject("dns.advertise", "must be an IP address that others can reach", config.dns.advertise)
     if config.raft.advertise:
-        _host_port("raft.advertise", PEER_RULE, config.raft.advertise, settings)
+        _check_host_port("raft.advertise", PEER_RULE, config.raft.advertise, settings)
     if set(config.peers) - {config.id}:
-        _advertise_required(config, settings)
+        _check_advertise_required(config, settings)
 
 
-def _url(text: str) -> SplitResult:
+def _split_url(text: str) -> SplitResult:
     """The parts of ``text``, all of them empty when it is no URL at all, as with a bracket missing."""
     try:
         return urlsplit(text)
@@ -187,7 +187,7 @@ def _with_port(netloc: str) -> str:
     return netloc if split_address(netloc) else f"{netloc}:80"
 
 
-def _advertise_required(config: Config, settings: Settings) -> None:
+def _check_advertise_required(config: Config, settings: RawConfig) -> None:
     raft = config.raft.advertise or config.peers.get(config.id, "")
     for key, given, addresses in (
         ("http.advertise", config.http.advertise, config.http.listen),
@@ -195,13 +195,13 @@ def _advertise_required(config: Config, settings: Settings) -> None:
         ("raft.advertise", raft, (config.raft.listen,)),
     ):
         if not given and all(is_wildcard(address) for address in addresses):
-            settings.refuse(key, f"is required with peers when the listening address is a wildcard ({addresses[0]})")
+            settings.reject(key, f"is required with peers when the listening address is a wildcard ({addresses[0]})")
 
 
-def protection(config: Config, settings: Settings) -> None:
+def check_exposure(config: Config, settings: RawConfig) -> None:
     """Nothing listens beyond loopback unprotected by mistake (DESIGN section 8)."""
     if not is_loopback(config.raft.listen) and not config.raft.secret_file and not config.tls.cert:
-        settings.refuse(
+        settings.reject(
             "raft.listen",
             "beyond loopback needs certificates (--tls-cert, --tls-key, --tls-ca) or a cluster secret "
             "(--raft-secret-file)",
@@ -215,18 +215,18 @@ def protection(config: Config, settings: Settings) -> None:
                     "beyond loopback needs --http-anonymous none (or read), so that others need a token, or "
                     "--http-insecure"
                 )
-                settings.refuse(key, rule, address)
+                settings.reject(key, rule, address)
 
 
-def _secret(config: Config, settings: Settings) -> None:
+def _check_secret(config: Config, settings: RawConfig) -> None:
     if not config.raft.secret_file:
         return
     try:
         read_secret(config)
     except OSError as problem:
-        settings.refuse("raft.secret_file", f"cannot be read: {problem.strerror}", config.raft.secret_file)
+        settings.reject("raft.secret_file", f"cannot be read: {problem.strerror}", config.raft.secret_file)
     except ValueError as problem:
-        settings.refuse("raft.secret_file", str(problem), config.raft.secret_file)
+        settings.reject("raft.secret_file", str(problem), config.raft.secret_file)
 
 
 def read_secret(config: Config) -> bytes | None:
@@ -244,45 +244,45 @@ def read_secret(config: Config) -> bytes | None:
     return secret
 
 
-def _certificate(config: Config, settings: Settings) -> None:
+def _check_peer_certificate(config: Config, settings: RawConfig) -> None:
     """Files that make no identity are refused; one that has expired is not: the node still serves what it knows."""
     paths = msgspec.structs.asdict(config.tls)
     if not any(paths.values()):
         return
     for part, path in paths.items():
         if not path:
-            settings.refuse(f"tls.{part}", "is required with the other two of --tls-cert, --tls-key and --tls-ca")
+            settings.reject(f"tls.{part}", "is required with the other two of --tls-cert, --tls-key and --tls-ca")
     from discovery.security import server_tls  # not at the head: only who has a certificate pays for OpenSSL
 
     try:
-        server_tls.load(server_tls.Files(config.tls.cert, config.tls.key, config.tls.ca), config.id)
-    except server_tls.Unfit as problem:
-        settings.refuse(f"tls.{problem.part}", str(problem))
+        server_tls.load(server_tls.TlsFiles(config.tls.cert, config.tls.key, config.tls.ca), config.id)
+    except server_tls.InvalidCertificate as problem:
+        settings.reject(f"tls.{problem.part}", str(problem))
 
 
-def _served(config: Config, settings: Settings) -> None:
+def _check_https_certificate(config: Config, settings: RawConfig) -> None:
     """The same of the certificate for clients."""
     http = config.http
     if not (http.cert or http.key or http.client_ca):
         return
     for part, path in (("cert", http.cert), ("key", http.key)):
         if not path:
-            settings.refuse(f"http.{part}", "is required for HTTPS: --http-cert with --http-key")
+            settings.reject(f"http.{part}", "is required for HTTPS: --http-cert with --http-key")
     from discovery.security import server_tls
 
     try:
-        server_tls.load_served(server_tls.Files(http.cert, http.key, http.client_ca), advertised_host(config))
-    except server_tls.Unfit as problem:
-        settings.refuse("http.client_ca" if problem.part == "ca" else f"http.{problem.part}", str(problem))
+        server_tls.load_https(server_tls.TlsFiles(http.cert, http.key, http.client_ca), advertised_host(config))
+    except server_tls.InvalidCertificate as problem:
+        settings.reject("http.client_ca" if problem.part == "ca" else f"http.{problem.part}", str(problem))
 
 
 def advertised_host(config: Config) -> str:
     """The host of the advertised URL, or an empty text: there is none, or it cannot be one."""
-    host = _url(config.http.advertise).hostname or ""
-    return host if _ip(host) or HOST_NAME.fullmatch(host) else ""
+    host = _split_url(config.http.advertise).hostname or ""
+    return host if _parse_ip(host) or HOST_NAME.fullmatch(host) else ""
 
 
-def _numbers(config: Config, settings: Settings) -> None:
+def _check_ranges(config: Config, settings: RawConfig) -> None:
     for key, value, least, most in (
         ("http.rate_limit", config.http.rate_limit, 0, limits.HTTP_RATE_MAX),
         ("backup.interval", config.backup.interval, 1, limits.BACKUP_INTERVAL_S_MAX),
@@ -295,65 +295,65 @@ def _numbers(config: Config, settings: Settings) -> None:
         ("dns.rate_slip", config.dns.rate_slip, 0, limits.DNS_RATE_MAX),
     ):
         if not least <= value <= most:
-            settings.refuse(key, f"must be {least}..{most}", value)
+            settings.reject(key, f"must be {least}..{most}", value)
 
 
-def _recovery(config: Config, settings: Settings) -> None:
+def _check_backup(config: Config, settings: RawConfig) -> None:
     for key, path in (("restore", config.restore), ("backup.dir", config.backup.dir)):
         if path and config.edge.follow:
-            settings.refuse(key, "is not for an edge: set it on a node")
+            settings.reject(key, "is not for an edge: set it on a node")
     for key in ("backup.interval", "backup.keep"):
         if key in settings.origins and not config.backup.dir:
-            settings.refuse(key, "has no effect without backup.dir: set --backup-dir to enable backups")
+            settings.reject(key, "has no effect without backup.dir: set --backup-dir to enable backups")
 
 
-def _forward(config: Config, settings: Settings) -> None:
+def _check_forward(config: Config, settings: RawConfig) -> None:
     """Servers that are there to be asked, none of them ourselves."""
     own = [address for text in config.dns.listen if (address := listen_address(text))]
     targets = []
     for entry in config.dns.forward:
         try:
-            targets += upstreams.others(entry, own)
-        except upstreams.BadTarget as problem:
-            settings.refuse("dns.forward", str(problem), entry)
+            targets += upstreams.parse_excluding_self(entry, own)
+        except upstreams.InvalidTarget as problem:
+            settings.reject("dns.forward", str(problem), entry)
     zones = [f".{_canonical(zone)}" for zone in (config.zone, config.dns.consul_zone) if zone]
     for target in targets:
         if f".{target.zone}".endswith(tuple(zones)):
-            settings.refuse("dns.forward", "must not name our own zone, or one in it", target.zone)
+            settings.reject("dns.forward", "must not name our own zone, or one in it", target.zone)
         if target.zone and (len(target.zone) > 253 or not HOST_NAME.fullmatch(target.zone)):
-            settings.refuse("dns.forward", "must name a zone before =, such as corp.example=10.0.0.1", target.zone)
+            settings.reject("dns.forward", "must name a zone before =, such as corp.example=10.0.0.1", target.zone)
     if len({(target.host, target.port) for target in targets}) > limits.DNS_FORWARD_UPSTREAMS_MAX:
-        settings.refuse("dns.forward", f"must name at most {limits.DNS_FORWARD_UPSTREAMS_MAX} servers")
+        settings.reject("dns.forward", f"must name at most {limits.DNS_FORWARD_UPSTREAMS_MAX} servers")
 
 
-def _containers(config: Config, settings: Settings) -> None:
+def _check_containers(config: Config, settings: RawConfig) -> None:
     given = config.containers
     for url in given.engines:
         if not url.startswith("unix:///") or not url.removeprefix("unix:///"):
-            settings.refuse("containers.engines", "must be unix:///PATH", url)
-    if given.host_address and (_ip(given.host_address) is None or given.host_address in WILDCARDS):
-        settings.refuse("containers.host_address", "must be an IP address that others can reach", given.host_address)
+            settings.reject("containers.engines", "must be unix:///PATH", url)
+    if given.host_address and (_parse_ip(given.host_address) is None or given.host_address in WILDCARDS):
+        settings.reject("containers.host_address", "must be an IP address that others can reach", given.host_address)
     if given.listen and listen_address(given.listen) is None:
-        settings.refuse("containers.listen", LISTEN_RULE, given.listen)
+        settings.reject("containers.listen", LISTEN_RULE, given.listen)
 
 
-def _words(config: Config, settings: Settings) -> None:
+def _check_choices(config: Config, settings: RawConfig) -> None:
     for key, value, words in (
         ("log.format", config.log.format, FORMATS),
         ("log.level", config.log.level, LEVELS),
         ("http.anonymous", config.http.anonymous, (*ANONYMOUS, INHERIT) if config.edge.follow else ANONYMOUS),
     ):
         if value not in words:
-            settings.refuse(key, f"must be {' or '.join(words)}", value)
+            settings.reject(key, f"must be {' or '.join(words)}", value)
 
 
-_RULES: Final[tuple[Callable[[Config, Settings], None], ...]] = (
-    _identity, _zone, _peers, _listeners, _advertised, protection, _secret, _certificate, _served, _numbers, _recovery,
-    *config_networks.RULES, _forward, *config_servers.RULES, *config_edge.RULES, _containers, _words,
+_RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (
+    _check_identity, _check_zones, _check_peers, _check_listeners, _check_advertised, check_exposure, _check_secret, _check_peer_certificate, _check_https_certificate, _check_ranges, _check_backup,
+    *config_networks.RULES, _check_forward, *config_servers.RULES, *config_edge.RULES, _check_containers, _check_choices,
 )  # fmt: skip
 
 
-def _complete(config: Config, settings: Settings) -> Config:
+def _normalize(config: Config, settings: RawConfig) -> Config:
     """Canonical zone and reverse zones, peers without ourselves, our own entry as the address we advertise."""
     others = {peer: address for peer, address in config.peers.items() if peer != config.id}
     own = config.peers.get(config.id, "") if is_wildcard(config.raft.listen) else ""

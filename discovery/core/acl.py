@@ -18,19 +18,19 @@ from typing import Final, Literal
 
 import msgspec
 
-Right = Literal["open", "read", "register", "operate"]
+Permission = Literal["open", "read", "register", "operate"]
 
 LEVEL: Final[dict[str, int]] = {"open": 0, "read": 1, "register": 2, "operate": 3}
 INHERIT: Final = "inherit"
 """The value of ``http.anonymous`` with which an edge requires a token whenever its cluster does."""
-RULE: Final = (
+RULE_SYNTAX: Final = (
     "must be read, register or operate, alone or with where it holds: read:NAMESPACE, register:NAMESPACE/SERVICE, "
     "read:key:KEY; a name may end in *"
 )
-_KEY: Final = "key:"
+_KEY_PREFIX: Final = "key:"
 
 
-class What(msgspec.Struct, frozen=True, gc=False):
+class AccessTarget(msgspec.Struct, frozen=True, gc=False):
     """What a request is about: by default everything.
 
     Args:
@@ -51,7 +51,7 @@ class What(msgspec.Struct, frozen=True, gc=False):
         return f"namespace {self.namespace}" if self.service is None else f"service {self.namespace}/{self.service}"
 
 
-EVERYTHING: Final = What()
+EVERYTHING: Final = AccessTarget()
 
 
 class Rule(msgspec.Struct, frozen=True, gc=False):
@@ -62,27 +62,27 @@ class Rule(msgspec.Struct, frozen=True, gc=False):
     service: str = "*"
     key: str | None = None
 
-    def covers(self, what: What) -> bool:
+    def covers(self, what: AccessTarget) -> bool:
         """Whether all of ``what`` is where this holds."""
         if self.namespace is not None:
-            if what.namespace is None or not _fits(self.namespace, what.namespace):
+            if what.namespace is None or not _matches(self.namespace, what.namespace):
                 return False
-            return self.service == "*" if what.service is None else _fits(self.service, what.service)
+            return self.service == "*" if what.service is None else _matches(self.service, what.service)
         if self.key is not None:
-            return what.key is not None and _fits(self.key, what.key, what.prefix)
+            return what.key is not None and _matches(self.key, what.key, what.prefix)
         return True
 
-    def touches(self, namespace: str) -> bool:
+    def covers_any_in(self, namespace: str) -> bool:
         """Whether it holds for some service of the namespace."""
-        return self.key is None and (self.namespace is None or _fits(self.namespace, namespace))
+        return self.key is None and (self.namespace is None or _matches(self.namespace, namespace))
 
 
-def _fits(pattern: str, name: str, prefix: bool = False) -> bool:
+def _matches(pattern: str, name: str, prefix: bool = False) -> bool:
     """Whether ``pattern`` is of ``name``, or of all that begins with it."""
     return name.startswith(pattern[:-1]) if pattern.endswith("*") else name == pattern and not prefix
 
 
-def rule(text: str) -> Rule | None:
+def parse_rule(text: str) -> Rule | None:
     """The rule that a text is; ``None``: it is none."""
     right, colon, where = text.partition(":")
     level = LEVEL.get(right, 0)
@@ -90,8 +90,8 @@ def rule(text: str) -> Rule | None:
         return None
     if not colon:
         return Rule(level)
-    if where.startswith(_KEY):
-        return Rule(level, key=where.removeprefix(_KEY)) if len(where) > len(_KEY) else None
+    if where.startswith(_KEY_PREFIX):
+        return Rule(level, key=where.removeprefix(_KEY_PREFIX)) if len(where) > len(_KEY_PREFIX) else None
     namespace, slash, service = where.partition("/")
     if not namespace or (slash and not service) or not all(map(_is_pattern, (namespace, service))):
         return None
@@ -115,41 +115,41 @@ class Access:
         view: equal for those who may read the same; empty: everything.
     """
 
-    __slots__ = ("_top", "_whole", "rules", "view", "who")
+    __slots__ = ("_max_level", "_global_level", "rules", "view", "name")
 
-    def __init__(self, rules: Iterable[Rule], who: str = "") -> None:
+    def __init__(self, rules: Iterable[Rule], name: str = "") -> None:
         self.rules: Final = tuple(rules)
-        self.who: Final = who
+        self.name: Final = name
         everywhere = (one.level for one in self.rules if one.namespace is None and one.key is None)
-        self._whole: Final = max(everywhere, default=0)
-        self._top: Final = max((one.level for one in self.rules), default=0)
+        self._global_level: Final = max(everywhere, default=0)
+        self._max_level: Final = max((one.level for one in self.rules), default=0)
         where = sorted({(one.namespace or "", one.service, one.key or "") for one in self.rules})
-        self.view: Final = "" if self._whole else hashlib.blake2b(repr(where).encode(), digest_size=8).hexdigest()
+        self.view: Final = "" if self._global_level else hashlib.blake2b(repr(where).encode(), digest_size=8).hexdigest()
 
-    def may(self, right: Right, what: What = EVERYTHING) -> bool:
+    def allows(self, right: Permission, what: AccessTarget = EVERYTHING) -> bool:
         """Whether the right holds for all of ``what``."""
         level = LEVEL[right]
-        if self._whole >= level:
+        if self._global_level >= level:
             return True
         for one in self.rules:  # noqa: SIM110 -- every request passes here: a generator takes twice as long
             if one.level >= level and one.covers(what):
                 return True
         return False
 
-    def somewhere(self, right: Right) -> bool:
+    def allows_any(self, right: Permission) -> bool:
         """Whether the right holds for anything."""
-        return self._top >= LEVEL[right]
+        return self._max_level >= LEVEL[right]
 
-    def within(self, right: Right, namespace: str) -> bool:
+    def allows_any_in(self, right: Permission, namespace: str) -> bool:
         """Whether the right holds for some service of the namespace."""
         level = LEVEL[right]
-        return self._whole >= level or any(one.level >= level and one.touches(namespace) for one in self.rules)
+        return self._global_level >= level or any(one.level >= level and one.covers_any_in(namespace) for one in self.rules)
 
 
 FULL: Final = Access([Rule(LEVEL["operate"])])
 """Where nobody is asked who he is."""
 
 
-def of(right: str) -> Access:
+def global_access(right: str) -> Access:
     """A right everywhere, or with ``none`` no right at all."""
     return Access([Rule(LEVEL[right])] if right in LEVEL else [])

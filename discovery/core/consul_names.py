@@ -11,7 +11,7 @@ from urllib.parse import unquote
 import msgspec
 
 from discovery import limits, model
-from discovery.core.acl import EVERYTHING, Right, What
+from discovery.core.acl import EVERYTHING, Permission, AccessTarget
 
 DATACENTER: Final = "dc1"
 """The only one."""
@@ -31,11 +31,11 @@ QUERIES: Final = "consul/query/"
 """Where prepared queries stand."""
 ALIVE: Final = "consul/alive/"
 """Prefix of the keys ``SERVICE/INSTANCE/CHECK`` that exist while the lease of a TTL check lives."""
-IN_DNS: Final = {NODES: ("", "node"), QUERIES: ("", "query")}
+DNS_LOCATIONS: Final = {NODES: ("", "node"), QUERIES: ("", "query")}
 """Namespace and service under which DNS workers hold what stands there: no name leads to an empty label."""
 
 _DIGEST_CHARS: Final = 8
-_UNFIT: Final = re.compile(r"[^a-z0-9]+")
+_INVALID_LABEL_CHARS: Final = re.compile(r"[^a-z0-9]+")
 
 
 class _Node(msgspec.Struct):
@@ -54,9 +54,9 @@ class _Query(msgspec.Struct):
     ttl_ms: int = 0
 
 
-def place(key: str) -> tuple[str, str] | None:
+def dns_location(key: str) -> tuple[str, str] | None:
     """Under which namespace and service DNS workers hold a key; ``None``: they hold it not."""
-    return next((names for prefix, names in IN_DNS.items() if key.startswith(prefix)), None)
+    return next((names for prefix, names in DNS_LOCATIONS.items() if key.startswith(prefix)), None)
 
 
 def checked_instance(key: str) -> tuple[str, str, str] | None:
@@ -67,7 +67,7 @@ def checked_instance(key: str) -> tuple[str, str, str] | None:
     return (NAMESPACE, parts[0], unquote(parts[1])) if len(parts) == 3 else None
 
 
-def shown(key: str, value: bytes) -> model.Instance | None:
+def dns_instance(key: str, value: bytes) -> model.Instance | None:
     """What DNS workers hold of such a key; ``None``: nothing that has a name, whatever somebody wrote there."""
     try:
         return _node(key, value) if key.startswith(NODES) else _query(key, value)
@@ -80,7 +80,7 @@ def _node(key: str, value: bytes) -> model.Instance | None:
     found = msgspec.json.decode(value, type=_Node)
     address = str(ipaddress.ip_address(found.address))
     named = found.name and "%" not in address
-    return model.Instance(*IN_DNS[NODES], key, (address,), hostname=found.name.lower()) if named else None
+    return model.Instance(*DNS_LOCATIONS[NODES], key, (address,), hostname=found.name.lower()) if named else None
 
 
 def _query(key: str, value: bytes) -> model.Instance:
@@ -92,7 +92,7 @@ def _query(key: str, value: bytes) -> model.Instance:
         criteria.append(("refused", ""))
     name = found.name.lower() or key.removeprefix(QUERIES)
     ttl = max(1, found.ttl_ms // 1000) if found.ttl_ms > 0 else None
-    return model.Instance(*IN_DNS[QUERIES], key, (), hostname=name, dns_ttl=ttl, meta=tuple(criteria))
+    return model.Instance(*DNS_LOCATIONS[QUERIES], key, (), hostname=name, dns_ttl=ttl, meta=tuple(criteria))
 
 
 def digest(name: str) -> str:
@@ -105,17 +105,17 @@ def label(name: str) -> str:
     name = name.lower()
     if model.is_label(name):
         return name
-    kept = _UNFIT.sub("-", name).strip("-")[: limits.LABEL_CHARS_MAX - _DIGEST_CHARS - 1].rstrip("-")
+    kept = _INVALID_LABEL_CHARS.sub("-", name).strip("-")[: limits.LABEL_CHARS_MAX - _DIGEST_CHARS - 1].rstrip("-")
     return f"{kept}-{digest(name)}" if kept else f"x-{digest(name)}"
 
 
-def inner(key: str, prefix: bool) -> bool:
+def is_internal(key: str, prefix: bool) -> bool:
     """Whether a key, or one that begins with it, is a note of this API's own, and no client's."""
     return (key.startswith(ALL) and not key.startswith(KV)) or (prefix and ALL.startswith(key))
 
 
-def right_for(right: Right, what: What) -> tuple[Right, What]:
+def required_permission(right: Permission, what: AccessTarget) -> tuple[Permission, AccessTarget]:
     """The right that it takes: to write what Consul's API notes for itself, that to operate everything."""
-    if right == "register" and what.key is not None and inner(what.key, what.prefix):
+    if right == "register" and what.key is not None and is_internal(what.key, what.prefix):
         return "operate", EVERYTHING
     return right, what

@@ -48,7 +48,7 @@ LEVEL: Final = 7
 _VARIABLE: Final = "DISCOVERY_TESTING_LEVEL"
 
 
-class Beyond(ConfigError):
+class UnsupportedFeatureLevel(ConfigError):
     """The version is too old for what the cluster uses already."""
 
 
@@ -70,7 +70,7 @@ def check(in_force: int, known: int, where: str) -> None:
         Beyond: says both levels and the way out.
     """
     if in_force > known:
-        raise Beyond(
+        raise UnsupportedFeatureLevel(
             f"{where} at feature level {in_force}, this version knows up to {known}: it was changed to an older "
             f"version after the cluster had risen. Way out: install the version the other members run (`discovery "
             f"members` says which), and start this node again; its data stays"

@@ -46,26 +46,26 @@ _OCTET = "(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
 _IPV4 = re.compile(rf"{_OCTET}(?:\.{_OCTET}){{3}}")
 _IPV4_MULTICAST = re.compile(r"2(?:2[4-9]|3[0-9])\.")
 _IPV6_CHARS_MAX = 45
-_SHOWN_CHARS_MAX = 128
+_ERROR_VALUE_CHARS_MAX = 128
 
 
 def _error(field: str, rule: str, value: Any = None) -> FieldError:
-    if isinstance(value, str) and len(value) > _SHOWN_CHARS_MAX:
-        value = value[:_SHOWN_CHARS_MAX] + "…"
+    if isinstance(value, str) and len(value) > _ERROR_VALUE_CHARS_MAX:
+        value = value[:_ERROR_VALUE_CHARS_MAX] + "…"
     return FieldError(field, rule, value)
 
 
-def _outside(field: str, value: int | None, low: int, high: int) -> list[FieldError]:
+def _check_range(field: str, value: int | None, low: int, high: int) -> list[FieldError]:
     if value is None or low <= value <= high:
         return []
     return [_error(field, f"must be {low}..{high}", value)]
 
 
-def _too_many(field: str, items: tuple[Any, ...], most: int) -> list[FieldError]:
+def _check_count(field: str, items: tuple[Any, ...], most: int) -> list[FieldError]:
     return [_error(field, f"must be at most {most} entries", len(items))] if len(items) > most else []
 
 
-def _ipv6(text: str) -> IPv6Address | None:
+def _parse_ipv6(text: str) -> IPv6Address | None:
     if len(text) > _IPV6_CHARS_MAX or "%" in text:
         return None
     try:
@@ -79,7 +79,7 @@ def canonical_address(text: str) -> str:
 
     A client may write ``2001:DB8:0::1``; the state holds ``2001:db8::1`` only. :func:`address_rule` judges the result.
     """
-    ip = None if _IPV4.fullmatch(text) else _ipv6(text)
+    ip = None if _IPV4.fullmatch(text) else _parse_ipv6(text)
     return text if ip is None or ip.ipv4_mapped else ip.compressed
 
 
@@ -95,7 +95,7 @@ def address_rule(text: str) -> str | None:
 def _ipv6_rule(text: str) -> str | None:
     if "%" in text:
         return "must not carry a zone id"
-    ip = _ipv6(text)
+    ip = _parse_ipv6(text)
     if ip is None:
         return ADDRESS_RULE
     if ip.ipv4_mapped:
@@ -116,7 +116,7 @@ def addresses(addresses: tuple[str, ...]) -> list[FieldError]:
 
 def networks(networks: tuple[str | None, ...]) -> list[FieldError]:
     """Rules of the networks of an instance's addresses: labels; one at least, or none are kept at all."""
-    found = _too_many("addresses", networks, limits.ADDRESSES_PER_INSTANCE_MAX)
+    found = _check_count("addresses", networks, limits.ADDRESSES_PER_INSTANCE_MAX)
     if networks and not any(networks):
         found.append(_error("addresses", "must name a network, or have no list of them"))
     for position, network in enumerate(networks):
@@ -126,7 +126,7 @@ def networks(networks: tuple[str | None, ...]) -> list[FieldError]:
 
 
 def _addresses(field: str, addresses: tuple[str, ...], most: int) -> list[FieldError]:
-    found = _too_many(field, addresses, most)
+    found = _check_count(field, addresses, most)
     if found:
         return found
     for position, text in enumerate(addresses):
@@ -139,7 +139,7 @@ def _addresses(field: str, addresses: tuple[str, ...], most: int) -> list[FieldE
 
 def ports(ports: tuple[Port, ...], field: str = "ports") -> list[FieldError]:
     """Rules of a list of ports: range, RFC 6335 names, each name once per protocol."""
-    found = _too_many(field, ports, limits.PORTS_PER_INSTANCE_MAX)
+    found = _check_count(field, ports, limits.PORTS_PER_INSTANCE_MAX)
     if found:
         return found
     seen = set()
@@ -158,7 +158,7 @@ def ports(ports: tuple[Port, ...], field: str = "ports") -> list[FieldError]:
 
 def checks(checks: Checks) -> list[FieldError]:
     """Rules of the checks of an instance, apart from its addresses."""
-    found = label(checks.node, "checks.node") + _too_many("checks", checks.items, limits.CHECKS_PER_INSTANCE_MAX)
+    found = label(checks.node, "checks.node") + _check_count("checks", checks.items, limits.CHECKS_PER_INSTANCE_MAX)
     if not checks.items:
         found.append(_error("checks", "must name at least one check, or not be there"))
     if not found:
@@ -167,7 +167,7 @@ def checks(checks: Checks) -> list[FieldError]:
 
 
 def _check(field: str, one: Check) -> list[FieldError]:
-    found = _outside(f"{field}.port", one.port, 1, PORT_MAX)
+    found = _check_range(f"{field}.port", one.port, 1, PORT_MAX)
     for name, kind, value in (("path", "http", one.path), ("service", "grpc", one.service)):
         if value and one.type != kind:
             found.append(_error(f"{field}.{name}", f"is only for type {kind}"))
@@ -182,13 +182,13 @@ def _check(field: str, one: Check) -> list[FieldError]:
         if not least <= milliseconds <= most:
             rule = f"must be {least / 1000:g} s to {most / 1000:g} s"
             found.append(_error(f"{field}.{name}", rule, milliseconds / 1000))
-    found += _outside(f"{field}.success_threshold", one.successes, 1, limits.CHECK_THRESHOLD_MAX)
-    return found + _outside(f"{field}.failure_threshold", one.failures, 1, limits.CHECK_THRESHOLD_MAX)
+    found += _check_range(f"{field}.success_threshold", one.successes, 1, limits.CHECK_THRESHOLD_MAX)
+    return found + _check_range(f"{field}.failure_threshold", one.failures, 1, limits.CHECK_THRESHOLD_MAX)
 
 
 def tags(tags: tuple[str, ...]) -> list[FieldError]:
     """Rules of an instance's tags: number and length."""
-    found = _too_many("tags", tags, limits.TAGS_PER_INSTANCE_MAX)
+    found = _check_count("tags", tags, limits.TAGS_PER_INSTANCE_MAX)
     rule = f"must be 1..{limits.TAG_CHARS_MAX} characters"
     if not found:
         found.extend(
@@ -201,7 +201,7 @@ def tags(tags: tuple[str, ...]) -> list[FieldError]:
 
 def meta(meta: tuple[tuple[str, str], ...]) -> list[FieldError]:
     """Rules of an instance's meta data: number and lengths; pairs sorted by key, each key once."""
-    found = _too_many("meta", meta, limits.META_PAIRS_MAX)
+    found = _check_count("meta", meta, limits.META_PAIRS_MAX)
     if found:
         return found
     last = ""
@@ -213,7 +213,7 @@ def meta(meta: tuple[tuple[str, str], ...]) -> list[FieldError]:
         if len(value) > limits.META_VALUE_CHARS_MAX:
             found.append(
                 _error(
-                    f"meta.{key[:_SHOWN_CHARS_MAX]}", f"must be at most {limits.META_VALUE_CHARS_MAX} characters", value
+                    f"meta.{key[:_ERROR_VALUE_CHARS_MAX]}", f"must be at most {limits.META_VALUE_CHARS_MAX} characters", value
                 )
             )
         last = key
@@ -251,11 +251,11 @@ def identity(spec: Instance) -> list[FieldError]:
     if spec.checks and any(not 0 <= one.place < len(spec.addresses) for one in spec.checks.items):
         found.append(_error("checks", "must be of addresses that the instance has"))
     if not 0 <= spec.weight <= UINT16_MAX:
-        found += _outside("weight", spec.weight, 0, UINT16_MAX)
+        found += _check_range("weight", spec.weight, 0, UINT16_MAX)
     if not 0 <= spec.priority <= UINT16_MAX:
-        found += _outside("priority", spec.priority, 0, UINT16_MAX)
+        found += _check_range("priority", spec.priority, 0, UINT16_MAX)
     if spec.dns_ttl is not None:
-        found += _outside("dns_ttl", spec.dns_ttl, 0, limits.DNS_TTL_S_MAX)
+        found += _check_range("dns_ttl", spec.dns_ttl, 0, limits.DNS_TTL_S_MAX)
     return found
 
 
@@ -272,7 +272,7 @@ def host_name(text: str, field: str) -> list[FieldError]:
     return []
 
 
-def _only_for(spec: Service, field: str, kind: str) -> list[FieldError]:
+def _check_only_for_type(spec: Service, field: str, kind: str) -> list[FieldError]:
     given = bool(getattr(spec, field))
     return [_error(field, f"is only for type {kind}")] if given and spec.type != kind else []
 
@@ -281,7 +281,7 @@ def service(spec: Service) -> list[FieldError]:
     """Every rule that service settings break. Loops of external names are a matter of the zone, not judged here."""
     found = names(spec.namespace, spec.name)
     for field, kind in (("virtual_ips", "virtual"), ("ports", "virtual"), ("external_name", "external")):
-        found += _only_for(spec, field, kind)
+        found += _check_only_for_type(spec, field, kind)
     if spec.type == "virtual" and not spec.virtual_ips:
         found.append(_error("virtual_ips", "must name at least one address for type virtual"))
     if spec.type == "external" and not spec.external_name:
@@ -290,8 +290,8 @@ def service(spec: Service) -> list[FieldError]:
         found += host_name(spec.external_name, "external_name")
     found += _addresses("virtual_ips", spec.virtual_ips, limits.VIRTUAL_IPS_MAX)
     found += ports(spec.ports)
-    found += _outside("dns_ttl", spec.dns_ttl, 0, limits.DNS_TTL_S_MAX)
-    found += _outside("min_healthy", spec.min_healthy_ppm, 0, 1_000_000)
+    found += _check_range("dns_ttl", spec.dns_ttl, 0, limits.DNS_TTL_S_MAX)
+    found += _check_range("min_healthy", spec.min_healthy_ppm, 0, 1_000_000)
     if spec.brake_timeout_ms is not None:
         found += brake_timeout(spec.brake_timeout_ms)
     return found if spec.default_ttl_ms is None else found + ttl(spec.default_ttl_ms, "default_ttl")
@@ -348,15 +348,15 @@ def value(data: bytes) -> list[FieldError]:
 
 def token(spec: Token) -> list[FieldError]:
     """Rules of a token; what older versions judge by them too, so that a new form of rule takes a feature level."""
-    found = label(spec.name, "name") + _too_many("allow", spec.rules, limits.TOKEN_RULES_MAX)
+    found = label(spec.name, "name") + _check_count("allow", spec.rules, limits.TOKEN_RULES_MAX)
     if not spec.rules:
         found.append(_error("allow", "must hold at least one rule"))
     if not found:
         chars = limits.TOKEN_RULE_CHARS_MAX
-        found += [_error("allow", acl.RULE, one) for one in spec.rules if len(one) > chars or not acl.rule(one)]
+        found += [_error("allow", acl.RULE_SYNTAX, one) for one in spec.rules if len(one) > chars or not acl.parse_rule(one)]
     if len(spec.digest) != 32:
         found.append(_error("digest", "must be a SHA-256"))
-    return found + _outside("ttl", spec.expires_ms, 0, 2**53)
+    return found + _check_range("ttl", spec.expires_ms, 0, 2**53)
 
 
 def revision(number: int | None, field: str = "if_revision") -> list[FieldError]:

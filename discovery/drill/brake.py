@@ -6,33 +6,33 @@ import contextlib
 from collections.abc import Iterable
 from typing import Final
 
-from discovery.drill.cluster import PAGE, Denied, Target, Unfit
+from discovery.drill.cluster import PAGE_SIZE, RequestDenied, TargetCluster, ClusterError
 from discovery.model import DEFAULTS_SERVICE
 
 PREFIX: Final = "dead-"  # of the services whose instances stop heartbeating
 _DEFAULTS_PATH: Final = "/api/v1/namespaces/{}/services/{}".format(*DEFAULTS_SERVICE)
 
 
-async def exempt(target: Target, namespace: str, services: Iterable[str]) -> None:
-    """Set ``min_healthy`` to 0 for ``services`` if the cluster has a default. Raises :class:`Unfit`."""
+async def exempt(target: TargetCluster, namespace: str, services: Iterable[str]) -> None:
+    """Set ``min_healthy`` to 0 for ``services`` if the cluster has a default. Raises :class:`ClusterError`."""
     try:
         _, defaults = await target.request("GET", _DEFAULTS_PATH)
-    except Denied:
+    except RequestDenied:
         return
     if not defaults.get("min_healthy"):
         return
     try:
         for service in services:
             await target.write("PUT", f"/api/v1/namespaces/{namespace}/services/{service}", {"min_healthy": 0})
-    except Denied as error:
-        raise Unfit(f"cannot exempt the drill's services from the default min_healthy: {error}") from error
+    except RequestDenied as error:
+        raise ClusterError(f"cannot exempt the drill's services from the default min_healthy: {error}") from error
 
 
-async def remove_exemptions(target: Target, namespace: str) -> None:
+async def remove_exemptions(target: TargetCluster, namespace: str) -> None:
     """Delete the settings that this drill or an earlier one made. Those that remain are left to the next drill."""
     path = f"/api/v1/namespaces/{namespace}/services"
-    with contextlib.suppress(Unfit):
-        _, page = await target.request("GET", f"{path}?consistency=strong&limit={PAGE}")
+    with contextlib.suppress(ClusterError):
+        _, page = await target.request("GET", f"{path}?consistency=strong&limit={PAGE_SIZE}")
         services = page.get("services")
         for service in services if isinstance(services, list) else ():
             if service["name"].startswith(PREFIX) and not service["instances"]:

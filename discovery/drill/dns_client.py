@@ -17,11 +17,11 @@ import dnslib
 from discovery.drill.report.observations import FORMERR, NO_ANSWER, Reply
 
 HEADER_BYTES: Final = 12  # RFC 1035 section 4.1.1
-ANSWER_BYTES_MAX: Final = 65_535
+RESPONSE_BYTES_MAX: Final = 65_535
 
 
 @dataclass(frozen=True, slots=True)
-class Count:
+class AnswerCount:
     """The header of an answer: when it came, its rcode (-1: none in time), and how many records it holds."""
 
     answered: float
@@ -41,24 +41,24 @@ class DnsClient:
         link: connected to the server, and not blocking.
     """
 
-    def __init__(self, link: socket.socket) -> None:
-        self._waiting: dict[int, asyncio.Future[bytes]] = {}
-        self._next = 0
-        self._link = link
-        self.port: int = link.getpeername()[1]
+    def __init__(self, sock: socket.socket) -> None:
+        self._pending: dict[int, asyncio.Future[bytes]] = {}
+        self._last_id = 0
+        self._socket = sock
+        self.port: int = sock.getpeername()[1]
 
     def read(self) -> None:
         """Hand every answer that has come to whoever asked."""
         while True:
             try:
-                data = self._link.recv(ANSWER_BYTES_MAX)
+                data = self._socket.recv(RESPONSE_BYTES_MAX)
             except OSError:  # no more, or a closed port: then the question runs into its timeout, as for any client
                 return
-            waiting = self._waiting.pop(int.from_bytes(data[:2], "big"), None)
+            waiting = self._pending.pop(int.from_bytes(data[:2], "big"), None)
             if waiting is not None and not waiting.done():
                 waiting.set_result(data)
 
-    async def ask(self, name: str, qtype: str = "A", timeout_s: float = 1.0) -> Reply:
+    async def query(self, name: str, qtype: str = "A", timeout_s: float = 1.0) -> Reply:
         """Ask once; a lost answer is a :class:`Reply` with rcode -1, one that cannot be read FORMERR."""
         asked, data = await self._exchange(name, qtype, timeout_s)
         answered = time.monotonic()
@@ -71,30 +71,30 @@ class DnsClient:
         addresses = frozenset(str(rr.rdata) for rr in record.rr if rr.rtype in (dnslib.QTYPE.A, dnslib.QTYPE.AAAA))
         return Reply(asked, answered, record.header.rcode, addresses, self.port)
 
-    async def count(self, name: str, timeout_s: float = 1.0) -> Count:
+    async def count(self, name: str, timeout_s: float = 1.0) -> AnswerCount:
         """Ask for addresses and read the header only: cheap enough for thousands of names in a moment."""
         _, data = await self._exchange(name, "A", timeout_s)
         answered = time.monotonic()
         if data is None or len(data) < HEADER_BYTES:
-            return Count(answered, NO_ANSWER, 0)
-        return Count(answered, data[3] & 15, int.from_bytes(data[6:8], "big"))
+            return AnswerCount(answered, NO_ANSWER, 0)
+        return AnswerCount(answered, data[3] & 15, int.from_bytes(data[6:8], "big"))
 
     async def _exchange(self, name: str, qtype: str, timeout_s: float) -> tuple[float, bytes | None]:
         """When it was asked, and the answer, if one came."""
-        number = self._next = (self._next + 1) % 65536
+        number = self._last_id = (self._last_id + 1) % 65536
         asked = time.monotonic()
-        future = self._waiting[number] = asyncio.get_running_loop().create_future()
+        future = self._pending[number] = asyncio.get_running_loop().create_future()
         with contextlib.suppress(OSError):  # told of an earlier question's closed port, or out of buffers: it is lost
-            self._link.send(number.to_bytes(2, "big") + _question(name, qtype))
+            self._socket.send(number.to_bytes(2, "big") + _encode_query(name, qtype))
         try:
             return asked, await asyncio.wait_for(future, timeout_s)
         except TimeoutError:
-            self._waiting.pop(number, None)
+            self._pending.pop(number, None)
             return asked, None
 
 
 @lru_cache(10_000)
-def _question(name: str, qtype: str) -> bytes:
+def _encode_query(name: str, qtype: str) -> bytes:
     """A question without its id."""
     return bytes(dnslib.DNSRecord.question(name, qtype).pack()[2:])
 

@@ -14,43 +14,43 @@ from discovery.drill.plan import Plan
 OUTPUT_CHARS_MAX: Final = 300
 
 
-class CannotAct(Exception):
+class InjectionError(Exception):
     """An act failed; the text says which and why."""
 
 
-class Actor(Protocol):
+class FaultInjector(Protocol):
     """What a scenario may do to a node. Each act returns once it is done, as far as can be told."""
 
-    about: str
+    description: str
 
-    def acts(self, node: str) -> frozenset[str]:
-        """What can be done to a node; see :data:`discovery.drill.plan.ACTS`."""
+    def actions(self, node: str) -> frozenset[str]:
+        """What can be done to a node; see :data:`discovery.drill.plan.ACTIONS`."""
 
-    async def do(self, act: str, node: str) -> None:
-        """Do it. Raises :class:`CannotAct`."""
+    async def perform(self, act: str, node: str) -> None:
+        """Do it. Raises :class:`InjectionError`."""
 
 
-class CommandActor:
+class CommandInjector:
     """Runs the operator's commands, without a shell; node and act are in ``DISCOVERY_DRILL_NODE`` and ``…_ACT`` too."""
 
-    about = "the operator's commands"
+    description = "the operator's commands"
 
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
 
-    def acts(self, node: str) -> frozenset[str]:
+    def actions(self, node: str) -> frozenset[str]:
         """Those that the file has a command for."""
-        return self._plan.acts(node)
+        return self._plan.actions(node)
 
-    async def do(self, act: str, node: str) -> None:
-        """Run the command and wait for its end. Raises :class:`CannotAct` when it fails or takes too long.
+    async def perform(self, act: str, node: str) -> None:
+        """Run the command and wait for its end. Raises :class:`InjectionError` when it fails or takes too long.
 
         Who is cancelled meanwhile waits for that end all the same: what is only half done, or still to be done, cannot
         be undone.
         """
         line = self._plan.command(act, node)
         if line is None:
-            raise CannotAct(f"there is no command to {act} {node}")
+            raise InjectionError(f"there is no command to {act} {node}")
         running = asyncio.ensure_future(self._run(line, {"DISCOVERY_DRILL_NODE": node, "DISCOVERY_DRILL_ACT": act}))
         try:
             code, output = await asyncio.shield(running)
@@ -59,11 +59,11 @@ class CommandActor:
                 await asyncio.shield(running)
             raise
         except TimeoutError:  # an OSError, too
-            raise CannotAct(f"{shlex.join(line)} did not end within {self._plan.timeout:g} s") from None
+            raise InjectionError(f"{shlex.join(line)} did not end within {self._plan.timeout:g} s") from None
         except OSError as problem:
-            raise CannotAct(f"{shlex.join(line)}: {problem.strerror}") from problem
+            raise InjectionError(f"{shlex.join(line)}: {problem.strerror}") from problem
         if code:
-            raise CannotAct(f"{shlex.join(line)} ended with {code}: {output}")
+            raise InjectionError(f"{shlex.join(line)} ended with {code}: {output}")
 
     async def _run(self, line: list[str], env: dict[str, str]) -> tuple[int, str]:
         process = await asyncio.create_subprocess_exec(

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import aiohttp
 
-from discovery.drill.cluster import LOOK, POLL_S, Target
+from discovery.drill.cluster import POLL_TIMEOUT, POLL_S, TargetCluster
 from discovery.drill.workload import running
 
 SILENCE_MS: Final = 1000  # after this long without a response, a node counts as unreachable
@@ -22,36 +22,36 @@ _PROBE_TIMEOUT: Final = aiohttp.ClientTimeout(total=SILENCE_MS / 1000)
 class Fault:
     """The observed effects of one command on one node."""
 
-    def __init__(self, act: str, node: str, members: Iterable[str]) -> None:
-        self.act = act
+    def __init__(self, action: str, node: str, members: Iterable[str]) -> None:
+        self.action = action
         self.node = node
         # Node id -> why its latest response does not confirm the fault.
-        self._doubts = {member: f"{member} has not reported" for member in members}
-        if act == "partition":
-            del self._doubts[node]
-        self.witnesses = list(self._doubts)
+        self._unconfirmed = {member: f"{member} has not reported" for member in members}
+        if action == "partition":
+            del self._unconfirmed[node]
+        self.observers = list(self._unconfirmed)
 
     @property
     def confirmed(self) -> bool:
         """Whether every witness has confirmed the fault."""
-        return not self._doubts
+        return not self._unconfirmed
 
     @property
-    def doubts(self) -> str:
+    def unconfirmed_reasons(self) -> str:
         """The observations that contradict the fault."""
-        return ", ".join(self._doubts.values())
+        return ", ".join(self._unconfirmed.values())
 
     def observe(self, witness: str, view: Mapping[str, Any] | None) -> None:
         """Record a node's response to ``GET /api/v1/cluster``; ``None`` means no response.
 
         A confirmation is final, because a service manager may restart a killed node at once.
         """
-        if witness in self._doubts:
-            self._doubts[witness] = self._doubt(witness, view)
-            if not self._doubts[witness]:
-                del self._doubts[witness]
+        if witness in self._unconfirmed:
+            self._unconfirmed[witness] = self._unconfirmed_reason(witness, view)
+            if not self._unconfirmed[witness]:
+                del self._unconfirmed[witness]
 
-    def _doubt(self, witness: str, view: Mapping[str, Any] | None) -> str:
+    def _unconfirmed_reason(self, witness: str, view: Mapping[str, Any] | None) -> str:
         if witness == self.node:
             return "" if view is None else f"{witness} still answers HTTP requests"
         if view is None:
@@ -65,19 +65,19 @@ def _in_contact(member: Mapping[str, Any]) -> bool:
     return bool(member["alive"] and silence_ms is not None and silence_ms < SILENCE_MS)
 
 
-async def confirm(target: Target, fault: Fault, timeout_s: float, command: Awaitable[None] | None = None) -> None:
+async def confirm(target: TargetCluster, fault: Fault, timeout_s: float, command: Awaitable[None] | None = None) -> None:
     """Poll the nodes while ``command`` runs and for up to ``timeout_s`` after it, until the fault is confirmed."""
     done = asyncio.Event()
 
     async def poll(witness: str) -> None:
-        timeout = _PROBE_TIMEOUT if witness == fault.node else LOOK
+        timeout = _PROBE_TIMEOUT if witness == fault.node else POLL_TIMEOUT
         while not done.is_set():
-            fault.observe(witness, await target.cluster(witness, timeout))
+            fault.observe(witness, await target.cluster_view(witness, timeout))
             if fault.confirmed:
                 done.set()
             await asyncio.sleep(POLL_S)
 
-    async with running(*map(poll, fault.witnesses)):
+    async with running(*map(poll, fault.observers)):
         try:
             if command is not None:
                 await command

@@ -22,17 +22,17 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from discovery.drill.fault_injector import CannotAct
+from discovery.drill.fault_injector import InjectionError
 
 RUNNERS: Final = ("harness.dev.playground", "harness.dev.procfile")
-ACTS: Final = frozenset({"kill", "start", "stop", "pause", "resume"})
-LISTENING: Final = "0A"  # include/net/tcp_states.h
-GONE_S_MAX: Final = 5.0
-STOP_S_MAX: Final = 30.0  # a node drains for up to 20 s
-START_S_MAX: Final = 15.0
-ASK_AGAIN_S: Final = 1.0
+ACTIONS: Final = frozenset({"kill", "start", "stop", "pause", "resume"})
+TCP_LISTEN: Final = "0A"  # include/net/tcp_states.h
+KILL_TIMEOUT_S: Final = 5.0
+STOP_TIMEOUT_S: Final = 30.0  # a node drains for up to 20 s
+START_TIMEOUT_S: Final = 15.0
+START_RETRY_S: Final = 1.0
 POLL_S: Final = 0.01
-LOOK_S: Final = 0.05  # at every process of the host
+SCAN_INTERVAL_S: Final = 0.05  # at every process of the host
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ class Process:
     arguments: tuple[str, ...]
 
 
-class Processes:
+class ProcessTable:
     """What ``/proc`` says; ``root`` is another folder in tests."""
 
     def __init__(self, root: Path = Path("/proc"), user: int | None = None) -> None:
@@ -70,7 +70,7 @@ class Processes:
             if entry.name.isdecimal() and (process := self.find(int(entry.name))):
                 yield process
 
-    def family(self, parent: Process) -> list[Process]:
+    def with_children(self, parent: Process) -> list[Process]:
         """A process and its children."""
         return [parent, *(process for process in self.all() if process.parent == parent.pid)]
 
@@ -91,7 +91,7 @@ class Processes:
         table = self._root / "net" / ("tcp" if len(packed) == 4 else "tcp6")
         for line in table.read_text().splitlines()[1:]:
             fields = line.split()
-            if fields[1] == f"{words}:{port:04X}" and fields[3] == LISTENING:
+            if fields[1] == f"{words}:{port:04X}" and fields[3] == TCP_LISTEN:
                 yield fields[9]
 
     def catches(self, process: Process, number: signal.Signals) -> bool:
@@ -114,20 +114,20 @@ class Processes:
             if not ipaddress.ip_address(address).is_loopback:
                 raise ValueError
         except ValueError:
-            raise CannotAct(f"{node} is at {url}, which is not on loopback") from None
+            raise InjectionError(f"{node} is at {url}, which is not on loopback") from None
         for process in self.all():
             if is_node(process.arguments, node) and self.listens(process, address, port):
                 self.runner(process)
                 return process
-        raise CannotAct(f"no `discovery serve --id {node}` of this user listens at {url}")
+        raise InjectionError(f"no `discovery serve --id {node}` of this user listens at {url}")
 
     def runner(self, supervisor: Process) -> Process:
-        """The proven runner that a supervisor is a child of. Raises :class:`CannotAct`."""
+        """The proven runner that a supervisor is a child of. Raises :class:`InjectionError`."""
         parent = self.find(supervisor.parent)
         if parent is None or not is_runner(parent.arguments):
-            raise CannotAct(f"process {supervisor.pid} was not started by `make run`")
+            raise InjectionError(f"process {supervisor.pid} was not started by `make run`")
         if not self.catches(parent, signal.SIGUSR1):
-            raise CannotAct(f"the runner {parent.pid} cannot start its processes again")
+            raise InjectionError(f"the runner {parent.pid} cannot start its processes again")
         return parent
 
 
@@ -143,7 +143,7 @@ def is_runner(arguments: Sequence[str]) -> bool:
     return any(pair in {("-m", name) for name in RUNNERS} for pair in pairwise(arguments))
 
 
-class LocalActor:
+class LocalInjector:
     """Acts on the nodes of the Procfile's runner.
 
     Args:
@@ -153,72 +153,72 @@ class LocalActor:
         CannotAct: one of the nodes cannot be proven to be one.
     """
 
-    about = "signals to the processes of the Procfile's runner on this host"
+    description = "signals to the processes of the Procfile's runner on this host"
 
-    def __init__(self, urls: Mapping[str, str], processes: Processes | None = None) -> None:
+    def __init__(self, urls: Mapping[str, str], processes: ProcessTable | None = None) -> None:
         self._urls = urls
-        self._processes = processes or Processes()
+        self._processes = processes or ProcessTable()
         runners = {node: self._processes.runner(self._processes.supervisor(node, url)) for node, url in urls.items()}
         if len(set(runners.values())) != 1:
-            raise CannotAct("the nodes belong to several runners")
+            raise InjectionError("the nodes belong to several runners")
         self._runner = next(iter(runners.values()))
         self.processes = {node: self._processes.supervisor(node, url).pid for node, url in urls.items()}
 
-    def acts(self, node: str) -> frozenset[str]:
+    def actions(self, node: str) -> frozenset[str]:
         """All but a partition."""
-        return ACTS if node in self._urls else frozenset()
+        return ACTIONS if node in self._urls else frozenset()
 
-    async def do(self, act: str, node: str) -> None:
-        """Do it, and wait until it is done. Raises :class:`CannotAct`."""
+    async def perform(self, act: str, node: str) -> None:
+        """Do it, and wait until it is done. Raises :class:`InjectionError`."""
         match act:
             case "kill":
-                await self._end(node, signal.SIGKILL, GONE_S_MAX, whole_family=True)
+                await self._terminate(node, signal.SIGKILL, KILL_TIMEOUT_S, include_children=True)
             case "stop":
-                await self._end(node, signal.SIGTERM, STOP_S_MAX, whole_family=False)
+                await self._terminate(node, signal.SIGTERM, STOP_TIMEOUT_S, include_children=False)
             case "start":
                 await self._start(node)
             case "pause" | "resume":
                 number = signal.SIGSTOP if act == "pause" else signal.SIGCONT
-                for process in await self._family(node):
+                for process in await self._node_processes(node):
                     self._signal(process, number)
             case _:
-                raise CannotAct(f"cannot {act} {node} on this host")
+                raise InjectionError(f"cannot {act} {node} on this host")
 
-    async def _end(self, node: str, number: signal.Signals, timeout_s: float, *, whole_family: bool) -> None:
+    async def _terminate(self, node: str, number: signal.Signals, timeout_s: float, *, include_children: bool) -> None:
         """The supervisor first: it must not start again what dies."""
-        family = await self._family(node)
-        for process in family if whole_family else family[:1]:
+        family = await self._node_processes(node)
+        for process in family if include_children else family[:1]:
             self._signal(process, number)
         deadline = time.monotonic() + timeout_s
-        while any(map(self._lives, family)):
+        while any(map(self._is_alive, family)):
             if time.monotonic() > deadline:
-                raise CannotAct(f"{node} did not end within {timeout_s:g} s")
+                raise InjectionError(f"{node} did not end within {timeout_s:g} s")
             await asyncio.sleep(POLL_S)
 
     async def _start(self, node: str) -> None:
         """Ask the runner, again and again: it may not have noticed yet that the process is dead."""
-        deadline = time.monotonic() + START_S_MAX
+        deadline = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline:
             self._signal(self._runner, signal.SIGUSR1)
-            for _ in range(round(ASK_AGAIN_S / LOOK_S)):
-                if await asyncio.to_thread(self._runs, node):
+            for _ in range(round(START_RETRY_S / SCAN_INTERVAL_S)):
+                if await asyncio.to_thread(self._is_running, node):
                     return
-                await asyncio.sleep(LOOK_S)
-        raise CannotAct(f"the runner {self._runner.pid} did not start {node} again")
+                await asyncio.sleep(SCAN_INTERVAL_S)
+        raise InjectionError(f"the runner {self._runner.pid} did not start {node} again")
 
-    async def _family(self, node: str) -> list[Process]:
+    async def _node_processes(self, node: str) -> list[Process]:
         """The proven supervisor and its children; in a thread, because the drill's clients must not stall meanwhile."""
 
         def find() -> list[Process]:
-            return self._processes.family(self._processes.supervisor(node, self._urls[node]))
+            return self._processes.with_children(self._processes.supervisor(node, self._urls[node]))
 
         return await asyncio.to_thread(find)
 
-    def _runs(self, node: str) -> bool:
+    def _is_running(self, node: str) -> bool:
         processes = (process for process in self._processes.all() if process.parent == self._runner.pid)
         return any(is_node(process.arguments, node) for process in processes)
 
-    def _lives(self, process: Process) -> bool:
+    def _is_alive(self, process: Process) -> bool:
         found = self._processes.find(process.pid)
         return found is not None and found.start == process.start
 
@@ -229,11 +229,11 @@ class LocalActor:
         except ProcessLookupError:
             return
         try:
-            if self._lives(process):
+            if self._is_alive(process):
                 signal.pidfd_send_signal(pidfd, number)
         except ProcessLookupError:
             return
         except PermissionError as problem:
-            raise CannotAct(f"{number.name} to process {process.pid}: {problem.strerror}") from problem
+            raise InjectionError(f"{number.name} to process {process.pid}: {problem.strerror}") from problem
         finally:
             os.close(pidfd)

@@ -17,25 +17,25 @@ from typing import Final
 
 import msgspec
 
-ACTS: Final = ("kill", "start", "stop", "pause", "resume", "partition", "heal")
+ACTIONS: Final = ("kill", "start", "stop", "pause", "resume", "partition", "heal")
 UNDO: Final = {"kill": "start", "stop": "start", "pause": "resume", "partition": "heal"}
-Line = str | list[str]
+CommandLine = str | list[str]
 
 
-class BadPlan(ValueError):
+class InvalidPlan(ValueError):
     """The file is none; the text says where."""
 
 
 class Commands(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A command line for each act, as one string (split as a shell would, but no shell runs it) or as a list."""
 
-    kill: Line | None = None
-    start: Line | None = None
-    stop: Line | None = None
-    pause: Line | None = None
-    resume: Line | None = None
-    partition: Line | None = None
-    heal: Line | None = None
+    kill: CommandLine | None = None
+    start: CommandLine | None = None
+    stop: CommandLine | None = None
+    pause: CommandLine | None = None
+    resume: CommandLine | None = None
+    partition: CommandLine | None = None
+    heal: CommandLine | None = None
 
 
 class Node(Commands, frozen=True, forbid_unknown_fields=True):
@@ -61,9 +61,9 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         words = shlex.split(line) if isinstance(line, str) else line
         return [word.replace("{id}", node) for word in words]
 
-    def acts(self, node: str) -> frozenset[str]:
+    def actions(self, node: str) -> frozenset[str]:
         """What can be done to a node."""
-        return frozenset(act for act in ACTS if self.command(act, node))
+        return frozenset(act for act in ACTIONS if self.command(act, node))
 
 
 def parse(text: str) -> Plan:
@@ -77,13 +77,13 @@ def parse(text: str) -> Plan:
         for where in ("", *plan.nodes):
             _check(plan, where)
     except ValueError as problem:  # TOMLDecodeError, ValidationError and what shlex raises are all ValueErrors
-        raise BadPlan(str(problem)) from problem
+        raise InvalidPlan(str(problem)) from problem
     return plan
 
 
 def _check(plan: Plan, node: str) -> None:
     """Whatever breaks a node must be known to be undone."""
-    acts = plan.acts(node)
+    acts = plan.actions(node)
     for act, undo in UNDO.items():
         if act in acts and undo not in acts:
             where = f"nodes.{node}" if node else "commands"

@@ -34,7 +34,7 @@ class _Job(msgspec.Struct):
 
 
 @contextlib.asynccontextmanager
-async def reading(urls: Sequence[str], clients: int, token: str = "") -> AsyncIterator[dict[str, ReadCounts]]:
+async def run_readers(urls: Sequence[str], clients: int, token: str = "") -> AsyncIterator[dict[str, ReadCounts]]:
     """Run ``clients`` readers, spread evenly over ``urls``, for the duration of the block.
 
     Yields:

@@ -20,30 +20,30 @@ import aiohttp
 
 from discovery import __version__
 from discovery.drill.brake import remove_exemptions
-from discovery.drill.cluster import Denied, Target, Unfit, find
-from discovery.drill.context import NAMESPACE, WRITTEN, Scale, Stage
-from discovery.drill.fault_injector import Actor, CannotAct, CommandActor
-from discovery.drill.local_injector import LocalActor
-from discovery.drill.plan import BadPlan, Plan
-from discovery.drill.report.evaluation import Limits, is_answer, judge
-from discovery.drill.report.model import Report, Result, timeline
-from discovery.drill.scenarios import ALL, Scenario
+from discovery.drill.cluster import RequestDenied, TargetCluster, ClusterError, discover_cluster
+from discovery.drill.context import NAMESPACE, KEY_PREFIX, Scale, DrillContext
+from discovery.drill.fault_injector import FaultInjector, InjectionError, CommandInjector
+from discovery.drill.local_injector import LocalInjector
+from discovery.drill.plan import InvalidPlan, Plan
+from discovery.drill.report.evaluation import Limits, is_answer, evaluate
+from discovery.drill.report.model import Report, Result, build_timeline
+from discovery.drill.scenarios import SCENARIOS, Scenario
 from discovery.drill.workload import session
 from discovery.limits import DELETIONS_PER_COMMAND_MAX
 
-LOCK: Final = "drill/lock"
+LOCK_KEY: Final = "drill/lock"
 LOCK_TTL_S: Final = 60
 LOCK_RENEW_S: Final = 10.0
-CLEAN_S_MAX: Final = 30.0
-CALLED_OFF: Final = "called off before its end"
+CLEANUP_TIMEOUT_S: Final = 30.0
+INTERRUPTED: Final = "called off before its end"
 
 
-class CalledOff(Exception):
+class Interrupted(Exception):
     """Somebody wants the drill to end."""
 
 
 @dataclass(frozen=True)
-class Order:
+class DrillOptions:
     """What was asked for.
 
     Args:
@@ -60,18 +60,18 @@ class Order:
 
 
 @dataclass(frozen=True)
-class Chosen:
+class Selection:
     """What will be played, and what not and why."""
 
-    target: Target
-    actor: Actor | None
+    target: TargetCluster
+    injector: FaultInjector | None
     scenarios: Sequence[Scenario]
     skipped: Sequence[Result]
 
     @property
-    def acts(self) -> bool:
+    def injects_faults(self) -> bool:
         """Whether anything is done to a node."""
-        return any(scenario.acts for scenario in self.scenarios)
+        return any(scenario.actions for scenario in self.scenarios)
 
     @property
     def floods(self) -> bool:
@@ -79,8 +79,8 @@ class Chosen:
         return any(scenario.floods for scenario in self.scenarios)
 
 
-async def rehearse(
-    order: Order, leave: Callable[[Chosen], None], say: Callable[[str], None], stop: asyncio.Event
+async def run_drill(
+    options: DrillOptions, confirm: Callable[[Selection], None], progress: Callable[[str], None], stop: asyncio.Event
 ) -> Report:
     """The whole drill.
 
@@ -93,54 +93,54 @@ async def rehearse(
         Unfit: the cluster is not healthy, or another drill runs on it.
         BadPlan: a scenario was named that cannot be played here.
     """
-    async with session(order.token) as http:
-        target = await find(http, order.servers, order.plan or Plan())
+    async with session(options.token) as http:
+        target = await discover_cluster(http, options.servers, options.plan or Plan())
         if problems := await target.problems():
-            raise Unfit("it is not healthy: " + "; ".join(problems))
-        chosen = choose(order, target)
-        leave(chosen)
+            raise ClusterError("it is not healthy: " + "; ".join(problems))
+        chosen = select_scenarios(options, target)
+        confirm(chosen)
         run = secrets.token_hex(3)
-        async with _alone(target, run, say):
-            stage = Stage(target, chosen.actor, order.scale, run, say)
-            return await _perform(order, chosen, stage, stop)
+        async with _drill_lock(target, run, progress):
+            stage = DrillContext(target, chosen.injector, options.scale, run, progress)
+            return await _run_scenarios(options, chosen, stage, stop)
 
 
-def choose(order: Order, target: Target) -> Chosen:
-    """Which scenarios can be played, and who acts. Raises :class:`BadPlan` when a named one, or none, can."""
-    wanted = list(ALL) if "all" in order.names else list(dict.fromkeys(order.names))
-    actor, why = _actor(order, target) if any(ALL[name].acts for name in wanted) else (None, "")
-    reasons = {name: _obstacle(ALL[name], target, actor, why) for name in wanted}
+def select_scenarios(order: DrillOptions, target: TargetCluster) -> Selection:
+    """Which scenarios can be played, and who acts. Raises :class:`InvalidPlan` when a named one, or none, can."""
+    wanted = list(SCENARIOS) if "all" in order.names else list(dict.fromkeys(order.names))
+    actor, why = _select_injector(order, target) if any(SCENARIOS[name].actions for name in wanted) else (None, "")
+    reasons = {name: _skip_reason(SCENARIOS[name], target, actor, why) for name in wanted}
     if refused := [f"{name}: {reason}" for name, reason in reasons.items() if reason and name in order.names]:
-        raise BadPlan("; ".join(refused))
+        raise InvalidPlan("; ".join(refused))
     if actor is None and why:
-        raise BadPlan(why)
-    scenarios = [ALL[name] for name, reason in reasons.items() if not reason]
-    skipped = [Result(n, ALL[n].title, "", skipped=reason) for n, reason in reasons.items() if reason]
-    return Chosen(target, actor, scenarios, skipped)
+        raise InvalidPlan(why)
+    scenarios = [SCENARIOS[name] for name, reason in reasons.items() if not reason]
+    skipped = [Result(n, SCENARIOS[n].title, "", skipped=reason) for n, reason in reasons.items() if reason]
+    return Selection(target, actor, scenarios, skipped)
 
 
-def _actor(order: Order, target: Target) -> tuple[Actor | None, str]:
+def _select_injector(order: DrillOptions, target: TargetCluster) -> tuple[FaultInjector | None, str]:
     if order.plan is not None:
-        return CommandActor(order.plan), ""
+        return CommandInjector(order.plan), ""
     try:
-        return LocalActor({place.node: place.url for place in target.places.values()}), ""
-    except (CannotAct, OSError) as problem:
+        return LocalInjector({place.node: place.url for place in target.nodes.values()}), ""
+    except (InjectionError, OSError) as problem:
         return None, f"this is not the cluster of `make run` ({problem}): say with --config how to kill its nodes"
 
 
-def _obstacle(scenario: Scenario, target: Target, actor: Actor | None, why: str) -> str:
+def _skip_reason(scenario: Scenario, target: TargetCluster, actor: FaultInjector | None, why: str) -> str:
     """Why a scenario cannot be played here, or nothing."""
-    if len(target.places) < scenario.nodes:
-        return f"needs {scenario.nodes} nodes, the cluster has {len(target.places)}"
-    if scenario.acts and actor is None:
+    if len(target.nodes) < scenario.min_nodes:
+        return f"needs {scenario.min_nodes} nodes, the cluster has {len(target.nodes)}"
+    if scenario.actions and actor is None:
         return why
-    for node in target.places:
-        if missing := sorted(scenario.acts - (actor.acts(node) if actor else frozenset())):
+    for node in target.nodes:
+        if missing := sorted(scenario.actions - (actor.actions(node) if actor else frozenset())):
             return f"there is no command to {' or '.join(missing)} {node}"
     return ""
 
 
-async def _perform(order: Order, chosen: Chosen, stage: Stage, stop: asyncio.Event) -> Report:
+async def _run_scenarios(order: DrillOptions, chosen: Selection, stage: DrillContext, stop: asyncio.Event) -> Report:
     started, began = datetime.now(UTC), time.monotonic()
     results: list[Result] = []
     try:
@@ -148,11 +148,11 @@ async def _perform(order: Order, chosen: Chosen, stage: Stage, stop: asyncio.Eve
             for scenario in chosen.scenarios:
                 if stop.is_set():
                     break
-                results.append(await _play(scenario, stage, order, stop))
+                results.append(await _run_scenario(scenario, stage, order, stop))
                 if results[-1].failure:
                     break
     finally:
-        await asyncio.shield(asyncio.ensure_future(_finish(stage)))
+        await asyncio.shield(asyncio.ensure_future(_clean_up(stage)))
     why = "called off" if stop.is_set() else "the one before did not end well"
     results += [Result(one.name, one.title, "", skipped=why) for one in chosen.scenarios[len(results) :]]
     replies = [reply for probe in stage.probes.values() for found in probe.replies.values() for reply in found]
@@ -160,9 +160,9 @@ async def _perform(order: Order, chosen: Chosen, stage: Stage, stop: asyncio.Eve
         __version__,
         started.isoformat(timespec="seconds"),
         time.monotonic() - began,
-        {place.node: place.url for place in chosen.target.places.values()},
+        {place.node: place.url for place in chosen.target.nodes.values()},
         chosen.target.zone,
-        chosen.actor.about if chosen.actor else "nothing is done to a node",
+        chosen.injector.description if chosen.injector else "nothing is done to a node",
         len(stage.writers.acknowledged()),
         sum(map(is_answer, replies)),
         [*results, *chosen.skipped],
@@ -170,44 +170,44 @@ async def _perform(order: Order, chosen: Chosen, stage: Stage, stop: asyncio.Eve
     )
 
 
-async def _play(scenario: Scenario, stage: Stage, order: Order, stop: asyncio.Event) -> Result:
+async def _run_scenario(scenario: Scenario, stage: DrillContext, order: DrillOptions, stop: asyncio.Event) -> Result:
     """One scenario from a healthy cluster to a healthy cluster."""
-    stage.say(f"{scenario.name}: {scenario.title.lower()}")
-    await stage.begin()
+    stage.progress(f"{scenario.name}: {scenario.title.lower()}")
+    await stage.start_scenario()
     failure = ""
     try:
-        await _unless(stop, scenario.play(stage))
-        await stage.target.wait_healthy(CLEAN_S_MAX)
-    except (CalledOff, CannotAct, Unfit, RuntimeError, aiohttp.ClientError, OSError, TimeoutError) as problem:
+        await _run_until(stop, scenario.run(stage))
+        await stage.target.wait_healthy(CLEANUP_TIMEOUT_S)
+    except (Interrupted, InjectionError, ClusterError, RuntimeError, aiohttp.ClientError, OSError, TimeoutError) as problem:
         failure = f"{problem or type(problem).__name__}"
-        if isinstance(problem, Denied) and scenario.floods and scenario.name not in order.names:
-            stage.say(f"  skipped: {failure}")
+        if isinstance(problem, RequestDenied) and scenario.floods and scenario.name not in order.names:
+            stage.progress(f"  skipped: {failure}")
             return Result(scenario.name, scenario.title, "", skipped=failure)
-        stage.say(f"  it did not come to its end: {failure}")
-        await stage.restore(CLEAN_S_MAX)
+        stage.progress(f"  it did not come to its end: {failure}")
+        await stage.restore(CLEANUP_TIMEOUT_S)
     try:
-        evidence = await stage.evidence()
-    except Unfit as problem:
+        evidence = await stage.collect_observations()
+    except ClusterError as problem:
         return Result(scenario.name, scenario.title, "", failure=failure or str(problem))
     result = Result(
         scenario.name,
         scenario.title,
-        "" if failure else scenario.story,
-        judge(scenario.name, evidence, order.limits),
-        timeline(evidence, stage.notes.marks, stage.reigns),
+        "" if failure else scenario.description,
+        evaluate(scenario.name, evidence, order.limits),
+        build_timeline(evidence, stage.log.marks, stage.leader_terms),
         failure=failure,
     )
-    stage.say(f"  {result.verdict}")
+    stage.progress(f"  {result.verdict}")
     return result
 
 
-async def _unless(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:
-    """Do the work until ``stop`` is set. Raises :class:`CalledOff` then, and whatever the work raises."""
+async def _run_until(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:
+    """Do the work until ``stop`` is set. Raises :class:`Interrupted` then, and whatever the work raises."""
     working, stopping = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
     try:
         await asyncio.wait((working, stopping), return_when=asyncio.FIRST_COMPLETED)
         if not working.done():
-            raise CalledOff(CALLED_OFF)
+            raise Interrupted(INTERRUPTED)
         await working
     finally:
         for task in (working, stopping):
@@ -215,27 +215,27 @@ async def _unless(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:
         await asyncio.gather(working, stopping, return_exceptions=True)
 
 
-async def _finish(stage: Stage) -> None:
+async def _clean_up(stage: DrillContext) -> None:
     """Bring back what is broken, and remove what was created; what cannot be removed goes with its leases."""
     await stage.restore()
-    with contextlib.suppress(TimeoutError, Unfit):
-        async with asyncio.timeout(CLEAN_S_MAX):
-            await stage.living.deregister(stage.target.http)
+    with contextlib.suppress(TimeoutError, ClusterError):
+        async with asyncio.timeout(CLEANUP_TIMEOUT_S):
+            await stage.live_instances.deregister(stage.target.http)
 
 
 @asynccontextmanager
-async def _alone(target: Target, run: str, say: Callable[[str], None]) -> AsyncIterator[None]:
+async def _drill_lock(target: TargetCluster, run: str, say: Callable[[str], None]) -> AsyncIterator[None]:
     """Hold the lock of all drills on this cluster; remove the keys of this one, and of any that was killed before.
 
     Raises:
         Unfit: another drill holds it.
     """
     lease = (await _send(target, "POST", "/api/v1/leases", json={"ttl": LOCK_TTL_S})).get("id")
-    taken = await _send(target, "PUT", f"/api/v1/kv/{LOCK}?lease={lease}&if_revision=0", data=run.encode())
+    taken = await _send(target, "PUT", f"/api/v1/kv/{LOCK_KEY}?lease={lease}&if_revision=0", data=run.encode())
     if "revision" not in taken:
         await _send(target, "DELETE", f"/api/v1/leases/{lease}")
-        raise Unfit(f"another drill runs on this cluster; if none does, its lock goes within {LOCK_TTL_S} s")
-    keeping = asyncio.create_task(_keep(target, f"/api/v1/leases/{lease}"))
+        raise ClusterError(f"another drill runs on this cluster; if none does, its lock goes within {LOCK_TTL_S} s")
+    keeping = asyncio.create_task(_renew_lock(target, f"/api/v1/leases/{lease}"))
     try:
         await _remove_writes(target, say)
         yield
@@ -244,34 +244,34 @@ async def _alone(target: Target, run: str, say: Callable[[str], None]) -> AsyncI
         await asyncio.shield(asyncio.ensure_future(_unlock(target, f"/api/v1/leases/{lease}", say)))
 
 
-async def _keep(target: Target, path: str) -> None:
+async def _renew_lock(target: TargetCluster, path: str) -> None:
     while True:
         await asyncio.sleep(LOCK_RENEW_S)
-        with contextlib.suppress(Unfit):
+        with contextlib.suppress(ClusterError):
             await _send(target, "PUT", path)
 
 
-async def _unlock(target: Target, path: str, say: Callable[[str], None]) -> None:
-    with contextlib.suppress(Unfit):
+async def _unlock(target: TargetCluster, path: str, say: Callable[[str], None]) -> None:
+    with contextlib.suppress(ClusterError):
         await _remove_writes(target, say)
         await remove_exemptions(target, NAMESPACE)
         await _send(target, "DELETE", path)
 
 
-async def _remove_writes(target: Target, say: Callable[[str], None]) -> None:
+async def _remove_writes(target: TargetCluster, say: Callable[[str], None]) -> None:
     """In steps, as very many are not removed at once; a cluster of feature level 1 knows neither bound nor steps."""
-    path, more = f"/api/v1/kv/{WRITTEN}/?prefix=true", True
+    path, more = f"/api/v1/kv/{KEY_PREFIX}/?prefix=true", True
     while more:
         status, body = await target.request("DELETE", f"{path}&limit={DELETIONS_PER_COMMAND_MAX}")
         if status == 409:
             status, body = await target.request("DELETE", path)
         if status >= 300:
-            say(f"COULD NOT remove the keys below {WRITTEN}/, do it by hand: {body.get('detail') or status}")
+            say(f"COULD NOT remove the keys below {KEY_PREFIX}/, do it by hand: {body.get('detail') or status}")
         more = status < 300 and bool(body.get("more"))
 
 
 async def _send(
-    target: Target, method: str, path: str, json: object = None, data: bytes | None = None
+    target: TargetCluster, method: str, path: str, json: object = None, data: bytes | None = None
 ) -> dict[str, object]:
     """A request to the first node that can serve it; an empty answer when it is refused with a 4xx.
 

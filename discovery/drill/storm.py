@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 from ipaddress import IPv4Address
 from typing import Final
 
-from discovery.drill.cluster import READ, Target, Unfit
-from discovery.drill.readers import reading
+from discovery.drill.cluster import READ_TIMEOUT, TargetCluster, ClusterError
+from discovery.drill.readers import run_readers
 from discovery.drill.report.observations import ReadCounts
 from discovery.drill.workload import running
 
@@ -23,7 +23,7 @@ CHANGE_INTERVAL_S: Final = 1.0
 class LargeService:
     """A service whose instances share one lease, so that one request or one expiry removes them all."""
 
-    def __init__(self, target: Target, name: str, size: int) -> None:
+    def __init__(self, target: TargetCluster, name: str, size: int) -> None:
         self._target = target
         self._size = size
         self._native_path = f"/api/v1/namespaces/{NAMESPACE}/services/{name}/instances"
@@ -32,7 +32,7 @@ class LargeService:
 
     @contextlib.asynccontextmanager
     async def registered(self) -> AsyncIterator[None]:
-        """Keep the instances registered for the duration of the block. Raises :class:`Unfit`."""
+        """Keep the instances registered for the duration of the block. Raises :class:`ClusterError`."""
         self._lease = str((await self._target.write("POST", "/api/v1/leases", {"ttl": LEASE_TTL_S}))["id"])
         try:
             for first in range(0, self._size, REGISTRATION_BATCH):
@@ -40,7 +40,7 @@ class LargeService:
             async with running(self._keep_changing()):
                 yield
         finally:
-            with contextlib.suppress(Unfit):  # the lease expires instead
+            with contextlib.suppress(ClusterError):  # the lease expires instead
                 await self._target.write("DELETE", f"/api/v1/leases/{self._lease}?visible=cluster")
 
     @contextlib.asynccontextmanager
@@ -53,23 +53,23 @@ class LargeService:
         Raises:
             Unfit: an API does not list the whole service, or it answered no read during the storm.
         """
-        url = self._target.places[node].url
+        url = self._target.nodes[node].url
         await self._check_listed(url)
-        async with reading([url + self._native_path, url + self._consul_path], clients, self._target.token) as reads:
+        async with run_readers([url + self._native_path, url + self._consul_path], clients, self._target.token) as reads:
             yield reads
         for read_url, counts in reads.items():
             if not counts.answered:
                 reason = counts.error or f"{counts.deferred:,} were told to retry"
-                raise Unfit(f"no read of {read_url} was answered during the storm: {reason}")
+                raise ClusterError(f"no read of {read_url} was answered during the storm: {reason}")
 
     async def _check_listed(self, url: str) -> None:
         try:
-            native = (await self._target.get(url, f"{self._native_path}?consistency=strong", READ))["instances"]
-            consul = await self._target.get(url, self._consul_path, READ)
+            native = (await self._target.get(url, f"{self._native_path}?consistency=strong", READ_TIMEOUT))["instances"]
+            consul = await self._target.get(url, self._consul_path, READ_TIMEOUT)
         except ValueError as error:
-            raise Unfit(f"cannot list the service for the read storm at {url}: {error}") from error
+            raise ClusterError(f"cannot list the service for the read storm at {url}: {error}") from error
         if not len(native) == len(consul) == self._size:
-            raise Unfit(
+            raise ClusterError(
                 f"of {self._size} registered instances, {url} lists {len(native)} through /api/v1 and {len(consul)} "
                 f"through the Consul API; check that the token may read the namespace {NAMESPACE}"
             )
@@ -80,7 +80,7 @@ class LargeService:
         while True:
             await asyncio.sleep(CHANGE_INTERVAL_S)
             weight = 2 if weight == 1 else 1
-            with contextlib.suppress(Unfit):  # the drill's writers measure failed writes
+            with contextlib.suppress(ClusterError):  # the drill's writers measure failed writes
                 await self._register(0, weight)
 
     async def _register(self, number: int, weight: int = 1) -> None:

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 import aiohttp
 
 from discovery.drill.dns_client import DnsClient, dns_client
-from discovery.drill.report.observations import NO_ANSWER, SERVFAIL, Attempt, Beat, Reply, longest_pause
+from discovery.drill.report.observations import NO_ANSWER, SERVFAIL, WriteAttempt, HeartbeatAttempt, Reply, longest_gap
 from discovery.security import client_tls
 
 TIMEOUT = aiohttp.ClientTimeout(total=5.0, connect=1.0)
@@ -34,7 +34,7 @@ class Writers:
     urls: Sequence[str]
     per_second: float = 100.0
     prefix: str = "drill"
-    attempts: list[Attempt] = field(default_factory=list)
+    attempts: list[WriteAttempt] = field(default_factory=list)
 
     async def run(self, session: aiohttp.ClientSession) -> None:
         """Write until cancelled; open attempts are finished (at most their timeout) before it returns."""
@@ -60,7 +60,7 @@ class Writers:
                 await response.read()
         except (aiohttp.ClientError, TimeoutError, OSError):
             status = 0
-        self.attempts.append(Attempt(key, value, sent, time.monotonic(), status))
+        self.attempts.append(WriteAttempt(key, value, sent, time.monotonic(), status))
 
     def acknowledged(self) -> dict[str, bytes]:
         """The writes that the cluster promised to keep."""
@@ -70,9 +70,9 @@ class Writers:
         """How many writes that were sent after ``moment`` are acknowledged."""
         return sum(attempt.acknowledged and attempt.sent >= moment for attempt in self.attempts)
 
-    def gap(self, begin: float, end: float) -> float:
+    def longest_gap(self, begin: float, end: float) -> float:
         """The longest time without an acknowledgement between two moments, seconds."""
-        return longest_pause([a.answered for a in self.attempts if a.acknowledged], begin, end)
+        return longest_gap([a.answered for a in self.attempts if a.acknowledged], begin, end)
 
 
 @dataclass
@@ -86,17 +86,17 @@ class Instances:
     namespace: str = "default"
     prefix: str = "svc"
     zone: str = "cluster.local"
-    beats: dict[str, list[Beat]] = field(default_factory=dict)
+    heartbeats: dict[str, list[HeartbeatAttempt]] = field(default_factory=dict)
     re_registered: list[str] = field(default_factory=list)
-    _over: bool = field(default=False, init=False)
+    _stopped: bool = field(default=False, init=False)
 
-    def place(self, number: int) -> tuple[str, str, str]:
+    def instance(self, number: int) -> tuple[str, str, str]:
         """(service, id, address) of instance ``number``."""
         return f"{self.prefix}{number % self.services}", f"i{number}", f"10.9.{number // 250}.{number % 250 + 1}"
 
     def expected(self, service: str) -> set[str]:
         """The addresses that every DNS answer for ``service`` must hold."""
-        places = (self.place(number) for number in range(self.count))
+        places = (self.instance(number) for number in range(self.count))
         return {address for name, _, address in places if name == service}
 
     def names(self) -> dict[str, frozenset[str]]:
@@ -112,7 +112,7 @@ class Instances:
                 raise RuntimeError(f"registration of instance {number} answered {status}")
 
     async def _register(self, session: aiohttp.ClientSession, number: int, attempt: int = 0, query: str = "") -> int:
-        service, instance, address = self.place(number)
+        service, instance, address = self.instance(number)
         body = {"address": address, "ports": {"http": 8080}, "ttl": self.ttl_s}
         return await self._send(session, number + attempt, "PUT", self._path(service, instance) + query, body)
 
@@ -135,29 +135,29 @@ class Instances:
     async def deregister(self, session: aiohttp.ClientSession) -> None:
         """Remove all, as far as a node can be reached; the rest goes with its leases."""
         for number in range(self.count):
-            await self._send(session, number, "DELETE", self._path(*self.place(number)[:2]))
+            await self._send(session, number, "DELETE", self._path(*self.instance(number)[:2]))
 
     async def run(self, session: aiohttp.ClientSession) -> None:
         """Heartbeat until cancelled."""
-        self._over = False
+        self._stopped = False
         async with asyncio.TaskGroup() as tasks:
             for number in range(self.count):
-                tasks.create_task(self._live(session, number))
+                tasks.create_task(self._heartbeat_loop(session, number))
             try:
                 await asyncio.Event().wait()
             except asyncio.CancelledError:
-                self._over = True  # for one whose own cancellation is lost in a timeout that comes with it
+                self._stopped = True  # for one whose own cancellation is lost in a timeout that comes with it
                 raise
 
-    async def _live(self, session: aiohttp.ClientSession, number: int) -> None:
-        service, instance, _ = self.place(number)
-        beats = self.beats.setdefault(instance, [])
+    async def _heartbeat_loop(self, session: aiohttp.ClientSession, number: int) -> None:
+        service, instance, _ = self.instance(number)
+        beats = self.heartbeats.setdefault(instance, [])
         node = number
         await asyncio.sleep(self.ttl_s / 3 * number / self.count)
-        while not self._over:
+        while not self._stopped:
             sent = time.monotonic()
             status = await self._send(session, node, "PUT", self._path(service, instance) + "/heartbeat")
-            beats.append(Beat(sent, time.monotonic(), status))
+            beats.append(HeartbeatAttempt(sent, time.monotonic(), status))
             if status == 404:
                 self.re_registered.append(instance)
                 await self._register(session, number, node)
@@ -191,21 +191,21 @@ class DnsProbe:
                 return
 
     async def _probe(self, client: DnsClient, name: str) -> None:
-        reply = await client.ask(name)
+        reply = await client.query(name)
         self.replies.setdefault(name, []).append(reply)
 
-    def silence(self, begin: float, end: float) -> float:
+    def longest_gap(self, begin: float, end: float) -> float:
         """The longest time without an answer between two moments, seconds."""
         answered = [reply.answered for replies in self.replies.values() for reply in replies if reply.rcode >= 0]
-        return longest_pause(answered, begin, end)
+        return longest_gap(answered, begin, end)
 
-    def wrong(self, name: str, expected: set[str], begin: float, end: float) -> list[Reply]:
-        """Answers in a span that lack one of ``expected``; SERVFAIL is no answer (see :meth:`refused`)."""
+    def wrong_replies(self, name: str, expected: set[str], begin: float, end: float) -> list[Reply]:
+        """Answers in a span that lack one of ``expected``; SERVFAIL is no answer (see :meth:`servfail_replies`)."""
         return [
             reply
             for reply in self.replies.get(name, [])
             if reply.rcode not in (NO_ANSWER, SERVFAIL)
-            and begin <= reply.asked
+            and begin <= reply.sent
             and reply.answered <= end
             and not expected <= reply.addresses
         ]
@@ -216,16 +216,16 @@ class DnsProbe:
             reply
             for replies in self.replies.values()
             for reply in replies
-            if reply.rcode == NO_ANSWER and begin <= reply.asked <= end
+            if reply.rcode == NO_ANSWER and begin <= reply.sent <= end
         ]
 
-    def refused(self, begin: float, end: float) -> list[Reply]:
+    def servfail_replies(self, begin: float, end: float) -> list[Reply]:
         """The SERVFAIL answers of a span."""
         return [
             reply
             for replies in self.replies.values()
             for reply in replies
-            if reply.rcode == SERVFAIL and begin <= reply.asked and reply.answered <= end
+            if reply.rcode == SERVFAIL and begin <= reply.sent and reply.answered <= end
         ]
 
 

@@ -28,21 +28,21 @@ logger: Final = logging.getLogger(__name__)
 
 PATH: Final = "/api/v1/feed"
 CLUSTER_PATH: Final = "/api/v1/cluster"
-CONNECT_S: Final = 2.0
-SILENT_S: Final = 3.0  # a node says something every second
-STATE_SILENT_S: Final = 30.0
-PAUSE_S: Final = 0.1
-PAUSE_S_MAX: Final = 1.0
-COMPLAIN_S: Final = 10.0
-TLS_S: Final = 60.0  # for which certificates of authorities are not read again
+CONNECT_TIMEOUT_S: Final = 2.0
+READ_TIMEOUT_S: Final = 3.0  # a node says something every second
+SNAPSHOT_READ_TIMEOUT_S: Final = 30.0
+RETRY_S_MIN: Final = 0.1
+RETRY_S_MAX: Final = 1.0
+WARNING_INTERVAL_S: Final = 10.0
+TLS_CONTEXT_TTL_S: Final = 60.0  # for which certificates of authorities are not read again
 _FAILURES: Final = (aiohttp.ClientError, OSError, TimeoutError, frames.FeedError, CorruptData, ValueError)
 
 
-class Left(OSError):
+class FollowError(OSError):
     """The node is no good now; the text says why."""
 
 
-class Follower:
+class FeedClient:
     """Keeps a replica in step.
 
     Args:
@@ -69,43 +69,43 @@ class Follower:
         self._accept_history = accept_history
         self._refused_histories: dict[str, str] = {}  # the last one, by node URL
         self._session: aiohttp.ClientSession | None = None
-        self._heard = self._damaged = False
-        self._complained_at = float("-inf")
+        self._made_contact = self._corrupt = False
+        self._warned_at = float("-inf")
         self._tls: tuple[float, ssl.SSLContext] | None = None
         self.url = self._urls[0]
         self.following = False
-        self.begun = asyncio.Event()
+        self.synced = asyncio.Event()
         self.switches = 0
-        self.states = 0
-        replica.ask = self.latest
+        self.snapshots = 0
+        replica.fetch_latest_revision = self.latest_revision
 
     async def run(self) -> None:
         """Follow for ever. Raises ConfigError: the cluster serves another zone, and nothing is known yet."""
-        pause_s = PAUSE_S
+        pause_s = RETRY_S_MIN
         async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as self._session:
             while True:
                 reasons = []
-                self._heard = False
+                self._made_contact = False
                 for _ in self._urls:
                     reasons.append(f"{self.url}: {await self._attempt()}")
-                    self._next()
-                    if self._heard:
+                    self._next_node()
+                    if self._made_contact:
                         break
-                pause_s = PAUSE_S if self._heard else min(2 * pause_s, PAUSE_S_MAX)
-                self._complain(reasons)
+                pause_s = RETRY_S_MIN if self._made_contact else min(2 * pause_s, RETRY_S_MAX)
+                self._log_failures(reasons)
                 await asyncio.sleep(pause_s * random.random())  # noqa: S311 -- so that many do not come at once
 
-    def _complain(self, reasons: Sequence[str]) -> None:
+    def _log_failures(self, reasons: Sequence[str]) -> None:
         """Say why the feed ended; while no node is any good, now and then."""
         now = asyncio.get_running_loop().time()
-        if self._heard:
+        if self._made_contact:
             logger.info("the feed ended: %s", "; ".join(reasons))
-            self._complained_at = float("-inf")
-        elif now - self._complained_at >= COMPLAIN_S:
+            self._warned_at = float("-inf")
+        elif now - self._warned_at >= WARNING_INTERVAL_S:
             logger.warning("no node can be followed, answering on from what is known: %s", "; ".join(reasons))
-            self._complained_at = now
+            self._warned_at = now
 
-    def _next(self) -> None:
+    def _next_node(self) -> None:
         if len(self._urls) > 1:
             self.switches += 1
         self._urls.append(self._urls.pop(0))
@@ -115,8 +115,8 @@ class Follower:
         """Follow the present node until that ends; why it did."""
         try:
             while True:
-                if self._damaged or not self._replica.store.history or not await self._changes():
-                    await self._state()
+                if self._corrupt or not self._replica.store.history or not await self._follow_changes():
+                    await self._load_snapshot()
         except _FAILURES as problem:
             return str(problem) or type(problem).__name__
         finally:
@@ -131,13 +131,13 @@ class Follower:
             self.url + path,
             params=query,
             headers={"Authorization": f"Bearer {token}"} if token else {},
-            ssl=self._trusted() if self.url.startswith("https:") else True,
-            timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S, sock_read=silent_s),
+            ssl=self._tls_context() if self.url.startswith("https:") else True,
+            timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=silent_s),
         )
 
-    def _trusted(self) -> ssl.SSLContext:
+    def _tls_context(self) -> ssl.SSLContext:
         now = asyncio.get_running_loop().time()
-        if self._tls is None or now - self._tls[0] >= TLS_S:
+        if self._tls is None or now - self._tls[0] >= TLS_CONTEXT_TTL_S:
             self._tls = now, client_tls.context()
         return self._tls[1]
 
@@ -148,85 +148,85 @@ class Follower:
         """
         if not self._token_file:
             return feed_response.status == 401
-        async with self._get({}, SILENT_S, CLUSTER_PATH, anonymous=True) as response:
+        async with self._get({}, READ_TIMEOUT_S, CLUSTER_PATH, anonymous=True) as response:
             if response.status in (401, 403):
                 return True
-            await _check(response)
+            await _check_response(response)
             return False
 
     # Changes
 
-    async def _changes(self) -> bool:
+    async def _follow_changes(self) -> bool:
         """Apply what comes; false when the node has not kept all that is missing here."""
         store = self._replica.store
-        async with self._get({"history": store.history, "since": str(store.revision)}, SILENT_S) as response:
+        async with self._get({"history": store.history, "since": str(store.revision)}, READ_TIMEOUT_S) as response:
             if response.status == 410:
                 return False
             if response.status in (200, 401) and response.headers.get("X-Registry-History") == store.history:
                 self._replica.token_required = await self._requires_token(response)
-            await _check(response)
+            await _check_response(response)
             splitter = frames.Splitter()
             async for data in response.content.iter_any():
                 for body in splitter.push(data):
-                    self._take(edge_frames.decode(body))
-        raise Left("the connection ended")
+                    self._handle_frame(edge_frames.decode(body))
+        raise FollowError("the connection ended")
 
-    def _take(self, frame: edge_frames.Frame) -> None:
+    def _handle_frame(self, frame: edge_frames.Frame) -> None:
         match frame:
             case edge_frames.Groups():
                 self._apply(frame)
             case edge_frames.State():
-                self._replica.told(frame)
-                self._is_good(frame)
+                self._replica.update_node_state(frame)
+                self._on_node_state(frame)
             case edge_frames.End():
-                raise Left(frame.detail)
+                raise FollowError(frame.detail)
 
     def _apply(self, frame: edge_frames.Groups) -> None:
         try:
             self._replica.apply(frame)
         except CorruptData:
-            self._damaged = True  # half a change may be in it
+            self._corrupt = True  # half a change may be in it
             raise
 
-    def _is_good(self, state: edge_frames.State) -> None:
+    def _on_node_state(self, state: edge_frames.State) -> None:
         """The node is there; but one that has lost the others may not be the best to follow."""
         if not self.following:
-            self.following = self._heard = True
-            self.begun.set()
+            self.following = self._made_contact = True
+            self.synced.set()
             logger.info("following %s from revision %d", self.url, self._replica.store.revision)
-        if state.stale_ms >= SILENT_S * 1000 and len(self._urls) > 1:
-            self._heard = False
-            raise Left(f"it has known no leader for {state.stale_ms / 1000:.0f} s")
+        if state.stale_ms >= READ_TIMEOUT_S * 1000 and len(self._urls) > 1:
+            self._made_contact = False
+            raise FollowError(f"it has known no leader for {state.stale_ms / 1000:.0f} s")
 
     # Whole states
 
-    async def _state(self) -> None:
+    async def _load_snapshot(self) -> None:
         """Go on from the state of the node as it is now."""
-        async with self._get({}, STATE_SILENT_S) as response:
-            await _check(response)
-            self._judge(response)
+        async with self._get({}, SNAPSHOT_READ_TIMEOUT_S) as response:
+            await _check_response(response)
+            self._check_snapshot(response)
             await self._confirm_history(response.headers["X-Registry-History"])
             token_required = await self._requires_token(response)
             pieces = [data async for data in response.content.iter_any()]
         store = await asyncio.to_thread(edge_frames.unpack, pieces)
-        self._damaged = False
-        self.states += 1
+        self._corrupt = False
+        self.snapshots += 1
         logger.info("read the state at revision %d, %d bytes", store.revision, sum(map(len, pieces)))
         self._replica.token_required = token_required
         self._replica.install(store)
 
-    def _judge(self, response: aiohttp.ClientResponse) -> None:
+    def _check_snapshot(self, response: aiohttp.ClientResponse) -> None:
         headers, own = response.headers, self._replica.store
         if self._zone and (zone := headers["X-Registry-Zone"]) != self._zone:
             text = f"the cluster of {self.url} serves the zone {zone}: give --zone {zone}"
-            raise Left(text) if own.history else ConfigError(text)  # what is answered already goes on
+            raise FollowError(text) if own.history else ConfigError(text)  # what is answered already goes on
         history, revision = headers["X-Registry-History"], int(headers["X-Registry-Revision"])
         if history == own.history and revision < own.revision:
-            raise Left(f"it is at revision {revision}, before {own.revision}")
+            raise FollowError(f"it is at revision {revision}, before {own.revision}")
         if own.history in ("", history):
             return
         if int(headers["X-Registry-Staleness-Ms"]) >= limits.STALE_AFTER_S * 1000:
-            raise Left("it has another history and knows no leader")
+            raise FollowError("it has another history and knows no leader")
         if history == self._accept_history:
             return
         if history in self._replica.previous_histories:
@@ -242,9 +242,9 @@ class Follower:
         if self._replica.store.history in ("", history):
             return
         async with self._get({"consistency": "strong"}, limits.BARRIER_TIMEOUT_S, CLUSTER_PATH) as response:
-            await _check(response)
+            await _check_response(response)
             if response.headers["X-Registry-History"] != history:
-                raise Left("it served a history that a restore has replaced")
+                raise FollowError("it served a history that a restore has replaced")
 
     def _refuse_history(self, history: str, advice: str) -> NoReturn:
         """Raise Left with the remedy, and log it at once the first time."""
@@ -252,26 +252,26 @@ class Follower:
         if self._refused_histories.get(self.url) != history:
             self._refused_histories[self.url] = history
             logger.warning("refusing to follow an unrelated cluster: %s: %s", self.url, reason)
-        raise Left(reason)
+        raise FollowError(reason)
 
     # Strong reads
 
-    async def latest(self) -> int:
+    async def latest_revision(self) -> int:
         """A revision that holds all that was acknowledged before this call. Raises Unavailable."""
         try:
             async with self._get({"consistency": "strong"}, limits.BARRIER_TIMEOUT_S, CLUSTER_PATH) as response:
-                await _check(response)
+                await _check_response(response)
                 if response.headers["X-Registry-History"] != self._replica.store.history:
-                    raise Left("it has another history")
+                    raise FollowError("it has another history")
                 return int(response.headers["X-Registry-Revision"])
         except _FAILURES as problem:
             raise Unavailable(f"no node confirms what is the latest: {self.url}: {problem}") from None
 
 
-async def _check(response: aiohttp.ClientResponse) -> None:
+async def _check_response(response: aiohttp.ClientResponse) -> None:
     """Raise Left unless the answer is a good one, and a node's: a proxy may say 200 to everything."""
     if response.status != 200:
         text = await response.content.read(limits.HTTP_HEADER_BYTES_MAX)
-        raise Left(f"answered {response.status}: {text.decode('utf-8', 'replace')}")
+        raise FollowError(f"answered {response.status}: {text.decode('utf-8', 'replace')}")
     if "X-Registry-History" not in response.headers:
-        raise Left("something answers there that is no node")
+        raise FollowError("something answers there that is no node")

@@ -24,30 +24,30 @@ import uvloop
 
 from discovery import limits
 from discovery.config.schema import Config
-from discovery.edge.feed_client import Follower
+from discovery.edge.feed_client import FeedClient
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError, CorruptData, NotApplied
 from discovery.feed import edge_frames
 from discovery.feed.frames import Sample
-from discovery.feed.server import Hub
-from discovery.lease.leadership import Tasks
+from discovery.feed.server import FeedHub
+from discovery.lease.leadership import BackgroundTasks
 from discovery.node.control import Control
-from discovery.node.frontend import Front, beat
-from discovery.raft.driver import end_process
-from discovery.raft.storage.data_dir import DataDirectory, InUse
+from discovery.node.frontend import Frontend, report_liveness
+from discovery.raft.driver import abort_process
+from discovery.raft.storage.data_dir import DataDirectory, DirectoryInUse
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import liveness, log
 
 logger: Final = logging.getLogger("discovery.edge")  # not __main__
 
-FILE: Final = "edge.state"
+STATE_FILE: Final = "edge.state"
 METADATA_FILE: Final = "edge.json"
-SAVE_EVERY_S: Final = 5.0
-SAVE_PART: Final = 0.01  # of the time at most
-TELL_S: Final = 0.5
-LOCK_S: Final = 1.0
+SAVE_INTERVAL_S: Final = 5.0
+SAVE_TIME_FRACTION: Final = 0.01  # of the time at most
+FRESHNESS_INTERVAL_S: Final = 0.5
+LOCK_TIMEOUT_S: Final = 1.0
 LOCK_POLL_S: Final = 0.02
-_COLLECT_AFTER: Final = 50_000
+_GC_THRESHOLD: Final = 50_000
 
 
 class Metadata(msgspec.Struct, frozen=True):
@@ -57,7 +57,7 @@ class Metadata(msgspec.Struct, frozen=True):
     previous_histories: tuple[str, ...] = ()
 
 
-class Kept:
+class StateFile:
     """The state on the disk; the file's time says until when it was known to be the latest.
 
     Raises:
@@ -65,8 +65,8 @@ class Kept:
     """
 
     def __init__(self, config: Config) -> None:
-        self._directory = _locked(Path(config.data_dir))
-        self._path = self._directory.path / FILE
+        self._directory = _lock_directory(Path(config.data_dir))
+        self._path = self._directory.path / STATE_FILE
         if (self._directory.path / "identity.json").exists():
             raise ConfigError(f"data_dir {config.data_dir}: belongs to a node of a cluster: give --data-dir")
         self._saved: tuple[str, int, object] = ("", 0, None)
@@ -117,10 +117,10 @@ class Kept:
         snapshot = store.snapshot() if now != self._saved else None
         try:
             if metadata != self._saved_metadata:  # first, so that a crash cannot leave private data marked as open
-                await asyncio.to_thread(_write, self._metadata_path, [msgspec.json.encode(metadata)])
+                await asyncio.to_thread(_write_atomically, self._metadata_path, [msgspec.json.encode(metadata)])
                 self._saved_metadata = metadata
             if snapshot is not None:
-                await asyncio.to_thread(_write, self._path, edge_frames.pack(snapshot))
+                await asyncio.to_thread(_write_atomically, self._path, edge_frames.pack(snapshot))
                 self._saved = now
             os.utime(self._path, (latest_at, latest_at))
             self._path.chmod(0o600)  # former versions let everybody read it
@@ -130,19 +130,19 @@ class Kept:
             )
 
 
-def _locked(path: Path) -> DataDirectory:
+def _lock_directory(path: Path) -> DataDirectory:
     """The directory; a predecessor that was killed gets a moment to let go of it."""
-    deadline = time.monotonic() + LOCK_S
+    deadline = time.monotonic() + LOCK_TIMEOUT_S
     while True:
         try:
             return DataDirectory(path)
-        except InUse:
+        except DirectoryInUse:
             if time.monotonic() >= deadline:
                 raise
         time.sleep(LOCK_POLL_S)
 
 
-def _write(path: Path, pieces: Iterable[bytes]) -> None:
+def _write_atomically(path: Path, pieces: Iterable[bytes]) -> None:
     """Replace the file whole; only its owner may read it, for it holds the values of all keys."""
     fresh = path.with_suffix(".new")
     fresh.unlink(missing_ok=True)  # one that was left behind would keep its mode
@@ -162,20 +162,20 @@ class Edge:
         self._settings = settings
         self._control = control
         self._stop = asyncio.Event()
-        self._tasks = Tasks(self._end)
-        self._kept = Kept(config)
-        self._hub = Hub(nodes=bool(config.dns.consul_zone))
+        self._tasks = BackgroundTasks(self._on_fatal)
+        self._state_file = StateFile(config)
+        self._hub = FeedHub(nodes=bool(config.dns.consul_zone))
         self._replica = Replica(config.id, self._hub)
-        self._front = Front(settings, self._replica)
-        self._follower = Follower(
+        self._frontend = Frontend(settings, self._replica)
+        self._feed_client = FeedClient(
             self._replica, config.edge.follow, config.edge.token_file, config.zone, config.edge.accept_history
         )
         self._replica.samples.append(self._samples)
 
-    def _end(self, what: str, error: BaseException) -> None:
+    def _on_fatal(self, what: str, error: BaseException) -> None:
         if isinstance(error, ConfigError):
             self._control.fatal(2, error.detail)
-        end_process(what, error)
+        abort_process(what, error)
 
     async def run(self) -> None:
         """Serve until SIGTERM."""
@@ -183,17 +183,17 @@ class Edge:
         await self._hub.start(self._settings.feed)
         self._hub.on_serving(self._control.serving)
         self._control.listen(self._set_workers, self._reload)
-        self._kept.load(self._replica)
-        self._tasks.spawn("pulse", beat(liveness.Pulse(self._settings.pulse)))  # loading takes as long as it takes
-        if self._front.served is not None:
-            self._tasks.spawn("certificate", self._front.served.run())
-        self._tasks.spawn("feed", self._follower.run())
-        self._tasks.spawn("freshness", self._tell())
-        self._tasks.spawn("api", self._open())
-        self._tasks.spawn("saving", self._save())
+        self._state_file.load(self._replica)
+        self._tasks.spawn("pulse", report_liveness(liveness.LivenessSlot(self._settings.pulse)))  # loading takes as long as it takes
+        if self._frontend.cert_reloader is not None:
+            self._tasks.spawn("certificate", self._frontend.cert_reloader.run())
+        self._tasks.spawn("feed", self._feed_client.run())
+        self._tasks.spawn("freshness", self._publish_freshness_loop())
+        self._tasks.spawn("api", self._start_api())
+        self._tasks.spawn("saving", self._save_loop())
         gc.collect()
         gc.freeze()
-        gc.set_threshold(_COLLECT_AFTER, 50, 100)
+        gc.set_threshold(_GC_THRESHOLD, 50, 100)
         await self._stop.wait()
         await self._drain()
 
@@ -202,46 +202,46 @@ class Edge:
         self._hub.set_workers(workers)
 
     def _reload(self, settings: dict[str, Any]) -> None:
-        if self._front.served is not None:
-            self._front.served.ask()
-        self._front.reload(settings, "edge")
+        if self._frontend.cert_reloader is not None:
+            self._frontend.cert_reloader.request_reload()
+        self._frontend.reload(settings, "edge")
 
-    def _node(self) -> str:
+    def _redirect_target(self) -> str:
         """The node that takes what an edge does not. Raises NotApplied."""
-        if not self._follower.following:
+        if not self._feed_client.following:
             urls = ", ".join(self._settings.config.edge.follow)
             raise NotApplied(f"this is an edge, and it reaches none of the nodes that could do this: {urls}")
-        return self._follower.url
+        return self._feed_client.url
 
     def _samples(self) -> Iterator[Sample]:
-        follower = self._follower
+        follower = self._feed_client
         for url in self._settings.config.edge.follow:
             yield Sample("edge_following", (("url", url),), follower.following and follower.url == url)
         yield Sample("edge_switches_total", (), follower.switches)
-        yield Sample("edge_states_total", (), follower.states)
+        yield Sample("edge_states_total", (), follower.snapshots)
 
-    async def _tell(self) -> None:
+    async def _publish_freshness_loop(self) -> None:
         while True:
-            self._replica.tell()
-            await asyncio.sleep(TELL_S)
+            self._replica.publish_freshness()
+            await asyncio.sleep(FRESHNESS_INTERVAL_S)
 
-    async def _save(self) -> None:
+    async def _save_loop(self) -> None:
         took_s = 0.0
         while True:
-            await asyncio.sleep(max(SAVE_EVERY_S, took_s / SAVE_PART))
+            await asyncio.sleep(max(SAVE_INTERVAL_S, took_s / SAVE_TIME_FRACTION))
             begun = time.monotonic()
-            await self._kept.save(self._replica)
+            await self._state_file.save(self._replica)
             took_s = time.monotonic() - begun
 
-    async def _open(self) -> None:
+    async def _start_api(self) -> None:
         """Serve the API, and tell when DNS answers: then an edge is ready, in an outage too.
 
         What was saved is older than what clients have seen: it is shown only if no node tells the latest at once.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.STALE_AFTER_S):
-                await self._follower.begun.wait()
-        await self._front.start(elsewhere=self._node)
+                await self._feed_client.synced.wait()
+        await self._frontend.start(redirect_target=self._redirect_target)
         while missing := [one.detail for one in self._replica.readiness() if "dns" in one.areas]:
             nodes = ", ".join(self._settings.config.edge.follow)
             known = self._replica.store.history
@@ -251,13 +251,13 @@ class Edge:
 
     async def _drain(self) -> None:
         logger.info("draining")
-        await self._front.refuse()
+        await self._frontend.stop_accepting()
         self._tasks.cancel()
-        await self._front.finish()
-        await self._kept.save(self._replica)
+        await self._frontend.finish_requests()
+        await self._state_file.save(self._replica)
         await self._hub.stop()
         self._control.close()
-        self._kept.close()
+        self._state_file.close()
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -17,17 +17,17 @@ from discovery.command import Command, Idempotency, TxnDone, Written
 from discovery.errors import NotApplied, Unavailable
 from discovery.feed import edge_frames
 from discovery.feed.frames import Sample
-from discovery.feed.server import Hub
-from discovery.lease.heartbeats import Beat, Heartbeats, Records
+from discovery.feed.server import FeedHub
+from discovery.lease.heartbeats import Beat, HeartbeatResult, Records
 from discovery.lease.leadership import Consensus, Leadership
 from discovery.model import Lease
 from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.readiness import ALL, Problem
-from discovery.registry.waiters import Waiting
+from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
 from discovery.store.replica import groups
 
-ELSEWHERE: Final = "an edge changes nothing: ask a node"
+READ_ONLY_MESSAGE: Final = "an edge changes nothing: ask a node"
 
 
 class NoEvictions:
@@ -50,21 +50,21 @@ class Replica:
         previous_histories: ids of the histories that this edge has left, oldest first.
     """
 
-    def __init__(self, node_id: str, hub: Hub, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, node_id: str, hub: FeedHub, clock: Callable[[], float] = time.monotonic) -> None:
         self.node_id = node_id
         self.hub = hub
         self.store = Store()
-        self.waiting = Waiting(lambda: self.store)
+        self.waiting = ChangeNotifier(lambda: self.store)
         self.samples: list[Callable[[], Iterable[Sample]]] = []
         self.evictions = NoEvictions()
         self.lead = Leadership(node_id, clock)
-        self.ask: Callable[[], Awaitable[int]] = _nobody
+        self.fetch_latest_revision: Callable[[], Awaitable[int]] = _no_node
         self.token_required = False
         self.previous_histories: deque[str] = deque(maxlen=limits.EDGE_HISTORIES_MAX)
         self._clock = clock
         self._fresh_at = clock()
-        self._told = edge_frames.State(None, 0, 0, 0)
-        self._telling = asyncio.Event()
+        self._node_state = edge_frames.State(None, 0, 0, 0)
+        self._node_state_received = asyncio.Event()
 
     # What comes from the node that is followed
 
@@ -76,28 +76,28 @@ class Replica:
         if age_s is not None:
             self._fresh_at = self._clock() - age_s
         self.waiting.replaced()
-        self.hub.use(store)
-        self.tell()
+        self.hub.set_store(store)
+        self.publish_freshness()
 
     def apply(self, frame: edge_frames.Groups) -> None:
         """The next revisions. Raises CorruptData: then another state must be installed."""
-        for group in self.store.follow(groups(frame.rows), frame.beside):
+        for group in self.store.follow(groups(frame.rows), frame.side_data):
             self.hub.publish(group)
             self.waiting.applied(group)
 
-    def told(self, state: edge_frames.State) -> None:
+    def update_node_state(self, state: edge_frames.State) -> None:
         """How the node stands."""
         if state.tokens is not None:
             self.store.follow_tokens(state.tokens)
-        self._told = state
+        self._node_state = state
         self._fresh_at = max(self._fresh_at, self._clock() - state.stale_ms / 1000)
-        self._telling.set()
-        self._telling = asyncio.Event()
-        self.tell()
+        self._node_state_received.set()
+        self._node_state_received = asyncio.Event()
+        self.publish_freshness()
 
-    def tell(self) -> None:
+    def publish_freshness(self) -> None:
         """Tell the workers how fresh the state is; at least once a second."""
-        self.hub.tell(not self.stale, self.staleness_ms() if self.stale else 0)
+        self.hub.publish_state(not self.stale, self.staleness_ms() if self.stale else 0)
 
     @property
     def stale(self) -> bool:
@@ -112,7 +112,7 @@ class Replica:
 
     def status(self) -> RaftStatus:
         """The cluster as the node told; without a leader once that is too long ago."""
-        told = self._told
+        told = self._node_state
         return RaftStatus(
             node=self.node_id,
             role="edge",
@@ -135,13 +135,13 @@ class Replica:
         if self.stale:
             text = f"no node that knows a leader was heard for {self.staleness_ms() / 1000:.0f} s"
             found.append(Problem("leader", text, frozenset({"reads", "writes"})))
-        return found + [Problem("dns_workers", detail, frozenset({"dns"})) for detail in self.hub.behind()]
+        return found + [Problem("dns_workers", detail, frozenset({"dns"})) for detail in self.hub.lagging_workers()]
 
     async def barrier(self) -> None:
         """Wait until local reads show all that was acknowledged before this call. Raises Unavailable."""
         try:
             async with asyncio.timeout(limits.BARRIER_TIMEOUT_S):
-                await self.waiting.reached(await self.ask())
+                await self.waiting.reached(await self.fetch_latest_revision())
         except TimeoutError:
             raise Unavailable("this edge does not hear of the latest changes in time: ask a node") from None
 
@@ -151,7 +151,7 @@ class Replica:
         They move no revision: the node tells of them when it tells how it stands, once a second.
         """
         await self.barrier()
-        await self._telling.wait()
+        await self._node_state_received.wait()
 
     async def remaining(self, lease_ids: Sequence[int]) -> dict[int, int | None]:
         """Unknown here."""
@@ -168,28 +168,28 @@ class Replica:
         timeout_s: float = limits.WRITE_TIMEOUT_S,
     ) -> Written | TxnDone:
         """Raises NotApplied."""
-        _refuse()
+        _reject_write()
 
     async def visible(self, result: Written | TxnDone, *, cluster: bool = False) -> tuple[bool, list[str]]:
         """Raises NotApplied."""
-        _refuse()
+        _reject_write()
 
-    async def heartbeat(self, items: Sequence[Beat], records: Records | None = None) -> Heartbeats:
+    async def heartbeat(self, items: Sequence[Beat], records: Records | None = None) -> HeartbeatResult:
         """Raises NotApplied."""
-        _refuse()
+        _reject_write()
 
     async def renew_lease(self, id: int) -> Lease:
         """Raises NotApplied."""
-        _refuse()
+        _reject_write()
 
     def consensus(self) -> Consensus:
         """Raises NotApplied."""
-        _refuse()
+        _reject_write()
 
 
-def _refuse() -> NoReturn:
-    raise NotApplied(ELSEWHERE)
+def _reject_write() -> NoReturn:
+    raise NotApplied(READ_ONLY_MESSAGE)
 
 
-async def _nobody() -> int:
+async def _no_node() -> int:
     raise Unavailable("this edge follows no node yet")

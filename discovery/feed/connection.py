@@ -35,47 +35,47 @@ def kernel_pid(sock: socket.socket) -> int:
     return pid
 
 
-def last_fed(store: Store, nodes: bool) -> int:
-    """The last revision of which workers were, or would have been, sent something; ``nodes``: see :class:`Owner`."""
+def last_dns_revision(store: Store, nodes: bool) -> int:
+    """The last revision of which workers were, or would have been, sent something; ``nodes``: see :class:`ConnectionOwner`."""
     for group in reversed(store.changes_since(store.floor)):
         if feed.view_changes(group.changes, nodes):
             return group.revision
     return store.floor
 
 
-def refuse_update(link: Link, update: feed.Update) -> None:
+def reject_update(link: WorkerConnection, update: feed.Update) -> None:
     """Answer a dynamic update that nobody takes yet: SERVFAIL."""
     link.send(feed.Updated(update.id, _SERVFAIL))
 
 
-def say(waiter: asyncio.Future[bool], seen: bool) -> None:
+def resolve_waiter(waiter: asyncio.Future[bool], seen: bool) -> None:
     """Tell who waits for a revision whether it is served, unless he knows or has gone."""
     if not waiter.done():
         waiter.set_result(seen)
 
 
-class Owner(Protocol):
+class ConnectionOwner(Protocol):
     """What a link tells the hub."""
 
     nodes: bool  # whether workers are told of nodes and queries of Consul's API
 
-    def opened(self, link: Link) -> None:
+    def on_connect(self, link: WorkerConnection) -> None:
         """A connection came; the hub may abort it."""
 
-    def greeted(self, link: Link) -> None:
+    def on_hello(self, link: WorkerConnection) -> None:
         """The worker said who it is."""
 
-    def joined(self) -> None:
+    def update_serving(self) -> None:
         """A worker said that it is on its port."""
 
-    def acknowledged(self, link: Link, first: bool) -> None:
+    def on_ack(self, link: WorkerConnection, first: bool) -> None:
         """The worker serves ``link.acked``; ``first``: its first acknowledgement on this connection."""
 
     @property
-    def on_update(self) -> Callable[[Link, feed.Update], None]:
+    def on_update(self) -> Callable[[WorkerConnection, feed.Update], None]:
         """Takes dynamic updates."""
 
-    def closed(self, link: Link) -> None:
+    def on_disconnect(self, link: WorkerConnection) -> None:
         """The connection ended."""
 
     def now(self) -> float:
@@ -85,7 +85,7 @@ class Owner(Protocol):
         """Process id at the other end, 0 when nobody knows."""
 
 
-class Link(asyncio.Protocol):
+class WorkerConnection(asyncio.Protocol):
     """A worker's connection.
 
     Attributes:
@@ -95,29 +95,29 @@ class Link(asyncio.Protocol):
         samples: the numbers it sent last.
     """
 
-    def __init__(self, owner: Owner) -> None:
+    def __init__(self, owner: ConnectionOwner) -> None:
         self._owner = owner
         self._splitter = feed.Splitter(limits.FEED_WORKER_FRAME_BYTES_MAX)
         self._writable = asyncio.Event()
         self._writable.set()
         self._transport: asyncio.Transport | None = None
-        self._copy: asyncio.Task[None] | None = None
+        self._sync_task: asyncio.Task[None] | None = None
         self._backlog: deque[tuple[int, bytes]] = deque()
         self._backlog_bytes = 0
         self._unsent: list[bytes] = []
         self._unsent_bytes = 0
         self._unacked: deque[tuple[int, float, float]] = deque()  # revision, deadline, when it was sent
-        self._came_on_at = owner.now()
+        self._last_progress_at = owner.now()
         self.phase: Phase = "new"
         self.worker = -1
         self.pid = 0
         self.history = ""
         self.revision = 0
-        self._has_all = True  # of what was sent, up to `revision`; false while a view is under way, or was broken off
+        self._view_complete = True  # of what was sent, up to `revision`; false while a view is under way, or was broken off
         self.acked = -1
         self.bound = False
         self.samples: tuple[feed.Sample, ...] = ()
-        self.since = owner.now()
+        self.connected_at = owner.now()
 
     # Transport
 
@@ -127,13 +127,13 @@ class Link(asyncio.Protocol):
         self._transport = stream
         stream.set_write_buffer_limits(high=1024 * 1024)
         self.pid = self._owner.peer_pid(stream.get_extra_info("socket"))
-        self._owner.opened(self)
+        self._owner.on_connect(self)
 
     def data_received(self, data: bytes) -> None:
         """Take frames of the worker; whatever is no frame ends the connection."""
         try:
             for body in self._splitter.push(data):
-                self._take(feed.decode_from_worker(body))
+                self._handle_frame(feed.decode_from_worker(body))
         except feed.FeedError as error:
             logger.warning("feed: worker %d (pid %d) is cut off: %s", self.worker, self.pid, error)
             self.abort()
@@ -148,9 +148,9 @@ class Link(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """The worker closed, died or was cut off."""
-        self._stop_copy()
+        self._cancel_full_sync()
         self._transport = None
-        self._owner.closed(self)
+        self._owner.on_disconnect(self)
 
     def abort(self) -> None:
         """Cut the connection."""
@@ -159,22 +159,22 @@ class Link(asyncio.Protocol):
 
     # From the worker
 
-    def _take(self, frame: feed.FromWorker) -> None:
+    def _handle_frame(self, frame: feed.FromWorker) -> None:
         if isinstance(frame, feed.Hello):
-            self._greet(frame)
+            self._handle_hello(frame)
         elif self.phase == "new":
             raise feed.FeedError(f"{type(frame).__name__} before Hello")
         elif isinstance(frame, feed.Ack):
-            self._acknowledge(frame.revision)
+            self._handle_ack(frame.revision)
         elif isinstance(frame, feed.Stats):
             self.samples = frame.samples
         elif isinstance(frame, feed.Update):
             self._owner.on_update(self, frame)
         else:
             self.bound = True
-            self._owner.joined()
+            self._owner.update_serving()
 
-    def _greet(self, hello: feed.Hello) -> None:
+    def _handle_hello(self, hello: feed.Hello) -> None:
         if self.phase != "new":
             raise feed.FeedError("a second Hello")
         if hello.protocol != feed.PROTOCOL:
@@ -182,21 +182,21 @@ class Link(asyncio.Protocol):
         self.phase = "waiting"
         self.worker, self.pid = hello.worker, self.pid or hello.pid
         self.history, self.revision, self.bound = hello.history, hello.revision, hello.bound
-        self._owner.greeted(self)
+        self._owner.on_hello(self)
 
-    def _acknowledge(self, revision: int) -> None:
+    def _handle_ack(self, revision: int) -> None:
         if revision > self.revision:
             raise feed.FeedError(f"revision {revision} is acknowledged, only {self.revision} was sent")
         first = self.acked < 0
         if revision > self.acked:
-            self.acked, self._came_on_at = revision, self._owner.now()
+            self.acked, self._last_progress_at = revision, self._owner.now()
         while self._unacked and self._unacked[0][0] <= revision:
             self._unacked.popleft()
-        self._owner.acknowledged(self, first)
+        self._owner.on_ack(self, first)
 
     # To the worker
 
-    def begin(self, store: Store, reached: int) -> None:
+    def sync(self, store: Store, reached: int) -> None:
         """Bring the worker in step with ``store``, by a resume when it can be.
 
         Args:
@@ -204,13 +204,13 @@ class Link(asyncio.Protocol):
             reached: the highest revision of this history that a worker on the port is known to have had: clients
                 must not see another that serves less.
         """
-        self._stop_copy()
-        same = self._has_all and self.history == store.history
+        self._cancel_full_sync()
+        same = self._view_complete and self.history == store.history
         if not store.history or store.revision < max(reached, self.revision if same else 0):
             self.phase = "waiting"
             return
         if not (same and self._resume(store)):
-            self._copy_whole(store)
+            self._start_full_sync(store)
 
     def publish(self, revision: int, frame: bytes) -> None:
         """Send the changes of a revision, or queue them behind the view that is under way."""
@@ -219,14 +219,14 @@ class Link(asyncio.Protocol):
             self._backlog_bytes += len(frame)
         elif self.phase == "following":
             self._send(frame)
-            self._expect(revision, limits.VISIBLE_TIMEOUT_S)
-        if self._queued() > limits.FEED_BACKLOG_BYTES_MAX:
+            self._expect_ack(revision, limits.VISIBLE_TIMEOUT_S)
+        if self._queued_bytes() > limits.FEED_BACKLOG_BYTES_MAX:
             logger.warning(
                 "feed: worker %d (pid %d) does not read, it is cut off and begins anew", self.worker, self.pid
             )
             self.abort()
 
-    def tell(self, leader: bool, stale_ms: int, revision: int, counted: bool) -> None:
+    def send_state(self, leader: bool, stale_ms: int, revision: int, counted: bool) -> None:
         """Send the node's state; the revision, and that it counts, only when everything up to it was sent."""
         if self.phase == "new" or not self._writable.is_set():
             return
@@ -239,7 +239,7 @@ class Link(asyncio.Protocol):
         """Send a frame that stands for itself."""
         self._send(feed.encode(frame))
 
-    def overdue(self, now: float) -> bool:
+    def is_overdue(self, now: float) -> bool:
         """Whether an acknowledgement has not come in its time, nor any other for a while."""
         deadline = self.next_deadline()
         return deadline is not None and deadline <= now
@@ -251,9 +251,9 @@ class Link(asyncio.Protocol):
 
     def next_deadline(self) -> float | None:
         """When the oldest acknowledgement that is due will be overdue; who is behind but comes on has more time."""
-        return max(self._unacked[0][1], self._came_on_at + limits.VISIBLE_TIMEOUT_S) if self._unacked else None
+        return max(self._unacked[0][1], self._last_progress_at + limits.VISIBLE_TIMEOUT_S) if self._unacked else None
 
-    def excuse(self) -> None:
+    def extend_deadlines(self) -> None:
         """The node itself stood still, and maybe the whole host: acknowledgements get their full time from now on."""
         anew = self._owner.now() + limits.VISIBLE_TIMEOUT_S
         self._unacked = deque((revision, max(deadline, anew), sent) for revision, deadline, sent in self._unacked)
@@ -265,44 +265,44 @@ class Link(asyncio.Protocol):
         except (Compacted, Unavailable, feed.FeedError):  # the last: more in one revision than a frame holds
             return False
         self._send(feed.encode(feed.Resume(store.history, self.revision)))
-        self._expect(self.revision, limits.FEED_SYNC_S_MAX)
+        self._expect_ack(self.revision, limits.FEED_SYNC_S_MAX)
         for revision, frame in frames:
             if frame is not None:
                 self._send(frame)
-                self._expect(revision, limits.VISIBLE_TIMEOUT_S)
+                self._expect_ack(revision, limits.VISIBLE_TIMEOUT_S)
         self.phase = "following"
         return True
 
-    def _copy_whole(self, store: Store) -> None:
+    def _start_full_sync(self, store: Store) -> None:
         begin = feed.Begin(store.history, store.revision, store.serial)
         instances, services = list(store.all_instances()), list(store.all_services())
         if self._owner.nodes:
-            keys = [one for prefix in consul_names.IN_DNS for one in store.keys(prefix)]
-            found = (consul_names.shown(key, record.value) for key, record in keys)
+            keys = [one for prefix in consul_names.DNS_LOCATIONS for one in store.keys(prefix)]
+            found = (consul_names.dns_instance(key, record.value) for key, record in keys)
             instances += [feed.key_record(one) for one in found if one is not None]
         if self.history != store.history:
             self.acked = -1
         self.phase, self.history, self.revision = "copying", store.history, store.revision
-        self._has_all = False
-        self._expect_view()
-        self._copy = asyncio.get_running_loop().create_task(self._run_copy(begin, instances, services))
-        self._copy.add_done_callback(self._copied)
+        self._view_complete = False
+        self._expect_view_ack()
+        self._sync_task = asyncio.get_running_loop().create_task(self._send_full_view(begin, instances, services))
+        self._sync_task.add_done_callback(self._on_full_sync_done)
 
-    async def _run_copy(
+    async def _send_full_view(
         self, begin: feed.Begin, instances: Sequence[InstanceRecord], services: Sequence[ServiceRecord]
     ) -> None:
-        for frame in feed.whole_view(begin, instances, services):
-            self._expect_view()  # it has read what was before: it has its full time for the rest
+        for frame in feed.full_view(begin, instances, services):
+            self._expect_view_ack()  # it has read what was before: it has its full time for the rest
             self._send(frame)
             await self._writable.wait()
             await asyncio.sleep(0)  # a large view is encoded between other work, frame by frame
         for revision, frame in self._backlog:
             self._send(frame)
-            self._expect(revision, limits.VISIBLE_TIMEOUT_S)
+            self._expect_ack(revision, limits.VISIBLE_TIMEOUT_S)
         self._clear_backlog()
-        self.phase, self._has_all = "following", True
+        self.phase, self._view_complete = "following", True
 
-    def _copied(self, copy: asyncio.Task[None]) -> None:
+    def _on_full_sync_done(self, copy: asyncio.Task[None]) -> None:
         if not copy.cancelled() and (error := copy.exception()) is not None:
             logger.error(
                 "feed: the view for worker %d could not be sent: a defect, report it",
@@ -311,22 +311,22 @@ class Link(asyncio.Protocol):
             )
             self.abort()
 
-    def _stop_copy(self) -> None:
-        if self._copy is not None:
-            self._copy.cancel()
-            self._copy = None
+    def _cancel_full_sync(self) -> None:
+        if self._sync_task is not None:
+            self._sync_task.cancel()
+            self._sync_task = None
         self._clear_backlog()
 
     def _clear_backlog(self) -> None:
         self._backlog.clear()
         self._backlog_bytes = 0
 
-    def _expect_view(self) -> None:
+    def _expect_view_ack(self) -> None:
         """The acknowledgement of the view that is under way is due, and no other."""
         self._unacked.clear()
-        self._expect(self.revision, limits.FEED_SYNC_S_MAX)
+        self._expect_ack(self.revision, limits.FEED_SYNC_S_MAX)
 
-    def _expect(self, revision: int, seconds: float) -> None:
+    def _expect_ack(self, revision: int, seconds: float) -> None:
         """An acknowledgement of ``revision`` is due. Deadlines never fall: who is at a long task has time for it."""
         self.revision = max(self.revision, revision)
         now = self._owner.now()
@@ -353,6 +353,6 @@ class Link(asyncio.Protocol):
         if self._transport is not None and not self._transport.is_closing():
             self._transport.writelines(frames)
 
-    def _queued(self) -> int:
+    def _queued_bytes(self) -> int:
         buffered = 0 if self._transport is None else self._transport.get_write_buffer_size()
         return buffered + self._unsent_bytes + self._backlog_bytes

@@ -24,21 +24,21 @@ from discovery.feed import frames
 from discovery.model import Group, Token
 from discovery.raft.protocol.status import MemberStatus
 from discovery.store import Snapshot, Store
-from discovery.store.replica import Beside
-from discovery.store.snapshot.writer import OWN, ChangeRow, change_rows
+from discovery.store.replica import SideData
+from discovery.store.snapshot.writer import NODE_ONLY, ChangeRow, change_rows
 
 CONTENT_TYPE: Final = "application/vnd.discovery.feed"
 STATE_TYPE: Final = "application/gzip"
 _GZIP: Final = 16 + zlib.MAX_WBITS
-_LEVEL: Final = 1  # a fifth of the bytes; more effort would save a tenth of these
-_PIECE_BYTES: Final = 256 * 1024
+_COMPRESSION_LEVEL: Final = 1  # a fifth of the bytes; more effort would save a tenth of these
+_CHUNK_BYTES: Final = 256 * 1024
 
 
 class Groups(msgspec.Struct, frozen=True, array_like=True, tag="groups"):
     """Changes of one revision or several, in order, and what belongs to them."""
 
     rows: tuple[ChangeRow, ...]
-    beside: Beside = Beside()
+    side_data: SideData = SideData()
 
 
 class State(msgspec.Struct, frozen=True, array_like=True, tag="state"):
@@ -83,11 +83,11 @@ def decode(body: bytes) -> Frame:
 
 def pack(snapshot: Snapshot) -> Iterator[bytes]:
     """A whole state as a file, piece by piece; in any thread."""
-    packer = zlib.compressobj(_LEVEL, wbits=_GZIP)
+    packer = zlib.compressobj(_COMPRESSION_LEVEL, wbits=_GZIP)
     pending = b""
-    for chunk in snapshot.chunks(without=OWN):
+    for chunk in snapshot.chunks(without=NODE_ONLY):
         pending += packer.compress(chunk)
-        if len(pending) >= _PIECE_BYTES:
+        if len(pending) >= _CHUNK_BYTES:
             yield pending
             pending = b""
     yield pending + packer.flush()
@@ -99,10 +99,10 @@ def unpack(pieces: Iterable[bytes]) -> Store:
     Raises:
         CorruptData: the file is damaged, incomplete, or of another version.
     """
-    return Store.load(_plain(pieces))
+    return Store.load(_decompress(pieces))
 
 
-def _plain(pieces: Iterable[bytes]) -> Iterator[bytes]:
+def _decompress(pieces: Iterable[bytes]) -> Iterator[bytes]:
     unpacker = zlib.decompressobj(wbits=_GZIP)
     try:
         for piece in pieces:

@@ -288,7 +288,7 @@ def view_changes(changes: Iterable[Change], nodes: bool = False) -> tuple[ViewCh
 
 def _view_change(change: Change, nodes: bool) -> ViewChange | None:
     if change.resource == "key":
-        place = consul_names.place(change.name) if nodes else None
+        place = consul_names.dns_location(change.name) if nodes else None
         return _key_change(change, place) if place is not None else None
     if isinstance(change.record, InstanceRecord):
         return PutInstance(change.record)
@@ -303,7 +303,7 @@ def _view_change(change: Change, nodes: bool) -> ViewChange | None:
 
 def _key_change(change: Change, place: tuple[str, str]) -> ViewChange:
     found = change.record
-    shown = consul_names.shown(change.name, found.value) if isinstance(found, KeyRecord) else None
+    shown = consul_names.dns_instance(change.name, found.value) if isinstance(found, KeyRecord) else None
     return DropInstance(*place, change.name) if shown is None else PutInstance(key_record(shown))
 
 
@@ -318,17 +318,17 @@ def changes_frame(group: Group, nodes: bool = False) -> bytes | None:
     return encode(Changes(group.revision, group.serial, changes)) if changes else None
 
 
-def whole_view(begin: Begin, instances: Sequence[InstanceRecord], services: Sequence[ServiceRecord]) -> Iterator[bytes]:
+def full_view(begin: Begin, instances: Sequence[InstanceRecord], services: Sequence[ServiceRecord]) -> Iterator[bytes]:
     """Begin, Items…, End as encoded frames, made one by one so that the caller can pause between them."""
     yield encode(begin)
     for part in _batches(services):
         yield encode(Items(services=part))
     for batch in _batches(instances):
-        yield from _items(batch)
+        yield from _item_frames(batch)
     yield encode(End(begin.revision))
 
 
-def _items(batch: tuple[InstanceRecord, ...]) -> Iterator[bytes]:
+def _item_frames(batch: tuple[InstanceRecord, ...]) -> Iterator[bytes]:
     """Usually one frame; several when instances with all the meta data that is allowed come together."""
     try:
         yield encode(Items(instances=batch))
@@ -336,8 +336,8 @@ def _items(batch: tuple[InstanceRecord, ...]) -> Iterator[bytes]:
         if len(batch) == 1:
             raise
         middle = len(batch) // 2
-        yield from _items(batch[:middle])
-        yield from _items(batch[middle:])
+        yield from _item_frames(batch[:middle])
+        yield from _item_frames(batch[middle:])
 
 
 def _batches(records: Sequence[_Record]) -> Iterator[tuple[_Record, ...]]:

@@ -10,7 +10,7 @@ from discovery.kubernetes.objects import EndpointSlice, Object, Resource, Servic
 Key = tuple[str, str]
 
 
-class Store:
+class ObjectCache:
     """Services and EndpointSlices as the followers tell them. Safe for threads.
 
     Args:
@@ -19,11 +19,11 @@ class Store:
     """
 
     def __init__(self, scopes: Iterable[str] = ("",), excluded: Collection[str] = ()) -> None:
-        self._awaited = {(resource, scope) for scope in scopes for resource in ("services", "endpointslices")}
+        self._unlisted = {(resource, scope) for scope in scopes for resource in ("services", "endpointslices")}
         self._excluded = frozenset(excluded)
         self._services: dict[Key, Service] = {}
         self._slices: dict[Key, EndpointSlice] = {}
-        self._of: dict[Key, set[Key]] = {}
+        self._slices_by_service: dict[Key, set[Key]] = {}
         self._dirty: dict[Key, None] = {}
         self._changed = threading.Condition()
 
@@ -34,25 +34,25 @@ class Store:
         with self._changed:
             kept = {one.key for one in objects}
             for one in [one for key, one in known.items() if key not in kept and scope in ("", key[0])]:
-                self._drop(one)
+                self._remove(one)
             for one in objects:
-                self._take(one)
-            self._awaited.discard((resource, scope))
+                self._add(one)
+            self._unlisted.discard((resource, scope))
             self._changed.notify_all()
 
     def put(self, one: Object) -> None:
         """A new or changed object."""
         with self._changed:
-            self._take(one)
+            self._add(one)
             self._changed.notify_all()
 
     def delete(self, one: Object) -> None:
         """An object that is gone."""
         with self._changed:
-            self._drop(one)
+            self._remove(one)
             self._changed.notify_all()
 
-    def _take(self, one: Object) -> None:
+    def _add(self, one: Object) -> None:
         if one.metadata.namespace in self._excluded:
             return
         if isinstance(one, Service):
@@ -61,41 +61,41 @@ class Store:
             return
         before = self._slices.get(one.key)
         if before is not None and before.service != one.service:
-            self._drop(before)
+            self._remove(before)
         self._slices[one.key] = one
         if one.service is not None:
-            self._of.setdefault(one.service, set()).add(one.key)
+            self._slices_by_service.setdefault(one.service, set()).add(one.key)
             self._dirty[one.service] = None
 
-    def _drop(self, one: Object) -> None:
+    def _remove(self, one: Object) -> None:
         if isinstance(one, Service):
             self._services.pop(one.key, None)
             self._dirty[one.key] = None
             return
         known = self._slices.pop(one.key, one)
         if known.service is not None:
-            within = self._of.get(known.service, set())
+            within = self._slices_by_service.get(known.service, set())
             within.discard(one.key)
             if not within:
-                self._of.pop(known.service, None)
+                self._slices_by_service.pop(known.service, None)
             self._dirty[known.service] = None
 
     def synced(self, timeout_s: float) -> bool:
         """Whether everything was listed once; waits for it."""
         with self._changed:
-            return self._changed.wait_for(lambda: not self._awaited, timeout_s)
+            return self._changed.wait_for(lambda: not self._unlisted, timeout_s)
 
-    def touch(self, keys: Iterable[Key]) -> None:
+    def mark_dirty(self, keys: Iterable[Key]) -> None:
         """Have these looked at again."""
         with self._changed:
             self._dirty.update(dict.fromkeys(keys))
             self._changed.notify_all()
 
-    def touch_all(self) -> None:
+    def mark_all_dirty(self) -> None:
         """Have all Services looked at again."""
-        self.touch(list(self._services))
+        self.mark_dirty(list(self._services))
 
-    def take(self, timeout_s: float) -> Key | None:
+    def pop_dirty(self, timeout_s: float) -> Key | None:
         """The Service that has waited longest to be looked at; ``None`` when none came in time."""
         with self._changed:
             if not self._changed.wait_for(lambda: self._dirty, timeout_s):
@@ -104,7 +104,7 @@ class Store:
             del self._dirty[key]
             return key
 
-    def look(self, key: Key) -> tuple[Service | None, list[EndpointSlice]]:
+    def get(self, key: Key) -> tuple[Service | None, list[EndpointSlice]]:
         """A Service, ``None`` when there is none, and its slices."""
         with self._changed:
-            return self._services.get(key), [self._slices[one] for one in sorted(self._of.get(key, ()))]
+            return self._services.get(key), [self._slices[one] for one in sorted(self._slices_by_service.get(key, ()))]

@@ -25,16 +25,16 @@ from discovery import limits, model
 from discovery.core import validation
 from discovery.kubernetes.objects import Endpoint, EndpointPort, EndpointSlice, Ingress, Service
 
-Answer = Literal["endpoints", "cluster-ip", "load-balancer"]
-ANSWERS: Final[tuple[Answer, ...]] = ("endpoints", "cluster-ip", "load-balancer")
+AnswerMode = Literal["endpoints", "cluster-ip", "load-balancer"]
+ANSWER_MODES: Final[tuple[AnswerMode, ...]] = ("endpoints", "cluster-ip", "load-balancer")
 Body = dict[str, Any]
 
-CLUSTER: Final = "kubernetes-cluster"
+CLUSTER_META_KEY: Final = "kubernetes-cluster"
 """The ``meta`` key by which the registrations of a cluster are known again."""
 _FAMILIES: Final = ("IPv4", "IPv6")
 
 
-class Wanted(msgspec.Struct, frozen=True):
+class DesiredState(msgspec.Struct, frozen=True):
     """What the registry shall hold of one Service.
 
     Args:
@@ -45,48 +45,48 @@ class Wanted(msgspec.Struct, frozen=True):
 
     settings: Body | None = None
     instances: dict[str, Body] = {}
-    oddities: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
 
-def wanted(cluster: str, answer: Answer, service: Service, slices: Iterable[EndpointSlice]) -> Wanted:
+def desired_state(cluster: str, answer: AnswerMode, service: Service, slices: Iterable[EndpointSlice]) -> DesiredState:
     """What the registry shall hold of ``service``."""
     spec = service.spec
     if spec.type == "ExternalName":
         return _external(spec.external_name or "")
     oddities: list[str] = []
     ports = _ports(((port.name, port.port, port.protocol) for port in spec.ports or ()), oddities)
-    if addresses := _virtual(answer, service):
-        return Wanted({"type": "virtual", "virtual_ips": addresses, "ports": ports}, {}, tuple(oddities))
-    if answer == "load-balancer" and (name := _balancer_name(service)):
+    if addresses := _virtual_ips(answer, service):
+        return DesiredState({"type": "virtual", "virtual_ips": addresses, "ports": ports}, {}, tuple(oddities))
+    if answer == "load-balancer" and (name := _balancer_hostname(service)):
         return _external(name)
     instances = _instances(cluster, sorted(slices, key=lambda one: one.key), oddities)
     settings = {"type": "headless", "publish_not_ready": True} if spec.publish_not_ready_addresses else None
-    return Wanted(settings, instances, tuple(dict.fromkeys(oddities)))
+    return DesiredState(settings, instances, tuple(dict.fromkeys(oddities)))
 
 
-def _external(name: str) -> Wanted:
+def _external(name: str) -> DesiredState:
     if not name:
-        return Wanted(oddities=("an ExternalName without a name",))
-    return Wanted({"type": "external", "external_name": name.rstrip(".").lower()})
+        return DesiredState(warnings=("an ExternalName without a name",))
+    return DesiredState({"type": "external", "external_name": name.rstrip(".").lower()})
 
 
-def _virtual(answer: Answer, service: Service) -> list[str]:
+def _virtual_ips(answer: AnswerMode, service: Service) -> list[str]:
     spec = service.spec
     if answer == "cluster-ip":
         given = spec.cluster_ips or ((spec.cluster_ip,) if spec.cluster_ip else ())
         return [address for address in given if address != "None"]
     if answer == "load-balancer":
-        return [way.ip for way in _ways_in(service) if way.ip]
+        return [way.ip for way in _ingresses(service) if way.ip]
     return []
 
 
-def _ways_in(service: Service) -> Sequence[Ingress]:
+def _ingresses(service: Service) -> Sequence[Ingress]:
     status = service.status
     return (status.load_balancer.ingress or ()) if status and status.load_balancer else ()
 
 
-def _balancer_name(service: Service) -> str:
-    return next((way.hostname for way in _ways_in(service) if way.hostname), "")
+def _balancer_hostname(service: Service) -> str:
+    return next((way.hostname for way in _ingresses(service) if way.hostname), "")
 
 
 def _ports(given: Iterable[tuple[str | None, int | None, str | None]], oddities: list[str]) -> list[Body]:
@@ -115,7 +115,7 @@ def _instances(cluster: str, slices: Sequence[EndpointSlice], oddities: list[str
             if endpoint.addresses:
                 name = instance_id(cluster, endpoint)
                 body = _body(cluster, endpoint, one.ports or (), oddities)
-                found[name] = _merged(found[name], body) if name in found else body
+                found[name] = _merge(found[name], body) if name in found else body
     return found
 
 
@@ -142,7 +142,7 @@ def status(endpoint: Endpoint) -> model.Status:
 def _body(cluster: str, endpoint: Endpoint, ports: Sequence[EndpointPort], oddities: list[str]) -> Body:
     target = endpoint.target_ref
     told = {
-        CLUSTER: cluster,
+        CLUSTER_META_KEY: cluster,
         "kubernetes-pod": target.name if target and target.kind == "Pod" else "",
         "kubernetes-node": endpoint.node_name or "",
         "kubernetes-zone": endpoint.zone or "",
@@ -156,7 +156,7 @@ def _body(cluster: str, endpoint: Endpoint, ports: Sequence[EndpointPort], oddit
     }
 
 
-def _merged(one: Body, other: Body) -> Body:
+def _merge(one: Body, other: Body) -> Body:
     """The same pod in two slices: of two families, or on its way from one slice to another."""
     ports = [*one["ports"], *(port for port in other["ports"] if port not in one["ports"])]
     ready = "ready" if "ready" in (one["status"], other["status"]) else one["status"]
@@ -164,8 +164,8 @@ def _merged(one: Body, other: Body) -> Body:
     return {**other, **one, "addresses": addresses, "ports": ports, "status": ready}
 
 
-def held(view: Mapping[str, Any]) -> Body:
-    """An instance as the API shows it, in the form of :attr:`Wanted.instances`: equal when nothing is to be written."""
+def registered_body(view: Mapping[str, Any]) -> Body:
+    """An instance as the API shows it, in the form of :attr:`DesiredState.instances`: equal when nothing is to be written."""
     ports = [{key: value for key, value in port.items() if value is not None} for port in view["ports"]]
     return {
         "addresses": list(view["addresses"]),

@@ -18,17 +18,17 @@ from tempfile import NamedTemporaryFile
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+SERVICE_ACCOUNT_DIR: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 """Where a pod finds its token and the cluster's CA (Kubernetes: Accessing the API from a Pod)."""
-WAY_OUT: Final = "kubectl config view --raw --minify --flatten -o json > FILE, or kubectl proxy and --api URL"
+REMEDY: Final = "kubectl config view --raw --minify --flatten -o json > FILE, or kubectl proxy and --api URL"
 
 
-class NoAccess(ValueError):
+class KubeconfigError(ValueError):
     """No way to an API server is known, or what describes it is wrong; the text says the way out."""
 
 
 @dataclass(frozen=True)
-class Access:
+class ApiConfig:
     """An API server and what it must be shown.
 
     Args:
@@ -44,7 +44,7 @@ class Access:
     def __post_init__(self) -> None:
         parts = urlsplit(self.url)
         if parts.scheme not in ("http", "https") or not parts.hostname:
-            raise NoAccess(f"{self.url!r} is no API server: write https://HOST:PORT")
+            raise KubeconfigError(f"{self.url!r} is no API server: write https://HOST:PORT")
 
     def headers(self) -> dict[str, str]:
         """What each request carries. Raises OSError when the token cannot be read, or is none, without showing it."""
@@ -60,34 +60,34 @@ def find(
     token_file: Path | None,
     ca_file: Path | None,
     env: Mapping[str, str] = os.environ,
-    account: Path = ACCOUNT,
-) -> Access:
+    account: Path = SERVICE_ACCOUNT_DIR,
+) -> ApiConfig:
     """The access that the options name; without any, that of the pod this runs in.
 
     Raises:
         NoAccess: there is none.
     """
     if api is not None:
-        return Access(api, _context(api, ca_file), token_file=token_file)
+        return ApiConfig(api, _tls_context(api, ca_file), token_file=token_file)
     if kubeconfig is not None:
         return from_kubeconfig(kubeconfig)
     host, port = env.get("KUBERNETES_SERVICE_HOST"), env.get("KUBERNETES_SERVICE_PORT", "443")
     if not host or not (account / "token").exists():
-        raise NoAccess(f"no API server: run in a pod with a service account, or give --kubeconfig or --api ({WAY_OUT})")
+        raise KubeconfigError(f"no API server: run in a pod with a service account, or give --kubeconfig or --api ({REMEDY})")
     url = f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
-    return Access(url, _context(url, ca_file or account / "ca.crt"), token_file=token_file or account / "token")
+    return ApiConfig(url, _tls_context(url, ca_file or account / "ca.crt"), token_file=token_file or account / "token")
 
 
-def _context(url: str, ca_file: Path | None) -> ssl.SSLContext | None:
+def _tls_context(url: str, ca_file: Path | None) -> ssl.SSLContext | None:
     if not url.startswith("https"):
         return None
     try:
         return ssl.create_default_context(cafile=ca_file)
     except (OSError, ssl.SSLError) as problem:
-        raise NoAccess(f"{ca_file} cannot be used as certificates of the API server's CA: {problem}") from problem
+        raise KubeconfigError(f"{ca_file} cannot be used as certificates of the API server's CA: {problem}") from problem
 
 
-def from_kubeconfig(file: Path) -> Access:
+def from_kubeconfig(file: Path) -> ApiConfig:
     """The current context of a kubeconfig in JSON.
 
     Raises:
@@ -95,55 +95,55 @@ def from_kubeconfig(file: Path) -> Access:
     """
     try:
         config = json.loads(file.read_text("utf-8"))
-        context = _named(config["contexts"], config["current-context"])["context"]
-        cluster = _named(config["clusters"], context["cluster"])["cluster"]
-        user = _named(config["users"], context["user"])["user"]
-        return _access(cluster, user)
+        context = _find_named(config["contexts"], config["current-context"])["context"]
+        cluster = _find_named(config["clusters"], context["cluster"])["cluster"]
+        user = _find_named(config["users"], context["user"])["user"]
+        return _api_config(cluster, user)
     except (OSError, ValueError, LookupError, TypeError) as problem:
-        if isinstance(problem, NoAccess):
+        if isinstance(problem, KubeconfigError):
             raise
-        raise NoAccess(f"{file} is no kubeconfig in JSON ({problem!r}): {WAY_OUT}") from problem
+        raise KubeconfigError(f"{file} is no kubeconfig in JSON ({problem!r}): {REMEDY}") from problem
 
 
-def _named(many: list[Any], name: str) -> Any:
+def _find_named(many: list[Any], name: str) -> Any:
     found = [one for one in many if one["name"] == name]
     if not found:
         raise LookupError(f"nothing is named {name!r}")
     return found[0]
 
 
-def _access(cluster: Mapping[str, Any], user: Mapping[str, Any]) -> Access:
+def _api_config(cluster: Mapping[str, Any], user: Mapping[str, Any]) -> ApiConfig:
     for odd in ("exec", "auth-provider", "username"):
         if odd in user:
-            raise NoAccess(f"users[].user.{odd} is not supported: {WAY_OUT}")
+            raise KubeconfigError(f"users[].user.{odd} is not supported: {REMEDY}")
     if cluster.get("insecure-skip-tls-verify"):
-        raise NoAccess("clusters[].cluster.insecure-skip-tls-verify is not supported: give the CA's certificate")
+        raise KubeconfigError("clusters[].cluster.insecure-skip-tls-verify is not supported: give the CA's certificate")
     url = cluster["server"]
-    tls = _context(url, None)
+    tls = _tls_context(url, None)
     if tls is not None:
         if text := cluster.get("certificate-authority-data"):
-            tls = ssl.create_default_context(cadata=_decoded(text).decode("ascii"))
+            tls = ssl.create_default_context(cadata=_decode_base64(text).decode("ascii"))
         elif path := cluster.get("certificate-authority"):
-            tls = _context(url, Path(path))
-        _show_certificate(tls, user)
+            tls = _tls_context(url, Path(path))
+        _load_client_certificate(tls, user)
     token_file = Path(user["tokenFile"]) if "tokenFile" in user else None
-    return Access(url, tls, token=user.get("token", ""), token_file=token_file)
+    return ApiConfig(url, tls, token=user.get("token", ""), token_file=token_file)
 
 
-def _show_certificate(tls: ssl.SSLContext | None, user: Mapping[str, Any]) -> None:
+def _load_client_certificate(tls: ssl.SSLContext | None, user: Mapping[str, Any]) -> None:
     """The client certificate, if there is one; ssl takes files only, so data are put in one for a moment."""
     if tls is None:
         return
     if "client-certificate-data" in user:
         with NamedTemporaryFile() as file:
-            file.write(_decoded(user["client-certificate-data"]) + b"\n" + _decoded(user["client-key-data"]))
+            file.write(_decode_base64(user["client-certificate-data"]) + b"\n" + _decode_base64(user["client-key-data"]))
             file.flush()
             tls.load_cert_chain(file.name)
     elif "client-certificate" in user:
         tls.load_cert_chain(user["client-certificate"], user["client-key"])
 
 
-def _decoded(text: str) -> bytes:
+def _decode_base64(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except binascii.Error as problem:

@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-SERVICE_OF: Final = "kubernetes.io/service-name"
+SERVICE_NAME_LABEL: Final = "kubernetes.io/service-name"
 """The label of an EndpointSlice that names its Service."""
 
 Resource = Literal["services", "endpointslices"]
@@ -131,7 +131,7 @@ class EndpointSlice(_Object, frozen=True):
     @property
     def service(self) -> tuple[str, str] | None:
         """Namespace and name of its Service; ``None`` for a slice of none."""
-        name = (self.metadata.labels or {}).get(SERVICE_OF)
+        name = (self.metadata.labels or {}).get(SERVICE_NAME_LABEL)
         return (self.metadata.namespace, name) if name else None
 
 
@@ -149,7 +149,7 @@ class Page(_Object, frozen=True):
     metadata: dict[str, Any] = {}
 
 
-class Notice(msgspec.Struct, frozen=True):
+class WatchEvent(msgspec.Struct, frozen=True):
     """One line of a watch: ADDED, MODIFIED, DELETED, BOOKMARK or ERROR."""
 
     type: str

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 
-class Gathering:
+class Batcher:
     """Those who come join; the work is done for all of them. Made in the running loop.
 
     Args:
@@ -20,35 +20,35 @@ class Gathering:
         enough: do not wait any longer once so many have joined.
     """
 
-    def __init__(self, work: Callable[[], None], between_s: float, enough: int) -> None:
+    def __init__(self, flush: Callable[[], None], interval_s: float, threshold: int) -> None:
         self._loop: Final = asyncio.get_running_loop()
-        self._work: Final = work
-        self._between_s: Final = between_s
-        self._enough: Final = enough
+        self._flush: Final = flush
+        self._interval_s: Final = interval_s
+        self._threshold: Final = threshold
         self._count = 0
-        self._next = float("-inf")
+        self._next_flush_at = float("-inf")
         self._handle: asyncio.Handle | None = None
 
-    def join(self, count: int = 1) -> None:
+    def add(self, count: int = 1) -> None:
         """So many more."""
         loop = self._loop
         before, self._count = self._count, self._count + count
-        if before < self._enough <= self._count:
+        if before < self._threshold <= self._count:
             if self._handle is not None:
                 self._handle.cancel()
-            self._handle = loop.call_soon(self._begin)
+            self._handle = loop.call_soon(self._run)
         elif self._handle is None:
-            self._handle = loop.call_later(max(0.0, self._next - loop.time()), self._begin)
+            self._handle = loop.call_later(max(0.0, self._next_flush_at - loop.time()), self._run)
 
-    def done(self) -> None:
+    def reset(self) -> None:
         """The work is done for all who came, now, by whomever; without any this says nothing."""
         if self._handle is None:
             return
         self._handle.cancel()
         self._handle = None
         lone, self._count = self._count <= 1, 0
-        self._next = float("-inf") if lone else self._loop.time() + self._between_s
+        self._next_flush_at = float("-inf") if lone else self._loop.time() + self._interval_s
 
-    def _begin(self) -> None:
-        self.done()
-        self._work()
+    def _run(self) -> None:
+        self.reset()
+        self._flush()

@@ -27,8 +27,8 @@ from discovery import limits
 from discovery.command import LeaseEffect
 from discovery.core import feature_levels
 from discovery.errors import InvalidInput, NotApplied, RegistryError
-from discovery.lease.evictions import Evictions
-from discovery.lease.leadership import Consensus, Leadership, Tasks
+from discovery.lease.evictions import Evictor
+from discovery.lease.leadership import Consensus, Leadership, BackgroundTasks
 from discovery.store import Store
 
 logger: Final = logging.getLogger(__name__)
@@ -71,11 +71,11 @@ class Carryover:
     """The sending and the receiving side of one node."""
 
     def __init__(
-        self, raft: Consensus, lead: Leadership, tasks: Tasks, store: Callable[[], Store], evictions: Evictions
+        self, raft: Consensus, lead: Leadership, tasks: BackgroundTasks, store: Callable[[], Store], evictions: Evictor
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._raft = raft
-        self._lead = lead
+        self._leadership = lead
         self._tasks = tasks
         self._store = store
         self._evictions = evictions
@@ -89,24 +89,24 @@ class Carryover:
 
     async def _prepare(self) -> None:
         """Record the start of a transfer, unless this node has lost its majority and heartbeats may be failing."""
-        if not self._lead.ready or self._raft.status().level < feature_levels.HANDOVER:
+        if not self._leadership.ready or self._raft.status().level < feature_levels.HANDOVER:
             return
-        term, store, started = self._lead.term, self._store(), self._lead.now()
+        term, store, started = self._leadership.term, self._store(), self._leadership.now()
         with contextlib.suppress(RegistryError, TimeoutError):
             async with asyncio.timeout(STEP_TIMEOUT_S):
                 confirmed = await self._raft.confirm()
-            if self._lead.ready and confirmed == self._lead.term == term:
+            if self._leadership.ready and confirmed == self._leadership.term == term:
                 self._transfer = _Transfer(term, store, store.history, started, self._loop.time() + STEP_TIMEOUT_S)
 
     def step_down(self) -> None:
         """Start sending the lease clocks if the leadership ended as planned. Call this before they are dropped."""
         transfer, self._transfer = self._transfer, None
-        if transfer is None or self._loop.time() > transfer.deadline or not len(self._lead.lessor):
+        if transfer is None or self._loop.time() > transfer.deadline or not len(self._leadership.lessor):
             return
         if self._sender is not None:
             self._sender.cancel()
         self._changed.clear()
-        remaining = self._lead.lessor.export(transfer.started)
+        remaining = self._leadership.lessor.export(transfer.started)
         self._sender = self._tasks.spawn("TTL carry-over", self._send(transfer, remaining))
 
     def exclude(self, effects: Iterable[LeaseEffect]) -> None:
@@ -123,7 +123,7 @@ class Carryover:
         try:
             # After the barrier the new leader is ready, and every entry before its promotion is applied here.
             await self._raft.read_barrier(STEP_TIMEOUT_S)
-            leader = self._lead.leader
+            leader = self._leadership.leader
             if leader is None or self._store() is not transfer.store:
                 raise NotApplied("this node lost contact with the new leader")
             while leases := list(itertools.islice(remaining, BATCH)):
@@ -143,12 +143,12 @@ class Carryover:
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise InvalidInput(f"cannot decode the remaining TTLs: {error}") from error
         if not self._is_successor(batch.term):
-            raise NotApplied(f"{self._lead.node} is not the leader of term {batch.term + 1}")
+            raise NotApplied(f"{self._leadership.node} is not the leader of term {batch.term + 1}")
         if batch.history != self._store().history:
             raise NotApplied("a backup was restored during the transfer")
-        self._lead.lessor.shorten(batch.leases, self._lead.now())
+        self._leadership.lessor.shorten(batch.leases, self._leadership.now())
         self._evictions.wake()
         return b""
 
     def _is_successor(self, term: int) -> bool:
-        return self._lead.ready and self._lead.term == term + 1
+        return self._leadership.ready and self._leadership.term == term + 1

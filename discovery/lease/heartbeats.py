@@ -17,9 +17,9 @@ import msgspec
 
 from discovery import limits
 from discovery.errors import InvalidInput, NotApplied, Overloaded, RegistryError
-from discovery.lease.batcher import Gathering
-from discovery.lease.checkpoints import Checkpoints
-from discovery.lease.evictions import Evictions
+from discovery.lease.batcher import Batcher
+from discovery.lease.checkpoints import Checkpointer
+from discovery.lease.evictions import Evictor
 from discovery.lease.leadership import Consensus, Leadership
 from discovery.lease.lessor import Lessor
 from discovery.model import InstanceRecord
@@ -34,7 +34,7 @@ CONFLICT: Final = -2
 BATCH_S: Final = 0.01  # from one message to the leader to the next, unless enough heartbeats wait for it
 ROUND_S: Final = 0.01  # the same of the leader's rounds
 RETRY_S: Final = 0.05
-ENOUGH: Final = 32
+BATCH_THRESHOLD: Final = 32
 KIND: Final = "heartbeat"
 
 Beat = tuple[str, str, str, int]
@@ -44,10 +44,10 @@ Records = Sequence[InstanceRecord | None]
 _HOLDER: Final = itemgetter(3)
 _encoder: Final = msgspec.msgpack.Encoder()
 _beats: Final[msgspec.msgpack.Decoder[list[Beat]]] = msgspec.msgpack.Decoder(list[Beat])
-_answers: Final[msgspec.msgpack.Decoder[list[int]]] = msgspec.msgpack.Decoder(list[int])
+_results: Final[msgspec.msgpack.Decoder[list[int]]] = msgspec.msgpack.Decoder(list[int])
 
 
-class Heartbeats(msgspec.Struct, frozen=True):
+class HeartbeatResult(msgspec.Struct, frozen=True):
     """What became of a request's heartbeats.
 
     Args:
@@ -63,21 +63,21 @@ class Heartbeats(msgspec.Struct, frozen=True):
     ttls: list[int | None]
 
 
-def summary(items: Sequence[Beat], answers: Sequence[int]) -> Heartbeats:
+def summary(items: Sequence[Beat], answers: Sequence[int]) -> HeartbeatResult:
     """Answers for the one who asked."""
     if answers and min(answers) > 0:  # as nearly always
-        return Heartbeats(len(answers), [], [], list(answers))
+        return HeartbeatResult(len(answers), [], [], list(answers))
     missing = [item[:3] for item, answer in zip(items, answers, strict=True) if answer == MISSING]
     conflict = [item[:3] for item, answer in zip(items, answers, strict=True) if answer == CONFLICT]
     ttls = [answer if answer > 0 else None for answer in answers]
-    return Heartbeats(len(answers) - len(missing) - len(conflict), missing, conflict, ttls)
+    return HeartbeatResult(len(answers) - len(missing) - len(conflict), missing, conflict, ttls)
 
 
-class _Noted(msgspec.Struct):
+class _Renewal(msgspec.Struct):
     """What the leader of ``term`` noted: answers, and those that must wait, the held ones with place and lease."""
 
     term: int
-    answers: list[int]
+    results: list[int]
     held: list[tuple[int, int, Beat]] = []
     checkpointed: list[int] = []
 
@@ -86,7 +86,7 @@ class _Batch(msgspec.Struct):
     """Heartbeats that a follower gathers for one message: (where, how many, whose)."""
 
     items: list[Beat] = []
-    owners: list[tuple[int, int, asyncio.Future[list[int]]]] = []
+    requests: list[tuple[int, int, asyncio.Future[list[int]]]] = []
 
 
 class HeartbeatService:
@@ -97,22 +97,22 @@ class HeartbeatService:
         raft: Consensus,
         lead: Leadership,
         store: Callable[[], Store],
-        evictions: Evictions,
-        checkpoints: Checkpoints,
+        evictions: Evictor,
+        checkpoints: Checkpointer,
     ) -> None:
         self._loop = asyncio.get_running_loop()  # once: to ask for it is a system call
         self._raft = raft
-        self._lead = lead
+        self._leadership = lead
         self._store = store
         self._evictions = evictions
         self._checkpoints = checkpoints
         self._unconfirmed: list[asyncio.Future[int]] = []
-        self._round = Gathering(lambda: self._spawn(self._confirm()), ROUND_S, ENOUGH)
+        self._round_batcher = Batcher(lambda: self._spawn(self._run_round()), ROUND_S, BATCH_THRESHOLD)
         self._batch = _Batch()
-        self._message = Gathering(self.flush, BATCH_S, ENOUGH)
+        self._forward_batcher = Batcher(self.flush, BATCH_S, BATCH_THRESHOLD)
         self._waiting = 0
-        self._sending: dict[asyncio.Task[None], None] = {}
-        raft.on_request(KIND, self._asked)
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        raft.on_request(KIND, self._handle_forwarded)
         raft.before_round(self.flush)
 
     async def beat(self, items: Sequence[Beat], records: Records | None = None) -> list[int]:
@@ -127,15 +127,15 @@ class HeartbeatService:
         """
         if not items:
             return []
-        term = self._lead.term
+        term = self._leadership.term
         try:
             return await self._attempt(items, records)
         except NotApplied as error:
             return await self._retry(items, error, term)
 
     def _attempt(self, items: Sequence[Beat], records: Records | None = None) -> Awaitable[list[int]]:
-        if self._lead.ready:
-            return self._settle(self._note(items, records), len(items))
+        if self._leadership.ready:
+            return self._confirm_renewal(self._renew(items, records), len(items))
         return self._forward(items)
 
     async def _retry(self, items: Sequence[Beat], error: NotApplied, term: int) -> list[int]:
@@ -153,7 +153,7 @@ class HeartbeatService:
                 await asyncio.sleep(RETRY_S)  # the old leader's refusal may arrive before the news of the election
             finally:
                 self._waiting -= len(items)
-            if self._lead.term == term and self._lead.term_age_s() > limits.HEARTBEAT_TIMEOUT_S:
+            if self._leadership.term == term and self._leadership.term_age_s() > limits.HEARTBEAT_TIMEOUT_S:
                 break
             try:
                 return await self._attempt(items)
@@ -163,22 +163,22 @@ class HeartbeatService:
 
     def close(self) -> None:
         """Drop what waits."""
-        self._round.done()
-        self._message.done()
-        for task in list(self._sending):
+        self._round_batcher.reset()
+        self._forward_batcher.reset()
+        for task in list(self._tasks):
             task.cancel()
 
     # At the leader
 
-    def _note(self, items: Sequence[Beat], records: Records | None = None) -> _Noted:
+    def _renew(self, items: Sequence[Beat], records: Records | None = None) -> _Renewal:
         """Renew in the clocks, now; what is told to the callers comes later."""
-        lessor, now = self._lead.lessor, self._lead.now()
+        lessor, now = self._leadership.lessor, self._leadership.now()
         if records is None:
             records = self._store().records(items)
-        if (ttls := _renewed(lessor, now, items, records)) is not None:
-            return _Noted(self._lead.term, ttls)
+        if (ttls := _renew_fast(lessor, now, items, records)) is not None:
+            return _Renewal(self._leadership.term, ttls)
         answers: list[int] = []
-        noted = _Noted(self._lead.term, answers)
+        noted = _Renewal(self._leadership.term, answers)
         for item, record in zip(items, records, strict=True):
             lease = holder = item[3]
             if record is not None:
@@ -194,21 +194,21 @@ class HeartbeatService:
                 answers.append(MISSING)
                 continue
             ttl_ms = lessor.renew(lease, now)
-            self._note_open(noted, lease, item)
+            self._track_pending(noted, lease, item)
             answers.append(MISSING if ttl_ms is None else ttl_ms)
         return noted
 
-    def _note_open(self, noted: _Noted, lease: int, item: Beat) -> None:
+    def _track_pending(self, noted: _Renewal, lease: int, item: Beat) -> None:
         """What is still open about the lease of the next answer."""
-        lessor = self._lead.lessor
+        lessor = self._leadership.lessor
         if lease in lessor.held:
-            noted.held.append((len(noted.answers), lease, item))
+            noted.held.append((len(noted.results), lease, item))
         if lease in lessor.checkpointed:
             noted.checkpointed.append(lease)
         if lease in lessor.braked:
             self._evictions.unbrake([lease])
 
-    async def _settle(self, noted: _Noted, count: int = 1) -> list[int]:
+    async def _confirm_renewal(self, noted: _Renewal, count: int = 1) -> list[int]:
         """The answers, once they are true: after a round, and after what is open about their leases.
 
         All in one term: who lost his leadership and has it again has new clocks, that may go on from a checkpoint.
@@ -216,38 +216,38 @@ class HeartbeatService:
         Args:
             count: for how many the round is; a follower's batch has waited already, and counts as one.
         """
-        self._check_term(noted, await self._confirmed(count))
+        self._check_term(noted, await self._join_round(count))
         if noted.held:
-            await self._evicted_or_not(noted)
+            await self._await_evictions(noted)
         if noted.checkpointed:
             await self._checkpoints.clear(noted.checkpointed)
-            self._check_term(noted, self._lead.term)
-        return noted.answers
+            self._check_term(noted, self._leadership.term)
+        return noted.results
 
-    def _check_term(self, noted: _Noted, term: int) -> None:
+    def _check_term(self, noted: _Renewal, term: int) -> None:
         if term != noted.term:
             raise NotApplied("the leadership changed meanwhile")
 
-    async def _evicted_or_not(self, noted: _Noted) -> None:
+    async def _await_evictions(self, noted: _Renewal) -> None:
         """Wait for what is decided about the held ones. Those whose lease is gone then are judged anew."""
         for outcome in dict.fromkeys(self._evictions.outcome(lease) for _, lease, _ in noted.held):
             if outcome is not None and not await asyncio.shield(outcome):
                 raise NotApplied("the leadership ended while the lease's eviction was open")
-        if not self._lead.ready:
+        if not self._leadership.ready:
             raise NotApplied("the leadership ended while the lease's eviction was open")
-        gone = [(place, item) for place, lease, item in noted.held if self._lead.lessor.version(lease) is None]
-        answers = await self._settle(self._note([item for _, item in gone])) if gone else []
+        gone = [(place, item) for place, lease, item in noted.held if self._leadership.lessor.version(lease) is None]
+        answers = await self._confirm_renewal(self._renew([item for _, item in gone])) if gone else []
         for (place, _), answer in zip(gone, answers, strict=True):
-            noted.answers[place] = answer
+            noted.results[place] = answer
 
-    def _confirmed(self, count: int) -> Awaitable[int]:
+    def _join_round(self, count: int) -> Awaitable[int]:
         """The term of a leadership round that begins after this call; all calls until it begins share it."""
         waiter: asyncio.Future[int] = self._loop.create_future()
         self._unconfirmed.append(waiter)
-        self._round.join(count)
+        self._round_batcher.add(count)
         return waiter
 
-    async def _confirm(self) -> None:
+    async def _run_round(self) -> None:
         waiters, self._unconfirmed = self._unconfirmed, []
         error: Exception | None = None
         term = 0
@@ -265,18 +265,18 @@ class HeartbeatService:
             else:
                 waiter.set_exception(error)
 
-    def _asked(self, peer: str, payload: bytes) -> Awaitable[bytes]:
+    def _handle_forwarded(self, peer: str, payload: bytes) -> Awaitable[bytes]:
         """A follower's batch: noted here and now, at its place in the stream."""
-        if not self._lead.ready:
-            raise NotApplied(f"{self._lead.node} does not lead")
+        if not self._leadership.ready:
+            raise NotApplied(f"{self._leadership.node} does not lead")
         try:
             items = _beats.decode(payload)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise InvalidInput(f"not a batch of heartbeats: {error}") from error
-        return self._answer(self._note(items))
+        return self._encode_response(self._renew(items))
 
-    async def _answer(self, noted: _Noted) -> bytes:
-        return _encoder.encode(await self._settle(noted))
+    async def _encode_response(self, noted: _Renewal) -> bytes:
+        return _encoder.encode(await self._confirm_renewal(noted))
 
     # At a follower
 
@@ -286,9 +286,9 @@ class HeartbeatService:
         if len(self._batch.items) + len(items) > limits.HEARTBEATS_PER_REQUEST_MAX:
             self.flush()
         answer: asyncio.Future[list[int]] = self._loop.create_future()
-        self._batch.owners.append((len(self._batch.items), len(items), answer))
+        self._batch.requests.append((len(self._batch.items), len(items), answer))
         self._batch.items.extend(items)
-        self._message.join(len(items))
+        self._forward_batcher.add(len(items))
         self._waiting += len(items)
         try:
             return await answer
@@ -299,10 +299,10 @@ class HeartbeatService:
         """Send what was gathered, now; also called before this node answers a leader's round."""
         if not self._batch.items:
             return
-        self._message.done()
+        self._forward_batcher.reset()
         batch, self._batch = self._batch, _Batch()
-        leader = self._lead.leader
-        if leader is None or leader == self._lead.node:
+        leader = self._leadership.leader
+        if leader is None or leader == self._leadership.node:
             _fail(batch, NotApplied("no leader is known"))
             return
         answer = self._raft.request(leader, KIND, _encoder.encode(batch.items), limits.HEARTBEAT_TIMEOUT_S)
@@ -310,7 +310,7 @@ class HeartbeatService:
 
     async def _distribute(self, batch: _Batch, answer: asyncio.Future[bytes]) -> None:
         try:
-            answers = _answers.decode(await answer)
+            answers = _results.decode(await answer)
             if len(answers) != len(batch.items):
                 raise NotApplied("the leader's answer does not fit the batch")
         except RegistryError as error:
@@ -319,17 +319,17 @@ class HeartbeatService:
         except msgspec.MsgspecError as error:
             _fail(batch, NotApplied(f"the leader's answer is damaged: {error}"))
             return
-        for start, count, owner in batch.owners:
+        for start, count, owner in batch.requests:
             if not owner.done():
                 owner.set_result(answers[start : start + count])
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = self._loop.create_task(work)
-        self._sending[task] = None
-        task.add_done_callback(lambda done: self._sending.pop(done, None))
+        self._tasks[task] = None
+        task.add_done_callback(lambda done: self._tasks.pop(done, None))
 
 
-def _renewed(lessor: Lessor, now: float, items: Sequence[Beat], records: Records) -> list[int] | None:
+def _renew_fast(lessor: Lessor, now: float, items: Sequence[Beat], records: Records) -> list[int] | None:
     """The TTLs of a batch in which each instance has a lease, that nobody names or all rightly: as nearly always."""
     leases = [record.lease for record in records if record is not None]
     if len(leases) != len(items) or (any(map(_HOLDER, items)) and list(map(_HOLDER, items)) != leases):
@@ -338,6 +338,6 @@ def _renewed(lessor: Lessor, now: float, items: Sequence[Beat], records: Records
 
 
 def _fail(batch: _Batch, error: NotApplied) -> None:
-    for _, _, owner in batch.owners:
+    for _, _, owner in batch.requests:
         if not owner.done():
             owner.set_exception(NotApplied(error.detail))

@@ -16,7 +16,7 @@ from discovery.raft.protocol.types import RaftStatus
 
 logger: Final = logging.getLogger(__name__)
 
-LOOK_S: Final = 0.05
+TICK_S: Final = 0.05
 
 
 class Consensus(Protocol):
@@ -51,7 +51,7 @@ class Consensus(Protocol):
         """Members added and removed, leadership handed over."""
 
 
-def understood(command: Command, raft: Consensus) -> Command:
+def require_feature_level(command: Command, raft: Consensus) -> Command:
     """The command, if all members understand it; raises Conflict, so that it does not come into the log."""
     if (needed := level_of(command)) > feature_levels.BASE and needed > (level := raft.status().level):
         raise Conflict(f"this needs feature level {needed}, the cluster is at {level} until all members know it")
@@ -76,7 +76,7 @@ class Leadership:
         self._lease_clock = LeaseClock(clock())
         self._term_started = float("-inf")
         self._stalls = 0
-        self._looking: asyncio.TimerHandle | None = None
+        self._tick_timer: asyncio.TimerHandle | None = None
 
     def update(self, leader: str | None, term: int, ready: bool) -> None:
         """Record a change of leadership."""
@@ -97,33 +97,33 @@ class Leadership:
         """How often the process was found to have stood still while it led."""
         return self._stalls + self._lease_clock.stalls
 
-    def look(self) -> None:
+    def start_ticking(self) -> None:
         """Look at the clock from now on, often enough that only a real stall is a gap; ends with the leadership.
 
         Lease time begins anew: it means nothing from one leadership to the next.
         """
-        if self._looking is None:
+        if self._tick_timer is None:
             self._stalls = self.stalls
             self._lease_clock = LeaseClock(self._clock())
-            self._look()
+            self._tick()
 
-    def _look(self) -> None:
+    def _tick(self) -> None:
         self.now()
-        self._looking = asyncio.get_running_loop().call_later(LOOK_S, self._look) if self.ready else None
+        self._tick_timer = asyncio.get_running_loop().call_later(TICK_S, self._tick) if self.ready else None
 
     def stop(self) -> None:
         """Do not look any more."""
-        if self._looking is not None:
-            self._looking.cancel()
-            self._looking = None
+        if self._tick_timer is not None:
+            self._tick_timer.cancel()
+            self._tick_timer = None
 
 
-def report(what: str, error: BaseException) -> None:
+def log_task_failure(what: str, error: BaseException) -> None:
     """A background task died, where nobody ends the process for that."""
     logger.critical("%s died: a defect, report it", what, exc_info=error)
 
 
-class Tasks:
+class BackgroundTasks:
     """Background tasks that must not die in silence.
 
     Args:

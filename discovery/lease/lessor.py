@@ -26,7 +26,7 @@ from typing import Final, Protocol
 import msgspec
 
 from discovery import limits
-from discovery.lease.timing_wheel import Wheel
+from discovery.lease.timing_wheel import TimingWheel
 
 SLOTS_PER_S: Final = 50
 SLOT_S: Final = 1 / SLOTS_PER_S
@@ -36,7 +36,7 @@ SLOT_LEASES: Final = 1_000  # moved in about a millisecond
 CHECKPOINT_AFTER_S_MAX: Final = 300.0
 CHECKPOINT_STEP_S: Final = 15.0
 CARRYOVER_GRACE_S: Final = 0.25  # for heartbeats that a leadership transfer delayed
-_NOWHERE: Final = 0
+_NO_SLOT: Final = 0
 
 
 class LeaseClock:
@@ -67,7 +67,7 @@ class LeaseClock:
         return monotonic - self._lost
 
 
-class Due(msgspec.Struct, frozen=True, gc=False):
+class ExpiredLease(msgspec.Struct, frozen=True, gc=False):
     """A lease whose time is over.
 
     Args:
@@ -83,15 +83,15 @@ class _Clock(msgspec.Struct, gc=False):
     version: int
     ttl_ms: int
     renewed: float
-    slot: int = _NOWHERE
-    check: int = _NOWHERE
+    slot: int = _NO_SLOT
+    checkpoint_slot: int = _NO_SLOT
     inherited: bool = False  # not renewed since the promotion; times cannot tell, as lease time may stand still
 
     def deadline(self) -> float:
         return self.renewed + self.ttl_ms / 1000
 
 
-class Timed(Protocol):
+class LeaseTerms(Protocol):
     """What of a lease the clocks need."""
 
     @property
@@ -112,8 +112,8 @@ class Lessor:
 
     def __init__(self) -> None:
         self._clocks: dict[int, _Clock] = {}
-        self._wheel = Wheel()
-        self._checks = Wheel()
+        self._wheel = TimingWheel()
+        self._checkpoint_wheel = TimingWheel()
         self._promoted = 0.0
         self.active = False
         self.held: set[int] = set()
@@ -124,7 +124,7 @@ class Lessor:
     def __len__(self) -> int:
         return len(self._clocks)
 
-    def promote(self, now: float, leases: Mapping[int, Timed]) -> None:
+    def promote(self, now: float, leases: Mapping[int, LeaseTerms]) -> None:
         """Start the clocks of all leases, by id: this node leads and has applied the no-op of its term.
 
         All at once, or a heartbeat in between would find no lease: 50 ms for 100,000.
@@ -141,10 +141,10 @@ class Lessor:
             if ttl_ms != last_ttl_ms or remaining_ms != last_remaining_ms:
                 shared = alike.get((ttl_ms, remaining_ms))
                 if shared is None:
-                    left_s = _left_s(lease)
+                    left_s = _initial_remaining_s(lease)
                     renewed = now + left_s - ttl_ms / 1000
                     long = ttl_ms >= limits.LEASE_CHECKPOINT_TTL_MS_MIN
-                    check = _check_slot(renewed, ttl_ms, now) if long else _NOWHERE
+                    check = _checkpoint_slot(renewed, ttl_ms, now) if long else _NO_SLOT
                     shared = alike[ttl_ms, remaining_ms] = (renewed, _slot(now + left_s), check, [])
                 renewed, slot, check, ids = shared
                 last_ttl_ms, last_remaining_ms = ttl_ms, remaining_ms
@@ -152,8 +152,8 @@ class Lessor:
             ids.append(id)
         for (_, remaining_ms), (_, slot, check, ids) in alike.items():
             self._spread(ids, slot, now)
-            if check != _NOWHERE:
-                self._checks.add(check, ids)
+            if check != _NO_SLOT:
+                self._checkpoint_wheel.add(check, ids)
                 if remaining_ms is not None:
                     self.checkpointed.update(ids)
 
@@ -173,8 +173,8 @@ class Lessor:
         self.held.clear()
         self.checkpointed.clear()
         self.braked.clear()
-        self._wheel = Wheel()
-        self._checks = Wheel()
+        self._wheel = TimingWheel()
+        self._checkpoint_wheel = TimingWheel()
 
     def export(self, at: float) -> Iterator[tuple[int, int]]:
         """Demote, and return a lazy iterator over each lease's ID and the milliseconds from ``at`` to its deadline."""
@@ -190,7 +190,7 @@ class Lessor:
             deadline = max(earliest, self._promoted + remaining_ms / 1000)
             if clock is not None and clock.inherited and deadline < clock.deadline():
                 clock.renewed = deadline - clock.ttl_ms / 1000
-                self._place(id, clock, now)
+                self._schedule(id, clock, now)
 
     def start(self, id: int, version: int, ttl_ms: int, now: float) -> None:
         """A lease was granted, or started afresh by a registration: its full TTL begins (ignored while not leading)."""
@@ -205,10 +205,10 @@ class Lessor:
         self.checkpointed.discard(id)
         self.braked.discard(id)
         if id not in self.held:
-            self._place(id, clock, now)
-        self._unwatch(id, clock)
+            self._schedule(id, clock, now)
+        self._cancel_checkpoint(id, clock)
         if ttl_ms >= limits.LEASE_CHECKPOINT_TTL_MS_MIN:
-            self._watch(id, clock, now)
+            self._schedule_checkpoint(id, clock, now)
 
     def forget(self, id: int) -> None:
         """A lease is gone."""
@@ -216,7 +216,7 @@ class Lessor:
         if clock is None:
             return
         self._wheel.remove(clock.slot, id)
-        self._unwatch(id, clock)
+        self._cancel_checkpoint(id, clock)
         self.held.discard(id)
         self.checkpointed.discard(id)
         self.braked.discard(id)
@@ -279,7 +279,7 @@ class Lessor:
         clock = self._clocks.get(id)
         return None if clock is None or clock.renewed <= self._promoted else clock.renewed
 
-    def due(self, now: float, work_max: int = WORK_PER_CALL_MAX) -> list[Due]:
+    def due(self, now: float, work_max: int = WORK_PER_CALL_MAX) -> list[ExpiredLease]:
         """Take the leases whose time is over.
 
         A call does at most ``work_max`` moves; when more is left :meth:`next_due` names a time that has come already,
@@ -288,7 +288,7 @@ class Lessor:
         if not self.active:
             return []
         slot_now = _slot_now(now)
-        found: list[Due] = []
+        found: list[ExpiredLease] = []
         moved: dict[int, list[int]] = {}
         while work_max > 0 and (ids := self._wheel.take(slot_now, work_max)):
             work_max -= len(ids)
@@ -296,8 +296,8 @@ class Lessor:
                 clock = self._clocks[id]
                 slot = _slot(clock.deadline())
                 if slot <= slot_now:
-                    clock.slot = _NOWHERE
-                    found.append(Due(id, clock.version, self.last_heartbeat(id)))
+                    clock.slot = _NO_SLOT
+                    found.append(ExpiredLease(id, clock.version, self.last_heartbeat(id)))
                 else:
                     clock.slot = slot
                     moved.setdefault(slot, []).append(id)
@@ -310,17 +310,17 @@ class Lessor:
         slot = self._wheel.first()
         return None if slot is None else slot / SLOTS_PER_S
 
-    def still_due(self, candidates: Sequence[Due], now: float) -> list[Due]:
+    def still_due(self, candidates: Sequence[ExpiredLease], now: float) -> list[ExpiredLease]:
         """Of leases taken by :meth:`due` those that nobody renewed meanwhile; the others go back on the wheel."""
-        still: list[Due] = []
+        still: list[ExpiredLease] = []
         for due in candidates:
             clock = self._clocks.get(due.id)
             if clock is None:
                 continue
-            if clock.version == due.version and clock.slot == _NOWHERE and clock.deadline() <= now:
+            if clock.version == due.version and clock.slot == _NO_SLOT and clock.deadline() <= now:
                 still.append(due)
             else:
-                self._place(due.id, clock, now)
+                self._schedule(due.id, clock, now)
         return still
 
     def hold(self, ids: Iterable[int]) -> None:
@@ -332,70 +332,70 @@ class Lessor:
         for id in ids:
             self.held.discard(id)
             clock = self._clocks.get(id)
-            if clock is not None and clock.slot == _NOWHERE:
-                self._place(id, clock, now)
+            if clock is not None and clock.slot == _NO_SLOT:
+                self._schedule(id, clock, now)
 
     def park(self, id: int, now: float) -> bool:
         """The eviction was held back: off the wheel; False when the lease was renewed or started anew meanwhile."""
         clock = self._clocks.get(id)
-        if clock is None or clock.slot != _NOWHERE or clock.deadline() > now:
+        if clock is None or clock.slot != _NO_SLOT or clock.deadline() > now:
             self.release((id,), now)
             return False
         self.held.discard(id)
         self.braked.add(id)
         return True
 
-    def checkpoints(self, now: float, count: int, work_max: int = WORK_PER_CALL_MAX) -> list[tuple[int, int, int]]:
+    def take_checkpoints(self, now: float, count: int, work_max: int = WORK_PER_CALL_MAX) -> list[tuple[int, int, int]]:
         """At most ``count`` long leases that were silent for a while, as (id, version, remaining ms), to be logged.
 
         They count as ``checkpointed`` from now on. A holder that renews every third of its TTL is never among them.
-        A call looks at no more than ``work_max`` leases; :meth:`checks_due` says whether some are left.
+        A call looks at no more than ``work_max`` leases; :meth:`has_due_checkpoints` says whether some are left.
         """
         found: list[tuple[int, int, int]] = []
         while self.active and (most := min(count - len(found), work_max)) > 0:
-            ids = self._checks.take(math.floor(now), most)
+            ids = self._checkpoint_wheel.take(math.floor(now), most)
             if not ids:
                 break
             work_max -= len(ids)
             for id in ids:
                 clock = self._clocks[id]
-                clock.check = _NOWHERE
+                clock.checkpoint_slot = _NO_SLOT
                 silent_s = now - clock.renewed
-                if silent_s >= _patience_s(clock.ttl_ms) and id not in self.held:
+                if silent_s >= _checkpoint_after_s(clock.ttl_ms) and id not in self.held:
                     left_ms = max(1, math.ceil(clock.ttl_ms - silent_s * 1000))
                     found.append((id, clock.version, left_ms))
                     self.checkpointed.add(id)
-                self._watch(id, clock, now)
+                self._schedule_checkpoint(id, clock, now)
         return found
 
-    def checks_due(self, now: float) -> bool:
+    def has_due_checkpoints(self, now: float) -> bool:
         """Whether long leases wait to be looked at."""
-        first = self._checks.first()
+        first = self._checkpoint_wheel.first()
         return first is not None and first <= math.floor(now)
 
-    def cleared(self, id: int, version: int) -> None:
+    def mark_checkpoint_cleared(self, id: int, version: int) -> None:
         """The log says again that this lease has its full TTL (unless its version moved since)."""
         clock = self._clocks.get(id)
         if clock is not None and clock.version == version:
             self.checkpointed.discard(id)
 
-    def _place(self, id: int, clock: _Clock, now: float) -> None:
+    def _schedule(self, id: int, clock: _Clock, now: float) -> None:
         """Put a lease where its deadline is, unless it waits in an earlier slot anyway (which moves it in time)."""
         slot = max(_slot(clock.deadline()), _slot_now(now) + 1)
-        if clock.slot != _NOWHERE:
+        if clock.slot != _NO_SLOT:
             if clock.slot <= slot:
                 return
             self._wheel.remove(clock.slot, id)
         clock.slot = slot
         self._wheel.add(slot, (id,))
 
-    def _watch(self, id: int, clock: _Clock, now: float) -> None:
-        clock.check = _check_slot(clock.renewed, clock.ttl_ms, now)
-        self._checks.add(clock.check, (id,))
+    def _schedule_checkpoint(self, id: int, clock: _Clock, now: float) -> None:
+        clock.checkpoint_slot = _checkpoint_slot(clock.renewed, clock.ttl_ms, now)
+        self._checkpoint_wheel.add(clock.checkpoint_slot, (id,))
 
-    def _unwatch(self, id: int, clock: _Clock) -> None:
-        self._checks.remove(clock.check, id)
-        clock.check = _NOWHERE
+    def _cancel_checkpoint(self, id: int, clock: _Clock) -> None:
+        self._checkpoint_wheel.remove(clock.checkpoint_slot, id)
+        clock.checkpoint_slot = _NO_SLOT
 
 
 def _slot_now(now: float) -> int:
@@ -408,12 +408,12 @@ def _slot(deadline: float) -> int:
     return math.ceil(deadline * SLOTS_PER_S) + 1
 
 
-def _check_slot(renewed: float, ttl_ms: int, now: float) -> int:
+def _checkpoint_slot(renewed: float, ttl_ms: int, now: float) -> int:
     """Return the second at which a long lease is next considered for a checkpoint."""
-    return math.ceil(max(renewed + _patience_s(ttl_ms), now + CHECKPOINT_STEP_S))
+    return math.ceil(max(renewed + _checkpoint_after_s(ttl_ms), now + CHECKPOINT_STEP_S))
 
 
-def _left_s(lease: Timed) -> float:
+def _initial_remaining_s(lease: LeaseTerms) -> float:
     """What a newly elected leader grants: the full TTL, or a long lease's checkpoint."""
     left_ms = lease.ttl_ms
     if lease.remaining_ms is not None and lease.ttl_ms >= limits.LEASE_CHECKPOINT_TTL_MS_MIN:
@@ -421,6 +421,6 @@ def _left_s(lease: Timed) -> float:
     return left_ms / 1000
 
 
-def _patience_s(ttl_ms: int) -> float:
+def _checkpoint_after_s(ttl_ms: int) -> float:
     """How long a long lease may be silent before it is checkpointed."""
     return min(ttl_ms / 2000, CHECKPOINT_AFTER_S_MAX)

@@ -6,7 +6,7 @@ import heapq
 from collections.abc import Iterable
 
 
-class Wheel:
+class TimingWheel:
     """Ids in numbered slots; the caller remembers the slot of an id. O(1), or O(log slots) amortised."""
 
     __slots__ = ("_order", "_slots")

@@ -18,13 +18,13 @@ import msgspec
 
 logger: Final = logging.getLogger(__name__)
 
-SEND_S_MAX: Final = 1.0
+SEND_TIMEOUT_S: Final = 1.0
 
 WorkerList = list[tuple[int, int]]
 ChildList = list[tuple[str, int, float]]
 
 
-class FromSupervisor(msgspec.Struct, frozen=True):
+class SupervisorMessage(msgspec.Struct, frozen=True):
     """``workers``: (index, pid) of every DNS worker that runs.
 
     ``reload``: read the files of the certificate again; these settings of DNS and log, if any, hold
@@ -43,11 +43,11 @@ class Control:
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
         self._received = b""
-        self._said = ""
+        self._last_waiting = ""
         self._on_workers: Callable[[WorkerList], None] = lambda workers: None
         self._on_reload: Callable[[dict[str, Any]], None] = lambda settings: None
         self.children: ChildList = []
-        sock.settimeout(SEND_S_MAX)
+        sock.settimeout(SEND_TIMEOUT_S)
 
     def listen(
         self, on_workers: Callable[[WorkerList], None], on_reload: Callable[[dict[str, Any]], None] | None = None
@@ -69,8 +69,8 @@ class Control:
 
     def waiting(self, what: str) -> None:
         """What the node waits for before it is ready; said once while it stays the same."""
-        if what != self._said:
-            self._said = what
+        if what != self._last_waiting:
+            self._last_waiting = what
             self._send({"waiting": what})
 
     def serving(self, workers: list[int]) -> None:
@@ -97,7 +97,7 @@ class Control:
             return
         *lines, self._received = (self._received + data).split(b"\n")
         for line in lines:
-            told = msgspec.json.decode(line, type=FromSupervisor)
+            told = msgspec.json.decode(line, type=SupervisorMessage)
             self.children = told.children
             self._on_workers(told.workers)
             if told.reload is not False:

@@ -22,7 +22,7 @@ from discovery.api import app
 from discovery.api.http import tls
 from discovery.api.http.server import Server
 from discovery.api.request.context import Registry
-from discovery.checks.allowlist import Allowed
+from discovery.checks.allowlist import Allowlist
 from discovery.config.schema import Config
 from discovery.config.validation import advertised_host
 from discovery.dns.lookup.resolver import Resolver
@@ -30,23 +30,23 @@ from discovery.dns.zone.settings import Settings as DnsSettings
 from discovery.model import Token
 from discovery.node.self_registration import own_names
 from discovery.raft.status_report import certificate_status
-from discovery.registry.metrics import Streams
+from discovery.registry.metrics import XdsStats
 from discovery.security import tokens
-from discovery.security.cert_reloader import Keeper
-from discovery.security.server_tls import Files, load_served
+from discovery.security.cert_reloader import CertReloader
+from discovery.security.server_tls import TlsFiles, load_https
 from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import liveness, log
 
 logger: Final = logging.getLogger(__name__)
 
-DRAIN_S: Final = 5.0
-NOWHERE: Final = Allowed(())  # where nobody runs checks
-CUT_S: Final = 1.0  # for those that are not done then
+DRAIN_TIMEOUT_S: Final = 5.0
+EMPTY_ALLOWLIST: Final = Allowlist(())  # where nobody runs checks
+SHUTDOWN_TIMEOUT_S: Final = 1.0  # for those that are not done then
 DRAIN_POLL_S: Final = 0.02
 
 
-class Front:
+class Frontend:
     """The HTTP half of a process.
 
     Args:
@@ -61,14 +61,14 @@ class Front:
     def __init__(self, settings: NodeSettings, registry: Registry) -> None:
         self._settings = settings
         self._registry = registry
-        self._resolver = _resolver(settings, registry)
+        self._resolver = _create_resolver(settings, registry)
         self._server: Server | None = None
         self._runner: web.ServerRunner | None = None
-        self.served = _served(settings.config)
-        self.own = _own(settings.config)
+        self.cert_reloader = _https_reloader(settings.config)
+        self.local_token = _create_local_token(settings.config)
 
     async def start(
-        self, allowed: Allowed = NOWHERE, streams: Streams | None = None, elsewhere: Callable[[], str] | None = None
+        self, allowlist: Allowlist = EMPTY_ALLOWLIST, streams: XdsStats | None = None, redirect_target: Callable[[], str] | None = None
     ) -> None:
         """Answer on the sockets of the supervisor; the arguments are those of the API (:mod:`discovery.api.app`)."""
         config = self._settings.config
@@ -76,77 +76,77 @@ class Front:
         known = frozenset([host] if host else [])
         names = own_names(config.id, config.zone, config.dns.consul_zone)
         http = config.http
-        told = app.Settings(config.zone, known, http.anonymous, self.own, http.rate_limit, allowed, elsewhere, names)
+        told = app.Settings(config.zone, known, http.anonymous, self.local_token, http.rate_limit, allowlist, redirect_target, names)
         self._server = app.make_app(self._registry, resolver=self._resolver, settings=told, streams=streams)
-        self._server.certificate = lambda: certificate_status(self.served)
+        self._server.certificate = lambda: certificate_status(self.cert_reloader)
         listeners = [socket.socket(fileno=fd) for fd in self._settings.http_fds]
-        self._runner = await app.serve(self._server, listeners, ssl_context=self.tls(), shutdown_timeout_s=CUT_S)
+        self._runner = await app.serve(self._server, listeners, ssl_context=self.tls_context(), shutdown_timeout_s=SHUTDOWN_TIMEOUT_S)
 
-    def tls(self) -> SSLContext | None:
+    def tls_context(self) -> SSLContext | None:
         """For listening sockets; ``None``: plain."""
-        served = self.served
+        served = self.cert_reloader
         if served is None:
             return None
         asks = bool(self._settings.config.http.client_ca)
-        return tls.context(lambda: served.current.server if served.current else None, asks=asks)
+        return tls.context(lambda: served.current.server if served.current else None, require_client_cert=asks)
 
     def reload(self, settings: dict[str, Any], process: str) -> None:
         """SIGHUP: what is told of DNS and log, if anything, holds from now on."""
         if settings:
             dns = msgspec.convert(settings, DnsSettings)
             log.setup(dns.log_format, dns.log_level, process=process)
-            self._resolver.use(dns)
+            self._resolver.set_settings(dns)
             logger.debug("the new options of DNS and log hold here")
 
     # The end
 
-    async def refuse(self) -> None:
+    async def stop_accepting(self) -> None:
         """Take no new connections, say on the others that they end, and let go of all who wait for changes."""
         if self._runner is not None:
             for site in list(self._runner.sites):
                 await site.stop()
         if self._server is not None:
-            self._server.leave()
+            self._server.start_draining()
         self._registry.waiting.close()
 
-    async def finish(self) -> None:
+    async def finish_requests(self) -> None:
         """Let requests under way end: aiohttp's own shutdown would drop what is still to come of their bodies."""
         if self._runner is None or self._server is None:
             return
-        for _ in range(round(DRAIN_S / DRAIN_POLL_S)):
+        for _ in range(round(DRAIN_TIMEOUT_S / DRAIN_POLL_S)):
             await asyncio.sleep(DRAIN_POLL_S)  # also at first: who has just been answered may be about to ask again
-            if not self._server.busy():
+            if not self._server.is_busy():
                 break
         await self._runner.cleanup()
 
 
-async def beat(giver: liveness.Pulse) -> None:
+async def report_liveness(giver: liveness.LivenessSlot) -> None:
     """Tell the supervisor that this loop goes round; it ends with the drain, which has a deadline of its own."""
     while True:
-        giver.beat()
-        await asyncio.sleep(liveness.BEAT_S)
+        giver.touch()
+        await asyncio.sleep(liveness.INTERVAL_S)
 
 
-def _own(config: Config) -> Token | None:
+def _create_local_token(config: Config) -> Token | None:
     """The node's own token, by which people on this host get in whatever becomes of the others."""
     if config.http.anonymous == "operate":
         return None
     try:
-        return tokens.keep(Path(config.data_dir), config.id)
+        return tokens.write_local_token(Path(config.data_dir), config.id)
     except OSError as error:
         logger.warning("cannot write the token of this host: %s; those of the cluster work all the same", error)
         return None
 
 
-def _served(config: Config) -> Keeper | None:
+def _https_reloader(config: Config) -> CertReloader | None:
     """Of the certificate that clients are shown."""
     http = config.http
     if not http.cert:
         return None
-    return Keeper(Files(http.cert, http.key, http.client_ca), advertised_host(config), load=load_served)
+    return CertReloader(TlsFiles(http.cert, http.key, http.client_ca), advertised_host(config), load=load_https)
 
 
-def _resolver(settings: NodeSettings, registry: Registry) -> Resolver:
+def _create_resolver(settings: NodeSettings, registry: Registry) -> Resolver:
     def source() -> Store | None:
         return registry.store if registry.store.history else None
 

@@ -24,30 +24,30 @@ import uvloop
 
 import discovery
 from discovery.api import auth
-from discovery.api.consul.backend.check_reaper import Warden
-from discovery.checks.allowlist import Allowed
+from discovery.api.consul.backend.check_reaper import CheckReaper
+from discovery.checks.allowlist import Allowlist
 from discovery.checks.runner import Runner
 from discovery.config.schema import Config
 from discovery.config.validation import is_loopback, read_secret
-from discovery.core.feature_levels import Beyond, supported
+from discovery.core.feature_levels import UnsupportedFeatureLevel, supported
 from discovery.dns.zone.settings import Settings as DnsSettings
 from discovery.errors import ConfigError, CorruptData, DiskFull
-from discovery.feed.connection import refuse_update
-from discovery.feed.server import Hub
-from discovery.lease.leadership import Tasks
+from discovery.feed.connection import reject_update
+from discovery.feed.server import FeedHub
+from discovery.lease.leadership import BackgroundTasks
 from discovery.node import self_registration
 from discovery.node.backups import BackupScheduler
 from discovery.node.bootstrap import Bootstrap
 from discovery.node.control import Control, WorkerList
-from discovery.node.dns_updates import Updates
-from discovery.node.frontend import Front, beat
+from discovery.node.dns_updates import UpdateHandler
+from discovery.node.frontend import Frontend, report_liveness
 from discovery.raft.core.syncobj_patch import verify_source
-from discovery.raft.driver import end_process
+from discovery.raft.driver import abort_process
 from discovery.raft.node import Raft, RaftConfig
 from discovery.raft.storage import data_dir
 from discovery.registry.service import Registry
-from discovery.security.cert_reloader import Keeper
-from discovery.security.server_tls import Files
+from discovery.security.cert_reloader import CertReloader
+from discovery.security.server_tls import TlsFiles
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import liveness, log
 
@@ -57,9 +57,9 @@ if TYPE_CHECKING:
 logger: Final = logging.getLogger("discovery.node")  # not __main__
 
 READY_POLL_S: Final = 0.02
-LOCK_S: Final = 1.0
+LOCK_TIMEOUT_S: Final = 1.0
 LOCK_POLL_S: Final = 0.02
-_COLLECT_AFTER: Final = 50_000  # allocations; records are not tracked by the collector, so that it finds next to none
+_GC_THRESHOLD: Final = 50_000  # allocations; records are not tracked by the collector, so that it finds next to none
 
 
 class Node:
@@ -74,30 +74,30 @@ class Node:
     def __init__(self, settings: NodeSettings, control: Control) -> None:
         self._settings = settings
         self._control = control
-        self._pulse = liveness.Pulse(settings.pulse)
+        self._liveness = liveness.LivenessSlot(settings.pulse)
         self._stop = asyncio.Event()
-        self._tasks = Tasks(end_process)
-        self._hub = Hub(nodes=bool(settings.config.dns.consul_zone))
+        self._tasks = BackgroundTasks(abort_process)
+        self._hub = FeedHub(nodes=bool(settings.config.dns.consul_zone))
         self._registry = Registry(
-            settings.config.id, self._hub, history=lambda: secrets.token_hex(8), fatal=end_process
+            settings.config.id, self._hub, history=lambda: secrets.token_hex(8), fatal=abort_process
         )
-        self._keeper = _keeper(settings.config)
-        self._raft = self._member(_raft_config(settings, self._keeper))
+        self._peer_cert_reloader = _peer_reloader(settings.config)
+        self._raft = self._open_raft(_raft_config(settings, self._peer_cert_reloader))
         self._registry.attach(self._raft)
         self._bootstrap = Bootstrap(self._registry, self._raft, Path(settings.config.data_dir), settings.config.restore)
-        self._presence = _presence(settings, self._registry)
-        self._front = Front(settings, self._registry)
-        self._checks = Runner(self._registry, _allowed(settings.config), end_process)
+        self._self_registration = _create_self_registration(settings, self._registry)
+        self._frontend = Frontend(settings, self._registry)
+        self._checks = Runner(self._registry, _check_allowlist(settings.config), abort_process)
         self._registry.samples.append(self._checks.samples)
         self._xds = self._xds_server() if settings.xds_fds else None
 
-    def _member(self, config: RaftConfig) -> Raft:
+    def _open_raft(self, config: RaftConfig) -> Raft:
         """The member of the cluster; a predecessor that was killed gets a moment to let go of the data directory."""
-        deadline = time.monotonic() + LOCK_S
+        deadline = time.monotonic() + LOCK_TIMEOUT_S
         while True:
             try:
-                return Raft(config, self._registry, fatal=self._end)
-            except data_dir.InUse:
+                return Raft(config, self._registry, fatal=self._on_fatal)
+            except data_dir.DirectoryInUse:
                 if time.monotonic() >= deadline:
                     raise
             except OSError as error:  # not for want of room: that is DiskFull
@@ -107,16 +107,16 @@ class Node:
                 ) from error
             time.sleep(LOCK_POLL_S)
 
-    def _end(self, what: str, error: BaseException) -> NoReturn:
+    def _on_fatal(self, what: str, error: BaseException) -> NoReturn:
         """Raft cannot go on: end at once, and when the disk failed, for good.
 
         After a failed fsync the kernel may show data as written that is not on the disk; a node started again that
         believed it would break its promises.
         """
-        if isinstance(error, OSError | CorruptData | Beyond):
-            code = 2 if isinstance(error, Beyond) else 1
+        if isinstance(error, OSError | CorruptData | UnsupportedFeatureLevel):
+            code = 2 if isinstance(error, UnsupportedFeatureLevel) else 1
             self._control.fatal(code, f"{what} ({self._settings.config.data_dir}): {error}")
-        end_process(what, error)
+        abort_process(what, error)
 
     async def run(self) -> None:
         """Serve until SIGTERM, then drain."""
@@ -126,16 +126,16 @@ class Node:
         await self._checks.start()
         gc.collect()
         gc.freeze()
-        gc.set_threshold(_COLLECT_AFTER, 50, 100)
-        self._spawn("readiness", self._until_ready())
+        gc.set_threshold(_GC_THRESHOLD, 50, 100)
+        self._spawn("readiness", self._report_readiness())
         self._spawn("bootstrap", self._bootstrap.run())
         if (config := self._settings.config).backup.dir:
             backups = BackupScheduler(self._registry, config.backup, config.zone)
             self._registry.samples.append(backups.samples)
             self._spawn("backups", backups.run())
-        if self._presence is not None:
-            self._spawn("presence", self._presence.run())
-        self._spawn("consul", Warden(self._registry).run())
+        if self._self_registration is not None:
+            self._spawn("presence", self._self_registration.run())
+        self._spawn("consul", CheckReaper(self._registry).run())
         await self._stop.wait()
         await self._drain()
 
@@ -146,25 +146,25 @@ class Node:
         settings = self._settings
         await self._hub.start(settings.feed)
         self._hub.on_serving(self._control.serving)
-        updates = Updates(self._registry, settings.config.zone, msgspec.convert(settings.dns, DnsSettings))
+        updates = UpdateHandler(self._registry, settings.config.zone, msgspec.convert(settings.dns, DnsSettings))
         self._hub.on_update = lambda link, update: (
-            updates.take(link, update) if self._registry.store.history else refuse_update(link, update)
+            updates.submit(link, update) if self._registry.store.history else reject_update(link, update)
         )
-        for keeper in self._keepers():
+        for keeper in self._cert_reloaders():
             self._spawn("certificate", keeper.run())
         self._control.listen(self._set_workers, self._reload)
         await self._raft.start([socket.socket(fileno=settings.raft_fd)])
         await self._registry.start()
-        self._spawn("pulse", beat(self._pulse))  # reading the data directory takes as long as it takes
+        self._spawn("pulse", report_liveness(self._liveness))  # reading the data directory takes as long as it takes
         if self._raft.cluster:  # what a new node waits for is told by the API
             await self._registry.current.wait()
-        await self._front.start(self._checks.allowed, self._xds)
+        await self._frontend.start(self._checks.allowlist, self._xds)
         if self._xds is not None:
-            await self._xds.start([socket.socket(fileno=fd) for fd in settings.xds_fds], self._front.tls())
+            await self._xds.start([socket.socket(fileno=fd) for fd in settings.xds_fds], self._frontend.tls_context())
             self._spawn("xds", self._xds.watch())
 
-    def _keepers(self) -> list[Keeper]:
-        return [one for one in (self._keeper, self._front.served) if one is not None]
+    def _cert_reloaders(self) -> list[CertReloader]:
+        return [one for one in (self._peer_cert_reloader, self._frontend.cert_reloader) if one is not None]
 
     def _set_workers(self, workers: WorkerList) -> None:
         self._hub.children = self._control.children
@@ -172,18 +172,18 @@ class Node:
 
     def _reload(self, settings: dict[str, Any]) -> None:
         """SIGHUP: read the certificates again; what is told of DNS and log holds from now on."""
-        for keeper in self._keepers():
-            keeper.ask()
-        self._front.reload(settings, "node")
+        for keeper in self._cert_reloaders():
+            keeper.request_reload()
+        self._frontend.reload(settings, "node")
 
     def _xds_server(self) -> XdsServer:
         from discovery.api.xds import server  # not at the head: only who serves Envoys pays for HTTP/2
 
         config = self._settings.config
-        gate = auth.gate(self._registry, config.http.anonymous, self._front.own)
+        gate = auth.make_authorizer(self._registry, config.http.anonymous, self._frontend.local_token)
         return server.Server(self._registry, config.zone, gate)
 
-    async def _until_ready(self) -> None:
+    async def _report_readiness(self) -> None:
         """Tell the supervisor what is missing, until nothing is; without a leader everything else only follows."""
         while missing := self._registry.readiness():
             self._control.waiting(self._raft.waiting() or "; ".join(problem.detail for problem in missing))
@@ -193,13 +193,13 @@ class Node:
     async def _drain(self) -> None:
         """Take no new connections, leave the catalogue, finish requests, hand over leadership, end."""
         logger.info("draining")
-        await self._front.refuse()
+        await self._frontend.stop_accepting()
         if self._xds is not None:
             await self._xds.stop()
         self._tasks.cancel()
-        if self._presence is not None:
-            await self._presence.leave()
-        await self._front.finish()
+        if self._self_registration is not None:
+            await self._self_registration.leave()
+        await self._frontend.finish_requests()
         await self._checks.stop()  # late: others take over once this node is gone
         await self._raft.stop()
         await self._registry.stop()
@@ -214,21 +214,21 @@ def examine(config: Config) -> None:
         ConfigError, CorruptData: the installed packages or the data directory are not for this version.
     """
     verify_source()
-    data_dir.examine(Path(config.data_dir), config.id, config.zone, supported())
+    data_dir.check_directory(Path(config.data_dir), config.id, config.zone, supported())
 
 
-def _allowed(config: Config) -> Allowed:
+def _check_allowlist(config: Config) -> Allowlist:
     """Where checks may go: to loopback only from a node that nobody else reaches, as on a developer's machine."""
-    return Allowed(config.checks.allow, loopback=all(map(is_loopback, (*config.http.listen, config.raft.listen))))
+    return Allowlist(config.checks.allow, loopback=all(map(is_loopback, (*config.http.listen, config.raft.listen))))
 
 
-def _keeper(config: Config) -> Keeper | None:
+def _peer_reloader(config: Config) -> CertReloader | None:
     """Of the certificate. One that does not fit any more is no reason not to start: this node still serves DNS."""
     tls = config.tls
-    return Keeper(Files(tls.cert, tls.key, tls.ca), config.id) if tls.cert else None
+    return CertReloader(TlsFiles(tls.cert, tls.key, tls.ca), config.id) if tls.cert else None
 
 
-def _raft_config(settings: NodeSettings, keeper: Keeper | None) -> RaftConfig:
+def _raft_config(settings: NodeSettings, keeper: CertReloader | None) -> RaftConfig:
     config = settings.config
     return RaftConfig(
         node=config.id,
@@ -244,7 +244,7 @@ def _raft_config(settings: NodeSettings, keeper: Keeper | None) -> RaftConfig:
     )
 
 
-def _presence(settings: NodeSettings, registry: Registry) -> self_registration.Presence | None:
+def _create_self_registration(settings: NodeSettings, registry: Registry) -> self_registration.SelfRegistration | None:
     instance = self_registration.own_instance(
         settings.config.id,
         settings.http_url,
@@ -257,7 +257,7 @@ def _presence(settings: NodeSettings, registry: Registry) -> self_registration.P
             "no advertised address is an IP address, so this node is not in discovery.system.svc: give --dns-advertise"
         )
         return None
-    return self_registration.Presence(registry, instance)
+    return self_registration.SelfRegistration(registry, instance)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -28,7 +28,7 @@ NAMESPACE, SERVICE = OWN_SERVICE
 TTL_MS: Final = 15_000
 HEARTBEAT_S: Final = 4.0
 RETRY_S: Final = 0.25
-LEAVE_S_MAX: Final = 1.0
+LEAVE_TIMEOUT_S: Final = 1.0
 
 
 def own_instance(node: str, http_url: str, dns_address: str, raft_address: str, dns_ip: str = "") -> Instance | None:
@@ -74,7 +74,7 @@ def _first_ip(texts: Iterable[str]) -> str | None:
     return None
 
 
-class Presence:
+class SelfRegistration:
     """Keeps ``instance`` registered while :meth:`run` runs."""
 
     def __init__(self, registry: Registry, instance: Instance) -> None:
@@ -97,7 +97,7 @@ class Presence:
         if self._lease:
             command = Deregister(*self._name(), holder=self._lease, reason="drained")
             with contextlib.suppress(RegistryError):
-                await self._registry.write(command, actor=self._instance.id, timeout_s=LEAVE_S_MAX)
+                await self._registry.write(command, actor=self._instance.id, timeout_s=LEAVE_TIMEOUT_S)
 
     def _name(self) -> tuple[str, str, str]:
         return NAMESPACE, SERVICE, self._instance.id

@@ -16,9 +16,9 @@ __all__ = ["Raft", "RaftConfig"]
 
 # PySyncObj imports cryptography for an encryption of its own where it finds that library: 9 MB and 15 ms of every node
 # process for what is never called. It finds this in its place.
-_unused = ModuleType("pysyncobj.encryptor", "Nothing: peers speak TLS.")
-_unused.HAS_CRYPTO, _unused.getEncryptor = False, None  # type: ignore[attr-defined]
-sys.modules.setdefault("pysyncobj.encryptor", _unused)
+_encryptor_stub = ModuleType("pysyncobj.encryptor", "Nothing: peers speak TLS.")
+_encryptor_stub.HAS_CRYPTO, _encryptor_stub.getEncryptor = False, None  # type: ignore[attr-defined]
+sys.modules.setdefault("pysyncobj.encryptor", _encryptor_stub)
 
 # It also puts a socket.inet_ntop for Windows in the place of everybody's: every call in the process would raise.
 sys.modules.setdefault("pysyncobj.win_inet_pton", ModuleType("pysyncobj.win_inet_pton", "Nothing: sockets have it."))

@@ -22,12 +22,12 @@ from discovery.raft.protocol.bootstrap import MEMBERS_BYTES_MAX, members_bytes
 from discovery.raft.protocol.configuration import Add, Change, Remove, Update, decode_change
 from discovery.raft.protocol.types import RaftStatus
 
-_CHANGE: Final = "raft.change"
-_LEAD: Final = "raft.lead"
+_CHANGE_RPC: Final = "raft.change"
+_TRANSFER_RPC: Final = "raft.lead"
 _RETRY_S: Final = 0.02
 
 
-class Facade(Protocol):
+class RaftNode(Protocol):
     """What this room needs of :class:`.raft.Raft`."""
 
     @property
@@ -56,10 +56,10 @@ class Facade(Protocol):
 class Admin:
     """The operators' side of one node's Raft."""
 
-    def __init__(self, raft: Facade) -> None:
+    def __init__(self, raft: RaftNode) -> None:
         self._raft = raft
-        raft.on_request(_CHANGE, self._asked_change)
-        raft.on_request(_LEAD, self._asked_lead)
+        raft.on_request(_CHANGE_RPC, self._on_change_request)
+        raft.on_request(_TRANSFER_RPC, self._on_transfer_request)
 
     async def add(self, node: str, raft: str, http: str, timeout_s: float = limits.MEMBERSHIP_TIMEOUT_S) -> None:
         """Add a node as a learner; it becomes a voter by itself. Nothing happens when it was added already.
@@ -69,7 +69,7 @@ class Admin:
             NotApplied, OutcomeUnknown: no leader did it in time.
         """
         self._check_size(node, raft)
-        await self._at_leader(_CHANGE, msgspec.msgpack.encode(Add(node, raft, http)), timeout_s)
+        await self._send_to_leader(_CHANGE_RPC, msgspec.msgpack.encode(Add(node, raft, http)), timeout_s)
 
     async def update(self, node: str, raft: str, http: str, timeout_s: float = limits.MEMBERSHIP_TIMEOUT_S) -> None:
         """Store a member's new addresses. It keeps its data and its vote.
@@ -90,7 +90,7 @@ class Admin:
             if other.id != node and other.alive and same_address(other.raft_mismatch or other.raft, raft):
                 raise Conflict(f"{raft} is in use by {other.id}; each member needs its own address")
         self._check_size(node, raft)
-        await self._at_leader(_CHANGE, msgspec.msgpack.encode(Update(node, raft, http)), timeout_s)
+        await self._send_to_leader(_CHANGE_RPC, msgspec.msgpack.encode(Update(node, raft, http)), timeout_s)
 
     def _check_size(self, node: str, raft: str) -> None:
         places = {member.id: member.raft for member in self._raft.status().members}
@@ -105,10 +105,10 @@ class Admin:
             Conflict: the rest could decide nothing.
             NotApplied, OutcomeUnknown: no leader did it in time.
         """
-        with contextlib.suppress(_AlreadyDone):
-            await self._at_leader(_CHANGE, msgspec.msgpack.encode(Remove(node)), timeout_s)
+        with contextlib.suppress(_AlreadyRemoved):
+            await self._send_to_leader(_CHANGE_RPC, msgspec.msgpack.encode(Remove(node)), timeout_s)
 
-    async def lead(self, node: str, timeout_s: float = limits.HANDOVER_TIMEOUT_S) -> None:
+    async def transfer_leadership(self, node: str, timeout_s: float = limits.HANDOVER_TIMEOUT_S) -> None:
         """Make ``node`` the leader.
 
         Raises:
@@ -121,9 +121,9 @@ class Admin:
             raise NotFound(f"{node} is no member")
         if member.role == "learner":
             raise Conflict(f"{node} is a learner: it has no vote yet, so it cannot lead")
-        await self._at_leader(_LEAD, node.encode(), timeout_s)
+        await self._send_to_leader(_TRANSFER_RPC, node.encode(), timeout_s)
 
-    async def _at_leader(self, kind: str, payload: bytes, timeout_s: float) -> None:
+    async def _send_to_leader(self, kind: str, payload: bytes, timeout_s: float) -> None:
         """Ask whoever leads, again after each answer that says nothing for good."""
         deadline = time.monotonic() + timeout_s
         unsure: NotApplied | OutcomeUnknown = Unavailable("no leader is known")
@@ -139,43 +139,43 @@ class Admin:
                     unsure = error
                 except NotFound as error:
                     if isinstance(unsure, OutcomeUnknown):
-                        raise _AlreadyDone(error.detail) from error
+                        raise _AlreadyRemoved(error.detail) from error
                     raise
             await asyncio.sleep(_RETRY_S)
         raise unsure
 
-    def _asked_change(self, peer: str, payload: bytes) -> Awaitable[bytes]:
+    def _on_change_request(self, peer: str, payload: bytes) -> Awaitable[bytes]:
         return self._change(decode_change(payload))
 
     async def _change(self, change: Change) -> bytes:
-        if isinstance(change, Remove) and change.node == self._raft.node and self._leads():
-            if self._raft.status().standing == "voter" and not await self._raft.hand_over() and self._alone():
+        if isinstance(change, Remove) and change.node == self._raft.node and self._is_leader():
+            if self._raft.status().member_role == "voter" and not await self._raft.hand_over() and self._is_only_live_voter():
                 raise Conflict(f"{change.node} leads, and nobody is there to take over: it cannot be removed")
             raise Unavailable(f"{change.node} led and hands over first: the next leader removes it")
         await self._raft.change(change, limits.MEMBERSHIP_TIMEOUT_S)
         return b""
 
-    def _alone(self) -> bool:
+    def _is_only_live_voter(self) -> bool:
         """Whether no other voter lives. One that does may only have been slow, and is asked again."""
         others = (one for one in self._raft.status().members if one.id != self._raft.node)
         return not any(one.alive and one.role != "learner" for one in others)
 
-    def _leads(self) -> bool:
+    def _is_leader(self) -> bool:
         return self._raft.status().leader == self._raft.node
 
-    def _asked_lead(self, peer: str, payload: bytes) -> Awaitable[bytes]:
+    def _on_transfer_request(self, peer: str, payload: bytes) -> Awaitable[bytes]:
         try:
-            return self._lead(payload.decode())
+            return self._transfer(payload.decode())
         except UnicodeDecodeError as error:
             raise InvalidInput(f"not an id: {error}") from error
 
-    async def _lead(self, node: str) -> bytes:
-        if not self._leads():
+    async def _transfer(self, node: str) -> bytes:
+        if not self._is_leader():
             raise Unavailable("this node does not lead (any more)")
         if node != self._raft.node and await self._raft.hand_over(node) != node:
             raise Unavailable(f"{node} did not take over: it is out of reach, or too far behind")
         return b""
 
 
-class _AlreadyDone(NotFound):
+class _AlreadyRemoved(NotFound):
     """What was to be removed is not there any more: the attempt whose outcome was unknown did it."""

@@ -25,10 +25,10 @@ from discovery.errors import REPLACE_MEMBER, ConfigError, CorruptData, NotApplie
 from discovery.raft import status_report
 from discovery.raft.admin import Admin
 from discovery.raft.core.engine import Engine
-from discovery.raft.driver import Driver, end_process
-from discovery.raft.membership import Membership, listed
-from discovery.raft.peers import Peers
-from discovery.raft.pending_calls import Calls
+from discovery.raft.driver import Driver, abort_process
+from discovery.raft.membership import Membership, format_ids
+from discovery.raft.peers import PeerManager
+from discovery.raft.pending_calls import PendingCalls
 from discovery.raft.protocol.configuration import Change, Configuration
 from discovery.raft.protocol.types import Machine, RaftStatus, Settings
 from discovery.raft.relocation import Relocation
@@ -37,7 +37,7 @@ from discovery.raft.storage.snapshots import SnapshotStore
 from discovery.raft.storage.wal import Wal
 from discovery.raft.transport.handshake import SECRET_BYTES_MIN
 from discovery.raft.transport.rpc import Handler
-from discovery.security.cert_reloader import Keeper
+from discovery.security.cert_reloader import CertReloader
 
 _log: Final = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ class RaftConfig(msgspec.Struct, frozen=True):
     raft: str
     http: str = ""
     secret: bytes | None = None
-    keeper: Keeper | None = None
+    keeper: CertReloader | None = None
     version: str = ""
     level: int = feature_levels.LEVEL
     settings: Settings = Settings()
@@ -88,9 +88,9 @@ class Raft:
         config: RaftConfig,
         machine: Machine,
         *,
-        fatal: Callable[[str, BaseException], object] = end_process,
+        fatal: Callable[[str, BaseException], object] = abort_process,
     ) -> None:
-        _check(config)
+        _validate_config(config)
         self._config, self._machine, self._fatal = config, machine, fatal
         self._directory = DataDirectory(config.directory)
         self._disk = self._directory.raft()
@@ -101,27 +101,27 @@ class Raft:
             segment_bytes=config.segment_bytes,
             retained_bytes=config.retained_bytes,
         )
-        if identity.founded and self._wal.blank:
+        if identity.bootstrapped and self._wal.blank:
             raise CorruptData(f"{self._disk.path}: the log of this member is missing. {REPLACE_MEMBER}")
         self._snapshots = SnapshotStore(self._disk)
         configured = {**config.peers, config.node: config.raft}
         says = {"http": config.http, "version": config.version}
         self._members = Membership(self._directory, identity, configured, **says, level=config.level)
         self._members.check_size()
-        self._members.warn_of_difference()
-        self._peers = Peers(
-            self._members, self._directory, config.secret, config.keeper, self._wal.begin, self._begin, self._fatal
+        self._members.warn_about_peer_options()
+        self._peers = PeerManager(
+            self._members, self._directory, config.secret, config.keeper, self._wal.initialize, self._create_engine, self._fatal
         )
         self._engine: Engine | None = None
         self._driver: Driver | None = None
         self.admin = Admin(self)
         self._relocation = Relocation(self, self.admin, self._members)
-        self._calls: Final = Calls()
+        self._calls: Final = PendingCalls()
         self._before_round: Callable[[], None] | None = None
         self._before_transfer: Callable[[], Awaitable[None]] = _no_hook
         self._after_transfer: Callable[[], Awaitable[None]] = _no_hook
-        self._last_heir = 0, ""  # with the term: while that lasts it has not taken over, and another goes first
-        self._made_at = time.monotonic()
+        self._last_transfer = 0, ""  # with the term: while that lasts it has not taken over, and another goes first
+        self._created_at = time.monotonic()
 
     # -- life -------------------------------------------------------------------------------------------------------
 
@@ -132,9 +132,9 @@ class Raft:
             ConfigError: a socket is bound beyond loopback and there is neither certificate nor secret.
         """
         for sock in sockets:
-            _check_socket(sock, protected=self._peers.transport.is_protected)
+            _validate_socket(sock, protected=self._peers.transport.is_protected)
         await self._peers.transport.start(sockets)
-        self._peers.begin()
+        self._peers.start()
         self._relocation.start()
 
     async def stop(self) -> None:
@@ -146,8 +146,8 @@ class Raft:
         await self._peers.transport.stop()
         if self._driver is not None:
             await self._driver.stop()
-        await self._peers.kept()
-        self._calls.end()
+        await self._peers.wait_stored()
+        self._calls.close()
         self._disk.close()
         self._directory.close()
 
@@ -165,11 +165,11 @@ class Raft:
             NotApplied: surely not applied (no leader in time, leadership changed, queue full).
             OutcomeUnknown: it may or may not have been applied.
         """
-        engine, driver = self._running()
-        future = self._calls.open(timeout_s, OutcomeUnknown, "the log did not take it within the time given")
+        engine, driver = self._require_engine()
+        future = self._calls.create(timeout_s, OutcomeUnknown, "the log did not take it within the time given")
         engine.propose(future, command, time.monotonic() + timeout_s, term)
         driver.wake()
-        return await self._calls.answer(future)
+        return await self._calls.wait(future)
 
     async def confirm(self) -> int:
         """A leadership round that begins after this call; gives the term.
@@ -177,11 +177,11 @@ class Raft:
         Raises:
             NotApplied: this node does not lead, or no longer, or could not know it within HEARTBEAT_TIMEOUT_S.
         """
-        engine, driver = self._running()
-        future = self._calls.open(limits.HEARTBEAT_TIMEOUT_S, NotApplied, "leadership was not confirmed in time")
+        engine, driver = self._require_engine()
+        future = self._calls.create(limits.HEARTBEAT_TIMEOUT_S, NotApplied, "leadership was not confirmed in time")
         engine.confirm(future)
         driver.wake()
-        term: int = await self._calls.answer(future)
+        term: int = await self._calls.wait(future)
         return term
 
     async def read_barrier(self, timeout_s: float) -> None:
@@ -192,10 +192,10 @@ class Raft:
         """
         if self._engine is None or self._driver is None:
             raise Unavailable(self.waiting())
-        future = self._calls.open(timeout_s, Unavailable, "the read was not confirmed in time")
+        future = self._calls.create(timeout_s, Unavailable, "the read was not confirmed in time")
         self._engine.read_index(future, time.monotonic() + timeout_s)
         self._driver.wake()
-        await self._calls.answer(future)
+        await self._calls.wait(future)
 
     def request(self, peer: str, kind: str, payload: bytes, timeout_s: float) -> asyncio.Future[bytes]:
         """Ask a member now, await the answer; see :meth:`.rpc.Rpc.request`."""
@@ -224,20 +224,20 @@ class Raft:
         Returns:
             The other node that leads now; ``None``: nobody took over within ``transfer_s``.
         """
-        engine, driver = self._running()
+        engine, driver = self._require_engine()
         status = engine.status()
         able = [one for one in status.peers if self._members.role_of(one.id) == "voter" and one.connected]
         wanted = (one for one in able if peer in (None, one.id))
-        heir = max(wanted, key=lambda one: ((status.term, one.id) != self._last_heir, one.match or 0), default=None)
+        heir = max(wanted, key=lambda one: ((status.term, one.id) != self._last_transfer, one.match or 0), default=None)
         if status.role != "leader" or heir is None:
             return None
-        self._last_heir = status.term, heir.id
+        self._last_transfer = status.term, heir.id
         await self._before_transfer()
         engine.transfer(heir.id)
         driver.wake()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._config.settings.transfer_s):
-                while heir.id in self._peers.counted and engine.status().leader in (None, self.node):
+                while heir.id in self._peers.accepted and engine.status().leader in (None, self.node):
                     await driver.next_pass()
         await self._after_transfer()
         leader = engine.status().leader
@@ -251,11 +251,11 @@ class Raft:
             Conflict, NotFound: see :class:`.configuration.Configuration`.
             OutcomeUnknown: it is in the log, and may be committed or not.
         """
-        engine, driver = self._running()
-        future = self._calls.open(timeout_s, OutcomeUnknown, "the change was not committed within the time given")
+        engine, driver = self._require_engine()
+        future = self._calls.create(timeout_s, OutcomeUnknown, "the change was not committed within the time given")
         engine.change(future, change)
         driver.wake()
-        members: Configuration = await self._calls.answer(future)
+        members: Configuration = await self._calls.wait(future)
         return members
 
     # -- what is told -------------------------------------------------------------------------------------------------
@@ -286,23 +286,23 @@ class Raft:
     def waiting(self) -> str:
         """What this node waits for before it can take part, or an empty text."""
         if self._members.removed:
-            return f"nothing: it {self._members.removal}"
+            return f"nothing: it {self._members.removal_message}"
         if self._engine is not None:
-            return "" if self._engine.status().leader else f"a leader (connected: {listed(self._peers.counted)})"
-        return self._members.waiting()
+            return "" if self._engine.status().leader else f"a leader (connected: {format_ids(self._peers.accepted)})"
+        return self._members.waiting_for()
 
     def status(self) -> RaftStatus:
         """Role, term, indices and all members as this node sees them."""
         certificate = status_report.certificate_status(self._config.keeper)
         if self._engine is None:
-            return status_report.before_founding(self._members, time.monotonic() - self._made_at, certificate)
+            return status_report.status_before_bootstrap(self._members, time.monotonic() - self._created_at, certificate)
         told = self._engine.status()
         disk = status_report.disk_status(told.full, self._disk.path, self._wal, self._snapshots, self._driver)
         return status_report.status(told, self._members, disk, certificate)
 
     # -- inside -------------------------------------------------------------------------------------------------------
 
-    def _begin(self) -> tuple[Engine, Driver]:
+    def _create_engine(self) -> tuple[Engine, Driver]:
         seed = int.from_bytes(random.SystemRandom().randbytes(16), "big")
         self._engine = engine = Engine(
             node_id=self.node,
@@ -322,7 +322,7 @@ class Raft:
         self._driver = Driver(engine, self._wal, self._snapshots, self._machine, stream, fatal=self._fatal)
         return engine, self._driver
 
-    def _running(self) -> tuple[Engine, Driver]:
+    def _require_engine(self) -> tuple[Engine, Driver]:
         if self._engine is None or self._driver is None:
             raise NotApplied(f"the node waits for {self.waiting()}")
         return self._engine, self._driver
@@ -332,14 +332,14 @@ async def _no_hook() -> None:
     pass
 
 
-def _check(config: RaftConfig) -> None:
+def _validate_config(config: RaftConfig) -> None:
     if len(config.peers) > limits.PEERS_MAX:
         raise ConfigError(f"--peer: {len(config.peers)} peers, at most {limits.PEERS_MAX}")
     if config.secret is not None and len(config.secret) < SECRET_BYTES_MIN:
         raise ConfigError(f"--raft-secret-file: the secret has fewer than {SECRET_BYTES_MIN} bytes")
 
 
-def _check_socket(sock: socket.socket, *, protected: bool) -> None:
+def _validate_socket(sock: socket.socket, *, protected: bool) -> None:
     host = sock.getsockname()[0]
     if not protected and not ipaddress.ip_address(host).is_loopback:
         raise ConfigError(

@@ -15,59 +15,59 @@ GRACE_S: Final = 0.25
 """So much more time than the engine has."""
 
 
-class Calls:
+class PendingCalls:
     """The futures that the engine is to answer."""
 
     def __init__(self) -> None:
-        self._open: dict[asyncio.Future[Any], tuple[float, type[RegistryError], str]] = {}
+        self._pending: dict[asyncio.Future[Any], tuple[float, type[RegistryError], str]] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._look_at = float("inf")
-        self._ended = False
+        self._next_check = float("inf")
+        self._closed = False
 
-    def open(self, timeout_s: float, error: type[RegistryError], late: str) -> asyncio.Future[Any]:
-        """A future for the engine, which fails with ``error(late)`` when its time is over; see :meth:`answer`."""
+    def create(self, timeout_s: float, error: type[RegistryError], message: str) -> asyncio.Future[Any]:
+        """A future for the engine, which fails with ``error(late)`` when its time is over; see :meth:`wait`."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Any] = loop.create_future()
-        if self._ended:
-            future.set_exception(_stopped())
+        if self._closed:
+            future.set_exception(_stopped_error())
             return future
         deadline = loop.time() + timeout_s + GRACE_S
-        self._open[future] = deadline, error, late
-        if deadline < self._look_at:
-            self._look_later(deadline)
+        self._pending[future] = deadline, error, message
+        if deadline < self._next_check:
+            self._schedule_check(deadline)
         return future
 
-    async def answer(self, future: asyncio.Future[Any]) -> Any:
+    async def wait(self, future: asyncio.Future[Any]) -> Any:
         """What the engine answers, or the error; whoever is cancelled meanwhile waits no longer."""
         try:
             return await future
         finally:
-            self._open.pop(future, None)
+            self._pending.pop(future, None)
 
-    def end(self) -> None:
+    def close(self) -> None:
         """The member stops: what became of the rest, and of what is still asked, nobody knows."""
-        self._ended = True
-        for future in self._open:
+        self._closed = True
+        for future in self._pending:
             if not future.done():
-                future.set_exception(_stopped())
+                future.set_exception(_stopped_error())
         if self._timer is not None:
             self._timer.cancel()
 
-    def _look_later(self, when: float) -> None:
+    def _schedule_check(self, when: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._look_at = when
-        self._timer = asyncio.get_running_loop().call_at(when, self._look)
+        self._next_check = when
+        self._timer = asyncio.get_running_loop().call_at(when, self._expire)
 
-    def _look(self) -> None:
-        now, self._look_at = asyncio.get_running_loop().time(), float("inf")
-        for future, (deadline, error, late) in self._open.items():
+    def _expire(self) -> None:
+        now, self._next_check = asyncio.get_running_loop().time(), float("inf")
+        for future, (deadline, error, late) in self._pending.items():
             if deadline <= now and not future.done():
                 future.set_exception(error(late))
-        following = min((deadline for deadline, _, _ in self._open.values() if deadline > now), default=None)
+        following = min((deadline for deadline, _, _ in self._pending.values() if deadline > now), default=None)
         if following is not None:
-            self._look_later(following)
+            self._schedule_check(following)
 
 
-def _stopped() -> OutcomeUnknown:
+def _stopped_error() -> OutcomeUnknown:
     return OutcomeUnknown("the node stopped before the answer")

@@ -22,7 +22,7 @@ from discovery.core import feature_levels
 from discovery.errors import ConfigError, CorruptData
 from discovery.raft.core.install_snapshot import reconcile
 from discovery.raft.protocol import entries
-from discovery.raft.protocol.configuration import FORMER_MAX, Configuration, Electorate, Former, Member, split
+from discovery.raft.protocol.configuration import FORMER_MAX, Configuration, ConfigurationHistory, FormerMember, Member, split_snapshot
 from discovery.raft.protocol.types import SaveSnapshot, save_snapshot
 from discovery.raft.storage.data_dir import IDENTITY_FILE, DataDirectory, check_level
 from discovery.raft.storage.disk import RealDisk
@@ -49,7 +49,7 @@ class Survivor:
         self.identity = directory.stored_identity()
         check_level(directory.path, self.identity, feature_levels.supported())
         self._wal = Wal.open(disk, self.identity.incarnation.encode())
-        if self.identity.founded and self._wal.blank:
+        if self.identity.bootstrapped and self._wal.blank:
             raise CorruptData(f"{disk.path}: the log is missing; recover another node, or restore a backup")
         self._snapshots = SnapshotStore(disk)
         self.store, self.configuration = self._replay()
@@ -61,8 +61,8 @@ class Survivor:
         snapshot, seed = self._snapshots.latest(), self.identity.configuration()
         reconcile(self._wal, snapshot)
         applied = 0 if snapshot is None else snapshot.index
-        base, chunks = (None, None) if snapshot is None else split(snapshot.chunks())
-        electorate = Electorate(seed, feature_levels.supported())
+        base, chunks = (None, None) if snapshot is None else split_snapshot(snapshot.chunks())
+        electorate = ConfigurationHistory(seed, feature_levels.supported())
         electorate.rebuild(base, self._wal, applied)
         store = Store() if chunks is None else Store.load(chunks)
         for entry in self._wal[:]:
@@ -74,8 +74,8 @@ class Survivor:
     def is_voter(self) -> bool:
         """Whether the node had a vote. A learner or a removed member may lack many writes."""
         identity, configuration = self.identity, self.configuration
-        standing = configuration.standing(identity.node, identity.incarnation)
-        return standing == "voter" and identity.told <= configuration.index
+        standing = configuration.member_role(identity.node, identity.incarnation)
+        return standing == "voter" and identity.removed_at <= configuration.index
 
     def recover(self, copy: Path) -> None:
         """Copy the directory to ``copy``, unless an interrupted recovery has made a copy, and then rewrite it.
@@ -98,7 +98,7 @@ class Survivor:
                 index=configuration.index,
                 level=configuration.level,
                 supersedes=(*identity.supersedes, identity.cluster)[-_SUPERSEDED_MAX:],
-                told=0,
+                removed_at=0,
                 fenced_by="",
                 copies=(),
                 recovering="",
@@ -107,7 +107,7 @@ class Survivor:
 
     def unfence(self) -> None:
         """Return a fenced node to its old cluster. This is safe for Raft: fencing changes neither log nor votes."""
-        self._directory.store(replace(self.identity, fenced_by="", told=0))
+        self._directory.store(replace(self.identity, fenced_by="", removed_at=0))
 
     def _copy_to(self, copy: Path) -> None:
         """Make a durable copy. It gets its final name only when it is complete."""
@@ -126,7 +126,7 @@ class Survivor:
         """Return the new configuration. The other members become former ones, so they are dialed and notified."""
         identity, old = self.identity, self.configuration
         members = identity.members | old.members
-        known = [*old.former, *(Former(node, member.incarnation, member.raft) for node, member in members.items())]
+        known = [*old.former, *(FormerMember(node, member.incarnation, member.raft) for node, member in members.items())]
         address = next((one.raft for one in reversed(known) if one.incarnation == identity.incarnation), "")
         former = dict.fromkeys(one for one in known if one.incarnation and one.node != identity.node)
         return Configuration(

@@ -13,29 +13,29 @@ from typing import Final
 
 from discovery import limits
 from discovery.errors import RegistryError
-from discovery.raft.admin import Admin, Facade
+from discovery.raft.admin import Admin, RaftNode
 from discovery.raft.membership import Membership
 from discovery.raft.protocol.addresses import same_address
 
 _log: Final = logging.getLogger(__name__)
-_CONFIGURED: Final = "raft.configured-address"
+_CONFIGURED_ADDRESS_RPC: Final = "raft.configured-address"
 _RETRY_S: Final = 1.0
 
 
 class Relocation:
     """The updater of this node's address. It also reports ``--peer`` entries to other members that have moved."""
 
-    def __init__(self, raft: Facade, admin: Admin, members: Membership) -> None:
+    def __init__(self, raft: RaftNode, admin: Admin, members: Membership) -> None:
         self._raft, self._admin, self._members = raft, admin, members
         self._task: asyncio.Task[None] | None = None
-        raft.on_request(_CONFIGURED, lambda peer, _: members.configured.get(peer, "").encode())
+        raft.on_request(_CONFIGURED_ADDRESS_RPC, lambda peer, _: members.configured.get(peer, "").encode())
 
     def start(self) -> None:
         """Start the update if this node has moved since its address was stored."""
         members, node = self._members, self._members.node
-        if not (address := members.mismatch_of(node)):
+        if not (address := members.address_mismatch(node)):
             return
-        stored = members.raft_of(node)
+        stored = members.raft_address(node)
         if len(members.active.members) > 1:
             _log.warning(
                 "this node advertises %s, but its stored address is %s; unless another member's --peer has the new "
@@ -59,8 +59,8 @@ class Relocation:
             try:
                 if await self._is_confirmed(address):
                     await self._raft.read_barrier(limits.BARRIER_TIMEOUT_S)
-                    if members.raft_of(node) == stored:  # an update by the operator takes precedence
-                        await self._admin.update(node, address, members.http_of(node))
+                    if members.raft_address(node) == stored:  # an update by the operator takes precedence
+                        await self._admin.update(node, address, members.http_address(node))
                         _log.info("stored the new Raft address of this node: %s", address)
                         return
             except RegistryError as error:
@@ -71,7 +71,7 @@ class Relocation:
         others = [peer for peer in self._members.active.members if peer != self._members.node]
         for peer in others:
             with contextlib.suppress(RegistryError):  # disconnected, or an older version
-                configured = await self._raft.request(peer, _CONFIGURED, b"", _RETRY_S)
+                configured = await self._raft.request(peer, _CONFIGURED_ADDRESS_RPC, b"", _RETRY_S)
                 if same_address(configured.decode(errors="replace"), address):
                     return True
         return not others

@@ -25,7 +25,7 @@ BUCKETS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 
 _METHODS: Final = frozenset({"GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS"})
 
 
-class Connections(Protocol):
+class HttpServerStats(Protocol):
     """Who knows about connections: the HTTP server."""
 
     connection_count: int
@@ -41,7 +41,7 @@ class ReadCounts(NamedTuple):
     rejected: int
 
 
-class Following(Protocol):
+class WatchStats(Protocol):
     """Who follows changes: blocking queries and watches."""
 
     @property
@@ -61,7 +61,7 @@ class Following(Protocol):
         """How many watches ended, by reason."""
 
 
-class Streams(Protocol):
+class XdsStats(Protocol):
     """Who tells Envoys: the server of xDS."""
 
     refused: int
@@ -87,7 +87,7 @@ class Streams(Protocol):
         """Open streams."""
 
 
-class Workers(Protocol):
+class WorkerStats(Protocol):
     """Who knows about DNS workers: the hub."""
 
     killed: int
@@ -100,13 +100,13 @@ class Workers(Protocol):
         """What each worker said last about itself, by worker index."""
 
 
-class Evictions(Protocol):
+class EvictionStats(Protocol):
     """Who evicts."""
 
     evicted: int
 
 
-class Leadership(Protocol):
+class LeadershipStats(Protocol):
     """Who keeps the lease clocks."""
 
     @property
@@ -114,7 +114,7 @@ class Leadership(Protocol):
         """How often the process was found to have stood still while it led."""
 
 
-class Node(Protocol):
+class NodeStats(Protocol):
     """Who knows about everything else: the registry."""
 
     node_id: str
@@ -122,15 +122,15 @@ class Node(Protocol):
     samples: list[Callable[[], Iterable[Sample]]]
 
     @property
-    def hub(self) -> Workers:
+    def hub(self) -> WorkerStats:
         """The DNS workers."""
 
     @property
-    def evictions(self) -> Evictions:
+    def evictions(self) -> EvictionStats:
         """What this node evicted as leader."""
 
     @property
-    def lead(self) -> Leadership:
+    def lead(self) -> LeadershipStats:
         """The lease clocks of this node as leader."""
 
     def staleness_ms(self) -> int:
@@ -173,11 +173,11 @@ class Exposition:
 
     def __init__(
         self,
-        node: Node,
+        node: NodeStats,
         http: HttpCounters,
-        connections: Connections,
-        following: Following,
-        streams: Streams | None = None,
+        connections: HttpServerStats,
+        following: WatchStats,
+        streams: XdsStats | None = None,
     ) -> None:
         self._prometheus: Final = CollectorRegistry(auto_describe=False)
         self._prometheus.register(_NodeCollector(node, connections))
@@ -194,9 +194,9 @@ class Exposition:
 
 
 class _HttpCollector(Collector):
-    def __init__(self, http: HttpCounters, connections: Connections, following: Following) -> None:
+    def __init__(self, http: HttpCounters, connections: HttpServerStats, following: WatchStats) -> None:
         self._http: Final = http
-        self._following: Final = following
+        self._watch_stats: Final = following
         self._connections: Final = connections
 
     def collect(self) -> Iterator[Metric]:
@@ -211,10 +211,10 @@ class _HttpCollector(Collector):
         yield _gauge("discovery_http_connections", "Open HTTP connections.", self._connections.connection_count)
         refused = self._connections.refused
         yield _counter("discovery_http_connections_refused", "HTTP connections closed as slow or too many.", refused)
-        yield from self._follow()
+        yield from self._reads_and_watches()
 
-    def _follow(self) -> Iterator[Metric]:
-        following = self._following
+    def _reads_and_watches(self) -> Iterator[Metric]:
+        following = self._watch_stats
         text = "Requests that wait for changes, watches among them."
         yield _gauge("discovery_http_followers", text, following.waiting_count)
         reads = following.reads
@@ -246,7 +246,7 @@ class _HttpCollector(Collector):
 class _StreamCollector(Collector):
     """Streams of xDS."""
 
-    def __init__(self, streams: Streams) -> None:
+    def __init__(self, streams: XdsStats) -> None:
         self._streams: Final = streams
 
     def collect(self) -> Iterator[Metric]:
@@ -264,13 +264,13 @@ class _StreamCollector(Collector):
 class _NodeCollector(Collector):
     """The registry and Raft, read from the node's own status objects."""
 
-    def __init__(self, node: Node, connections: Connections) -> None:
+    def __init__(self, node: NodeStats, connections: HttpServerStats) -> None:
         self._node: Final = node
         self._connections: Final = connections
 
     def collect(self) -> Iterator[Metric]:
         """Version, state machine, Raft, members, certificates."""
-        yield _labelled("discovery_build_info", "Version of the daemon.", {"version": __version__}, 1)
+        yield _labeled("discovery_build_info", "Version of the daemon.", {"version": __version__}, 1)
         yield from self._state()
         yield from self._leases()
         status = self._node.status()
@@ -337,7 +337,7 @@ class _NodeCollector(Collector):
 
     def _disk(self, disk: DiskStatus) -> Iterator[Metric]:
         yield _gauge("discovery_disk_full", "1 when there is no room: no writes, no votes here.", bool(disk.full))
-        yield _counter("discovery_disk_full_batches", "Batches of the log that found no room.", disk.fulls)
+        yield _counter("discovery_disk_full_batches", "Batches of the log that found no room.", disk.full_count)
         yield _gauge("discovery_disk_log_bytes", "Bytes of the log's files.", disk.log_bytes)
         yield _gauge("discovery_disk_snapshot_bytes", "Bytes of the newest snapshot.", disk.snapshot_bytes)
         yield _gauge("discovery_disk_write_waiting_seconds", "Age of the write under way to the log.", disk.stalled_s)
@@ -353,14 +353,14 @@ class _NodeCollector(Collector):
         for whom, told in shown.items():
             if told is not None:
                 expiry.add_metric((whom,), told.expires)
-                unfit.add_metric((whom,), bool(told.unfit))
+                unfit.add_metric((whom,), bool(told.error))
         yield from (family for family in (expiry, unfit) if family.samples)
 
 
 class _WorkerCollector(Collector):
     """What the DNS workers sent over the feed: counters since the start of each, under its index."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: NodeStats) -> None:
         self._node: Final = node
 
     def collect(self) -> Iterator[Metric]:
@@ -411,7 +411,7 @@ def _gauge(name: str, text: str, value: float) -> Metric:
     return GaugeMetricFamily(name, text, value=float(value))
 
 
-def _labelled(name: str, text: str, labels: dict[str, str], value: float) -> Metric:
+def _labeled(name: str, text: str, labels: dict[str, str], value: float) -> Metric:
     family = GaugeMetricFamily(name, text, labels=tuple(labels))
     family.add_metric(tuple(labels.values()), value)
     return family

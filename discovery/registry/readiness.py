@@ -28,10 +28,10 @@ class Problem(msgspec.Struct, frozen=True):
     areas: frozenset[str]
 
 
-def problems(status: RaftStatus, founded: bool, workers_behind: Sequence[str], bootstrap: str = "") -> list[Problem]:
+def problems(status: RaftStatus, bootstrapped: bool, workers_behind: Sequence[str], bootstrap: str = "") -> list[Problem]:
     """Everything that keeps a node from being ready (CONTRACT section 2, Operating)."""
     found = []
-    if status.standing == "removed":
+    if status.member_role == "removed":
         how = "stop it; to use it again, move its data directory aside, start it and add it (discovery members add)"
         found.append(Problem("member", f"this node was removed from the cluster: {how}", ALL))
     if status.disk.stalled:
@@ -40,7 +40,7 @@ def problems(status: RaftStatus, founded: bool, workers_behind: Sequence[str], b
         found.append(Problem("leader", "no leader is known", frozenset({"reads", "writes"})))
     elif status.leader == status.node and not status.ready:
         found.append(Problem("leader", "this node was elected and has not begun to lead", frozenset({"writes"})))
-    if not founded:
+    if not bootstrapped:
         found.append(Problem("history", "the cluster is not founded yet, or this node knows nothing of it", ALL))
         if bootstrap and status.leader is not None:
             found.append(Problem("bootstrap", bootstrap, ALL))
@@ -66,36 +66,36 @@ class Freshness:
     def __init__(self, status: Callable[[], RaftStatus], clock: Callable[[], float]) -> None:
         self._status = status
         self._clock = clock
-        self._asked_at = float("-inf")
+        self._refreshed_at = float("-inf")
         self._stale_s = 0.0
         self._leaderless_s: float | None = None
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         """Leadership changed: ask again."""
-        self._asked_at = float("-inf")
+        self._refreshed_at = float("-inf")
 
     def staleness_ms(self) -> int:
         """Milliseconds since this node heard from a leader (a leader: from a majority); 0 in a cluster of one."""
-        now = self._look()
-        return round((self._stale_s + self._passed_s(now)) * 1000)
+        now = self._refresh()
+        return round((self._stale_s + self._elapsed_s(now)) * 1000)
 
     def leaderless_ms(self) -> int:
         """Milliseconds since a leader was last known, 0 while one is."""
-        now = self._look()
-        return 0 if self._leaderless_s is None else round((self._leaderless_s + now - self._asked_at) * 1000)
+        now = self._refresh()
+        return 0 if self._leaderless_s is None else round((self._leaderless_s + now - self._refreshed_at) * 1000)
 
-    def _look(self) -> float:
+    def _refresh(self) -> float:
         now = self._clock()
-        if now - self._asked_at >= CACHE_S:
+        if now - self._refreshed_at >= CACHE_S:
             status = self._status()
-            self._asked_at = now
+            self._refreshed_at = now
             self._leaderless_s = status.leaderless_s if status.leader is None else None
             self._stale_s = _stale_s(status)
         return now
 
-    def _passed_s(self, now: float) -> float:
+    def _elapsed_s(self, now: float) -> float:
         """What went by since Raft was asked; nothing can have been missed by a node that decides alone."""
-        return now - self._asked_at if self._stale_s else 0.0
+        return now - self._refreshed_at if self._stale_s else 0.0
 
 
 def _stale_s(status: RaftStatus) -> float:

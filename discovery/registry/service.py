@@ -15,27 +15,27 @@ from typing import Final
 import msgspec
 
 from discovery import limits
-from discovery.command import Command, Failure, Found, Idempotency, LeaseEffect, Meta, TxnDone, Written, encode
+from discovery.command import Command, Failure, StartHistory, Idempotency, LeaseEffect, Meta, TxnDone, Written, encode
 from discovery.errors import FieldError, InvalidInput, NotApplied, NotFound, RegistryError, TooLarge, from_code
 from discovery.feed.frames import Sample
-from discovery.feed.server import Hub
+from discovery.feed.server import FeedHub
 from discovery.lease.carryover import Carryover
-from discovery.lease.checkpoints import Checkpoints
-from discovery.lease.evictions import Evictions
-from discovery.lease.heartbeats import MISSING, Beat, Heartbeats, HeartbeatService, Records, summary
-from discovery.lease.leadership import Consensus, Leadership, Tasks, report, understood
+from discovery.lease.checkpoints import Checkpointer
+from discovery.lease.evictions import Evictor
+from discovery.lease.heartbeats import MISSING, Beat, HeartbeatResult, HeartbeatService, Records, summary
+from discovery.lease.leadership import Consensus, Leadership, BackgroundTasks, log_task_failure, require_feature_level
 from discovery.model import Lease, lease_text
 from discovery.raft.protocol.types import RaftStatus, Role
-from discovery.registry.disk_health import Troubles
+from discovery.registry.disk_health import DiskHealth
 from discovery.registry.readiness import Freshness, Problem, problems
-from discovery.registry.waiters import Waiting
+from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Outcome, Store
 
 logger: Final = logging.getLogger(__name__)
 
-TELL_S: Final = 1.0
-CONSIDER_S: Final = 0.01
-FOUND_RETRY_S: Final = 0.1
+STATE_INTERVAL_S: Final = 1.0
+CATCH_UP_POLL_S: Final = 0.01
+BOOTSTRAP_RETRY_S: Final = 0.1
 _VISIBLE: Final = "visible"
 _REMAINING: Final = "remaining"
 _YES, _NO = b"\x01", b"\x00"
@@ -59,7 +59,7 @@ class Registry:
         fatal: is told which background task died of what; it ends the process.
 
     Attributes:
-        current: set once the state is no longer one of the past, see :meth:`_consider`.
+        current: set once the state is no longer one of the past, see :meth:`_check_caught_up`.
         waiting: who wants to hear of changes of the state.
         samples: what other rooms of this node count, for ``/metrics``.
         before_founding: awaited before an empty history is started; raises RegistryError to postpone that.
@@ -69,12 +69,12 @@ class Registry:
     def __init__(
         self,
         node_id: str,
-        hub: Hub,
+        hub: FeedHub,
         *,
         history: Callable[[], str],
         clock: Callable[[], float] = time.monotonic,
         wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
-        fatal: Callable[[str, BaseException], object] = report,
+        fatal: Callable[[str, BaseException], object] = log_task_failure,
     ) -> None:
         self.node_id = node_id
         self.hub = hub
@@ -83,13 +83,13 @@ class Registry:
         self._history = history
         self._clock = clock
         self._wall_ms = wall_ms
-        self._tasks = Tasks(fatal)
+        self._tasks = BackgroundTasks(fatal)
         self._raft: Consensus | None = None
         self._started_at = float("inf")
         self.current = asyncio.Event()
         self._feeding = False
-        self._considered: asyncio.Handle | None = None
-        self.waiting = Waiting(lambda: self.store)
+        self._catch_up_check: asyncio.Handle | None = None
+        self.waiting = ChangeNotifier(lambda: self.store)
         self.samples: list[Callable[[], Iterable[Sample]]] = []
         self.before_founding: Callable[[], Awaitable[None]] | None = None
         self.bootstrap_status = ""
@@ -97,26 +97,26 @@ class Registry:
     def attach(self, raft: Consensus) -> None:
         """Give it Raft, before that is started."""
         self._raft = raft
-        self.evictions = Evictions(raft, self.lead, self._tasks, self._wall_ms, lambda: self.store)
-        self.checkpoints = Checkpoints(raft, self.lead, self._tasks)
-        self._beats = HeartbeatService(raft, self.lead, lambda: self.store, self.evictions, self.checkpoints)
+        self.evictions = Evictor(raft, self.lead, self._tasks, self._wall_ms, lambda: self.store)
+        self.checkpoints = Checkpointer(raft, self.lead, self._tasks)
+        self._heartbeats = HeartbeatService(raft, self.lead, lambda: self.store, self.evictions, self.checkpoints)
         self._carryover = Carryover(raft, self.lead, self._tasks, lambda: self.store, self.evictions)
         self._freshness = Freshness(raft.status, self._clock)
-        self._troubles = Troubles(raft, self._clock)
-        raft.on_request(_VISIBLE, self._asked_visible)
-        raft.on_request(_REMAINING, self._asked_remaining)
+        self._disk_health = DiskHealth(raft, self._clock)
+        raft.on_request(_VISIBLE, self._handle_visible)
+        raft.on_request(_REMAINING, self._handle_remaining)
 
     async def start(self) -> None:
         """Keep the workers informed from now on. After Raft's start: reading the disk is no waiting for a leader."""
         self._started_at = self._clock()
-        self._tasks.spawn("state of the feed", self._tell())
+        self._tasks.spawn("state of the feed", self._publish_state_loop())
 
     async def stop(self) -> None:
         """End what runs in the background."""
-        self._beats.close()
-        if self._considered is not None:
-            self._considered.cancel()
-        self._retire()
+        self._heartbeats.close()
+        if self._catch_up_check is not None:
+            self._catch_up_check.cancel()
+        self._demote()
         self._tasks.cancel()
         await asyncio.sleep(0)
 
@@ -132,11 +132,11 @@ class Registry:
         history = self.store.history
         outcome = self._apply_to_store(command, meta)
         if outcome.leases:
-            self._lease_effects(outcome.leases)
+            self._apply_lease_effects(outcome.leases)
         if history != self.store.history:
-            self._history_began()
+            self._on_new_history()
         elif not self._feeding:
-            self._consider_soon()
+            self._schedule_catch_up_check()
         elif outcome.group is not None:
             self.hub.publish(outcome.group)
         if outcome.group is not None:
@@ -147,9 +147,9 @@ class Registry:
         """Run the state machine. The simulator extends this to check every outcome."""
         return self.store.apply(command, meta)
 
-    def _history_began(self) -> None:
+    def _on_new_history(self) -> None:
         """The cluster was founded, or a backup restored: everything is read anew, every lease has its full TTL."""
-        self._use()
+        self._on_state_replaced()
         if self.lead.ready:
             self.lead.lessor.promote(self.lead.now(), self.store.lease_terms())
             self.evictions.promote(self.lead.term)  # drop decisions and brake timers of the replaced state
@@ -165,29 +165,29 @@ class Registry:
     def install(self, state: Store) -> None:
         """Go on from that state; workers resume or read it whole."""
         self.store = state
-        self._use()
+        self._on_state_replaced()
 
     # When workers are told of the state
 
-    def _use(self) -> None:
+    def _on_state_replaced(self) -> None:
         self.waiting.replaced()
         if self._feeding:
-            self.hub.use(self.store)
+            self.hub.set_store(self.store)
         else:
-            self._consider_soon()
+            self._schedule_catch_up_check()
 
-    def _consider_soon(self) -> None:
+    def _schedule_catch_up_check(self) -> None:
         """Raft knows after the pass how far it has come; one look serves all that was applied in it."""
-        if self._considered is None and not self._feeding:
-            self._considered = asyncio.get_running_loop().call_soon(self._consider)
+        if self._catch_up_check is None and not self._feeding:
+            self._catch_up_check = asyncio.get_running_loop().call_soon(self._check_caught_up)
 
-    def _consider(self) -> None:
+    def _check_caught_up(self) -> None:
         """Feed the workers, and let the API open, once all is applied that a leader says is committed.
 
         After a start the log brings back, from its beginning, what clients saw long ago: they must not see it again.
         When that takes a while, the newest state known here is better than none.
         """
-        self._considered = None
+        self._catch_up_check = None
         if self._feeding or self._raft is None:
             return
         status = self._raft.status()
@@ -197,9 +197,9 @@ class Registry:
             self.current.set()
             if self.store.history:
                 self._feeding = True
-                self.hub.use(self.store)
+                self.hub.set_store(self.store)
         elif patient and not status.caught_up:  # what is missing may be a no-op, of which we hear nothing
-            self._considered = asyncio.get_running_loop().call_later(CONSIDER_S, self._consider)
+            self._catch_up_check = asyncio.get_running_loop().call_later(CATCH_UP_POLL_S, self._check_caught_up)
 
     def role(self, role: Role, term: int, leader: str | None, ready: bool) -> None:
         """Leadership changed: clocks run only while this node leads and has applied the no-op of its term."""
@@ -209,30 +209,30 @@ class Registry:
             self._carryover.step_down()
         lead.update(leader, term, ready)
         if not ready:
-            self._retire()
+            self._demote()
         elif again:
             self._promote(term)
-        self._freshness.forget()
-        self._consider_soon()
-        self.hub.tell(leader is not None, self._freshness.leaderless_ms())
+        self._freshness.invalidate()
+        self._schedule_catch_up_check()
+        self.hub.publish_state(leader is not None, self._freshness.leaderless_ms())
 
     def _promote(self, term: int) -> None:
         lead = self.lead
-        lead.look()
+        lead.start_ticking()
         lead.lessor.promote(lead.now(), self.store.lease_terms())
         logger.info("leading term %d; %d lease clock(s) start with their full TTL", term, len(lead.lessor))
         self.evictions.promote(term)
         self.checkpoints.promote(term)
         if not self.store.history:
-            self._tasks.spawn("founding", self._found(term))
+            self._tasks.spawn("founding", self._bootstrap(term))
 
-    def _retire(self) -> None:
+    def _demote(self) -> None:
         self.lead.stop()
         self.lead.lessor.demote()
         self.evictions.demote()
         self.checkpoints.demote()
 
-    def _lease_effects(self, effects: Sequence[LeaseEffect]) -> None:
+    def _apply_lease_effects(self, effects: Sequence[LeaseEffect]) -> None:
         self._carryover.exclude(effects)
         if not self.lead.ready:
             return
@@ -243,9 +243,9 @@ class Registry:
             elif effect.kind == "gone":
                 lessor.forget(effect.id)
 
-    async def _found(self, term: int) -> None:
+    async def _bootstrap(self, term: int) -> None:
         """Begin the first history of a new cluster."""
-        command = encode(Found(self._history()))
+        command = encode(StartHistory(self._history()))
         while self.lead.ready and self.lead.term == term and not self.store.history:
             try:
                 if self.before_founding is not None:
@@ -253,15 +253,15 @@ class Registry:
                 await self.consensus().propose(command, limits.WRITE_TIMEOUT_S, term)
             except RegistryError as error:
                 self.bootstrap_status = error.detail
-                await asyncio.sleep(FOUND_RETRY_S)
+                await asyncio.sleep(BOOTSTRAP_RETRY_S)
 
-    async def _tell(self) -> None:
+    async def _publish_state_loop(self) -> None:
         while True:
-            self._consider_soon()
-            self._troubles.tell()
+            self._schedule_catch_up_check()
+            self._disk_health.broadcast()
             lost_ms = self._freshness.leaderless_ms()  # a disk that does not answer hides who leads, too
-            self.hub.tell(self.lead.leader is not None and not lost_ms, lost_ms)
-            await asyncio.sleep(TELL_S)
+            self.hub.publish_state(self.lead.leader is not None and not lost_ms, lost_ms)
+            await asyncio.sleep(STATE_INTERVAL_S)
 
     # Writing
 
@@ -281,11 +281,11 @@ class Registry:
             NotApplied: surely not applied.
             OutcomeUnknown: repeat it with the same idempotency key.
         """
-        data = encode(understood(command, self.consensus()), idempotency, actor)
+        data = encode(require_feature_level(command, self.consensus()), idempotency, actor)
         if len(data) > limits.COMMAND_BYTES_MAX:
             raise TooLarge(f"the command has {len(data)} bytes, at most {limits.COMMAND_BYTES_MAX} are allowed")
         raft = self.consensus()
-        with self._troubles.named():
+        with self._disk_health.annotate_errors():
             result = await raft.propose(data, timeout_s)
         if isinstance(result, Failure):
             fields = (FieldError(result.field, result.rule),) if result.field else ()
@@ -304,14 +304,14 @@ class Registry:
         """
         dns = result.dns if isinstance(result, Written) else 0
         if not cluster:
-            return await self._served(dns), []
+            return await self._wait_for_workers(dns), []
         others = [member.id for member in self.consensus().status().members if member.id != self.node_id]
         local, *remote = await asyncio.gather(
-            self._served(dns), *(self._visible_at(node, result.revision, dns) for node in others)
+            self._wait_for_workers(dns), *(self._visible_at(node, result.revision, dns) for node in others)
         )
         return local, [node for node, seen in zip(others, remote, strict=True) if not seen]
 
-    async def _served(self, dns: int) -> bool:
+    async def _wait_for_workers(self, dns: int) -> bool:
         return not dns or await self.hub.visible(dns)
 
     async def _visible_at(self, node: str, revision: int, dns: int) -> bool:
@@ -321,7 +321,7 @@ class Registry:
         except RegistryError:
             return False
 
-    def _asked_visible(self, peer: str, payload: bytes) -> Awaitable[bytes]:
+    def _handle_visible(self, peer: str, payload: bytes) -> Awaitable[bytes]:
         try:
             revision, dns = _revisions.decode(payload)
         except msgspec.MsgspecError as error:
@@ -332,13 +332,13 @@ class Registry:
         try:
             async with asyncio.timeout(limits.VISIBLE_TIMEOUT_S):
                 await self.waiting.reached(revision)
-                return _YES if await self._served(dns) else _NO
+                return _YES if await self._wait_for_workers(dns) else _NO
         except TimeoutError:
             return _NO
 
     # Leases
 
-    async def heartbeat(self, items: Sequence[Beat], records: Records | None = None) -> Heartbeats:
+    async def heartbeat(self, items: Sequence[Beat], records: Records | None = None) -> HeartbeatResult:
         """Renew the leases of instances, on any node.
 
         Args:
@@ -348,11 +348,11 @@ class Registry:
         Raises:
             NotApplied: no leader, or none that could confirm that it leads.
         """
-        return summary(items, await self._beats.beat(items, records))
+        return summary(items, await self._heartbeats.beat(items, records))
 
     async def renew_lease(self, id: int) -> Lease:
         """Renew a lease by its id; the lease, with its full TTL before it. Raises NotFound, NotApplied."""
-        (ttl_ms,) = await self._beats.beat([("", "", "", id)])
+        (ttl_ms,) = await self._heartbeats.beat([("", "", "", id)])
         if ttl_ms == MISSING:
             raise NotFound(f"lease {lease_text(id)} does not exist (any more): grant a new one")
         return self.store.brief_lease(id) or Lease(id, ttl_ms)
@@ -374,7 +374,7 @@ class Registry:
     def _remaining_here(self, lease_ids: Sequence[int]) -> dict[int, int | None]:
         return self.lead.lessor.remaining(lease_ids, self.lead.now())
 
-    def _asked_remaining(self, peer: str, payload: bytes) -> bytes:
+    def _handle_remaining(self, peer: str, payload: bytes) -> bytes:
         if not self.lead.ready:
             raise NotApplied(f"{self.node_id} does not lead")
         try:
@@ -400,11 +400,11 @@ class Registry:
 
     def status(self) -> RaftStatus:
         """The cluster as this node sees it."""
-        return self._troubles.shown(self.consensus().status())
+        return self._disk_health.annotate_status(self.consensus().status())
 
     def readiness(self) -> list[Problem]:
         """What keeps this node from being ready, each with what it keeps it from; empty: ready."""
-        return problems(self.status(), bool(self.store.history), self.hub.behind(), self.bootstrap_status)
+        return problems(self.status(), bool(self.store.history), self.hub.lagging_workers(), self.bootstrap_status)
 
     def consensus(self) -> Consensus:
         """Raft, for who changes its members; raises NotApplied before it is there."""

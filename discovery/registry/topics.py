@@ -1,7 +1,7 @@
 """What can be waited for: a *topic* is a part of the state whose last change has a revision, its index. Pure.
 
 An index is the revision of the last change, deletions included, or the compaction floor for what is not there; it
-never falls within a history, and :class:`Topics` finds who waits for what a group of changes touches without looking
+never falls within a history, and :class:`TopicIndex` finds who waits for what a group of changes touches without looking
 at anybody else.
 """
 
@@ -65,14 +65,14 @@ def index_of(store: Store, topic: Topic) -> int:
     return _INDEX[topic[0]](store, *topic[1:])
 
 
-class Topics(Generic[_Member]):
+class TopicIndex(Generic[_Member]):
     """Who is interested in what: sets of members by topic. Empty topics do not stay."""
 
-    __slots__ = ("_lengths", "members")
+    __slots__ = ("_prefix_lengths", "members")
 
     def __init__(self) -> None:
         self.members: dict[Topic, dict[_Member, None]] = {}
-        self._lengths: dict[int, int] = {}
+        self._prefix_lengths: dict[int, int] = {}
 
     def __bool__(self) -> bool:
         return bool(self.members)
@@ -86,7 +86,7 @@ class Topics(Generic[_Member]):
         self.members[topic] = {member: None}
         if topic[0] == "prefix":
             length = len(topic[1])
-            self._lengths[length] = self._lengths.get(length, 0) + 1
+            self._prefix_lengths[length] = self._prefix_lengths.get(length, 0) + 1
 
     def discard(self, topic: Topic, member: _Member) -> None:
         """Let it be interested no longer."""
@@ -109,9 +109,9 @@ class Topics(Generic[_Member]):
         del self.members[topic]
         if topic[0] == "prefix":
             length = len(topic[1])
-            self._lengths[length] -= 1
-            if not self._lengths[length]:
-                del self._lengths[length]
+            self._prefix_lengths[length] -= 1
+            if not self._prefix_lengths[length]:
+                del self._prefix_lengths[length]
 
     def touched(self, changes: Sequence[Change]) -> dict[Topic, Sequence[Change]]:
         """The topics, of those that somebody is interested in, that the changes of one group touch, each with its own.
@@ -122,15 +122,15 @@ class Topics(Generic[_Member]):
             return {}
         found: dict[Topic, list[Change]] = {}
         for change in changes:
-            for topic in self._of(change):
+            for topic in self._topics_of(change):
                 if topic in self.members:
                     found.setdefault(topic, []).append(change)
         return {ANYTHING: changes, **found} if ANYTHING in self.members else {**found}
 
-    def _of(self, change: Change) -> Iterator[Topic]:
+    def _topics_of(self, change: Change) -> Iterator[Topic]:
         if change.resource == "key":
             yield ("key", change.name)
-            for length in self._lengths:
+            for length in self._prefix_lengths:
                 if length <= len(change.name):
                     yield ("prefix", change.name[:length])
             return

@@ -15,13 +15,13 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Protocol
 
 from discovery.model import Group
-from discovery.registry.topics import Topic, Topics, index_of
+from discovery.registry.topics import Topic, TopicIndex, index_of
 from discovery.store import Store
 
-WAKES: Final = 32  # woken in one turn of the loop: each then makes an answer, in some 0.1 ms
+WAKES_PER_ITERATION: Final = 32  # woken in one turn of the loop: each then makes an answer, in some 0.1 ms
 
 
-class Follower(Protocol):
+class ChangeListener(Protocol):
     """Somebody who is told of every revision."""
 
     def applied(self, group: Group) -> None:
@@ -35,37 +35,37 @@ class Follower(Protocol):
 
 
 class Waiter:
-    """One who waits for a topic; :meth:`end` when it comes to nothing."""
+    """One who waits for a topic; :meth:`close` when it comes to nothing."""
 
-    __slots__ = ("_waiting", "future", "index", "topic")
+    __slots__ = ("_notifier", "future", "index", "topic")
 
-    def __init__(self, waiting: Waiting, topic: Topic, index: int, future: asyncio.Future[bool] | None = None) -> None:
+    def __init__(self, waiting: ChangeNotifier, topic: Topic, index: int, future: asyncio.Future[bool] | None = None) -> None:
         """``future``: of another one, when one client waits for several topics."""
-        self._waiting = waiting
+        self._notifier = waiting
         self.topic = topic
         self.index = index
         self.future = future or asyncio.get_running_loop().create_future()
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Wait no longer; the future says False if nothing else came before."""
-        self._waiting.discard(self)
+        self._notifier.discard(self)
         if not self.future.done():
             self.future.set_result(False)
 
 
-class Waiters:
+class WaiterGroup:
     """Several of one client."""
 
     def __init__(self, waiters: Sequence[Waiter]) -> None:
         self._waiters = waiters
 
-    def end(self) -> None:
+    def close(self) -> None:
         """He waits no longer."""
         for one in self._waiters:
-            one.end()
+            one.close()
 
 
-class Waiting:
+class ChangeNotifier:
     """All who wait on this node.
 
     Args:
@@ -78,22 +78,22 @@ class Waiting:
 
     def __init__(self, store: Callable[[], Store]) -> None:
         self._store = store
-        self._topics: Topics[Waiter] = Topics()
+        self._topics: TopicIndex[Waiter] = TopicIndex()
         self._due: deque[Waiter] = deque()
-        self._arrivals: list[tuple[int, int, asyncio.Future[None]]] = []
-        self._numbers = itertools.count()
+        self._revision_waiters: list[tuple[int, int, asyncio.Future[None]]] = []
+        self._sequence = itertools.count()
         self._waking = False
         self._pauses = 0
         self._floor = 0
-        self.followers: list[Follower] = []
+        self.listeners: list[ChangeListener] = []
         self.closed = False
 
     # Who waits
 
-    def enter(self, topic: Topic, index: int, future: asyncio.Future[bool] | None = None) -> Waiter | None:
+    def add_waiter(self, topic: Topic, index: int, future: asyncio.Future[bool] | None = None) -> Waiter | None:
         """Begin to wait until the topic's index exceeds ``index``; ``None`` when it does already.
 
-        The waiter's future, or the one given, comes to True then; who gives up before must call :meth:`Waiter.end`.
+        The waiter's future, or the one given, comes to True then; who gives up before must call :meth:`Waiter.close`.
         """
         if self.closed or index_of(self._store(), topic) > index:
             return None
@@ -103,7 +103,7 @@ class Waiting:
 
     async def exceeds(self, topic: Topic, index: int, timeout_s: float) -> bool:
         """Whether the topic's index exceeded ``index`` within the time."""
-        waiter = self.enter(topic, index)
+        waiter = self.add_waiter(topic, index)
         if waiter is None:
             return not self.closed
         try:
@@ -112,7 +112,7 @@ class Waiting:
         except TimeoutError:
             return False
         finally:
-            waiter.end()
+            waiter.close()
 
     def discard(self, waiter: Waiter) -> None:
         """Forget a waiter."""
@@ -123,7 +123,7 @@ class Waiting:
         if self._store().revision >= revision:
             return
         arrival: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        heapq.heappush(self._arrivals, (revision, next(self._numbers), arrival))
+        heapq.heappush(self._revision_waiters, (revision, next(self._sequence), arrival))
         await arrival
 
     def close(self) -> None:
@@ -132,7 +132,7 @@ class Waiting:
         for topic in list(self._topics.members):
             self._due.extend(self._topics.pop(topic))
         self._wake_soon()
-        for follower in self.followers:
+        for follower in self.listeners:
             follower.closed()
 
     # What happens
@@ -140,33 +140,33 @@ class Waiting:
     def applied(self, group: Group) -> None:
         """A revision was applied."""
         for topic in self._topics.touched(group.changes):
-            self._take(topic, group.revision)
+            self._collect_due(topic, group.revision)
         if self._floor != (floor := self._store().floor):
             self._floor = floor
             self.recheck()
         elif self._due:
             self._wake_soon()
-        if self._arrivals:
-            self._arrived()
-        for follower in self.followers:
+        if self._revision_waiters:
+            self._wake_revision_waiters()
+        for follower in self.listeners:
             follower.applied(group)
 
     def replaced(self) -> None:
         """The state is another: everybody's index is looked at anew."""
         self.recheck()
-        self._arrived()
-        for follower in self.followers:
+        self._wake_revision_waiters()
+        for follower in self.listeners:
             follower.replaced()
 
     def recheck(self) -> None:
         """Wake those whose topic moved without a change of its own: its state, or the compaction floor, is another."""
         store = self._store()
         for topic in list(self._topics.members):
-            self._take(topic, index_of(store, topic))
+            self._collect_due(topic, index_of(store, topic))
         if self._due:
             self._wake_soon()
 
-    def _take(self, topic: Topic, index: int) -> None:
+    def _collect_due(self, topic: Topic, index: int) -> None:
         """Those that wait for less than ``index`` are due; all, but for who knows of a future that is not ours."""
         for waiter in self._topics.pop(topic):
             if waiter.index < index:
@@ -174,8 +174,8 @@ class Waiting:
             else:
                 self._topics.add(topic, waiter)
 
-    def _arrived(self) -> None:
-        arrivals, revision = self._arrivals, self._store().revision
+    def _wake_revision_waiters(self) -> None:
+        arrivals, revision = self._revision_waiters, self._store().revision
         while arrivals and (arrivals[0][0] <= revision or arrivals[0][2].done()):
             _, _, arrival = heapq.heappop(arrivals)
             if not arrival.done():
@@ -202,7 +202,7 @@ class Waiting:
         if self._pauses:
             return
         due = self._due
-        for _ in range(min(WAKES, len(due))):
+        for _ in range(min(WAKES_PER_ITERATION, len(due))):
             waiter = due.popleft()
             if not waiter.future.done():
                 waiter.future.set_result(not self.closed)

@@ -80,7 +80,7 @@ def new_authority(name: str, days: int, now: float) -> Pair:
         .add_extension(usage, critical=True)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(public), critical=False)
     )
-    return _signed(builder, key, key)
+    return _sign(builder, key, key)
 
 
 def issue(authority: Pair, subject: Subject, days: int, now: float) -> Pair:
@@ -95,9 +95,9 @@ def issue(authority: Pair, subject: Subject, days: int, now: float) -> Pair:
     Raises:
         InvalidInput: id, name, address or days; or the authority is none, its key another's, or it has expired.
     """
-    issuer, issuer_key = _authority(authority, now)
-    names: list[x509.GeneralName] = [x509.DNSName(name) for name in _names(subject)]
-    names += [x509.IPAddress(_address(text)) for text in subject.addresses]
+    issuer, issuer_key = _load_authority(authority, now)
+    names: list[x509.GeneralName] = [x509.DNSName(name) for name in _dns_names(subject)]
+    names += [x509.IPAddress(_parse_address(text)) for text in subject.addresses]
     key = ec.generate_private_key(_CURVE())
     usage = x509.KeyUsage(True, False, False, False, False, False, False, False, False)
     purposes = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
@@ -112,7 +112,7 @@ def issue(authority: Pair, subject: Subject, days: int, now: float) -> Pair:
             critical=False,
         )
     )
-    return _signed(builder, key, issuer_key)
+    return _sign(builder, key, issuer_key)
 
 
 def describe(pem: bytes) -> list[Description]:
@@ -139,7 +139,7 @@ def subject_of(pem: bytes, node: str) -> Subject:
     return Subject(node, tuple(name for name in found.names if name != node), found.addresses)
 
 
-def _authority(authority: Pair, now: float) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
+def _load_authority(authority: Pair, now: float) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
     try:
         cert = x509.load_pem_x509_certificate(authority.cert)
         key = serialization.load_pem_private_key(authority.key, password=None)
@@ -155,7 +155,7 @@ def _authority(authority: Pair, now: float) -> tuple[x509.Certificate, ec.Ellipt
     return cert, key
 
 
-def _names(subject: Subject) -> list[str]:
+def _dns_names(subject: Subject) -> list[str]:
     if not model.is_label(subject.node):
         raise InvalidInput(f"a node id is a DNS label: a-z, 0-9 and hyphens, at most 63 (got {subject.node!r})")
     names = [name.removesuffix(".").lower() for name in subject.names]
@@ -167,7 +167,7 @@ def _names(subject: Subject) -> list[str]:
     return [subject.node, *names]
 
 
-def _address(text: str) -> Address:
+def _parse_address(text: str) -> Address:
     try:
         return ipaddress.ip_address(text)
     except ValueError as error:
@@ -202,7 +202,7 @@ def _builder(
     )
 
 
-def _signed(builder: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey, by: ec.EllipticCurvePrivateKey) -> Pair:
+def _sign(builder: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey, by: ec.EllipticCurvePrivateKey) -> Pair:
     return Pair(
         builder.sign(by, hashes.SHA256()).public_bytes(serialization.Encoding.PEM),
         key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),

@@ -13,12 +13,12 @@ import ssl
 from pathlib import Path
 from typing import Final
 
-CA: Final = "DISCOVERY_CA_FILE"
-CERT: Final = "DISCOVERY_CERT_FILE"
-KEY: Final = "DISCOVERY_KEY_FILE"
+CA_VARIABLE: Final = "DISCOVERY_CA_FILE"
+CERT_VARIABLE: Final = "DISCOVERY_CERT_FILE"
+KEY_VARIABLE: Final = "DISCOVERY_KEY_FILE"
 
 
-def token(file: str | Path, before: str) -> str:
+def read_token(file: str | Path, before: str) -> str:
     """The bearer token in a file at this moment; while it holds none, as when it is written, the one ``before``."""
     with contextlib.suppress(OSError, UnicodeDecodeError):
         text = Path(file).read_text("ascii").strip()
@@ -27,7 +27,7 @@ def token(file: str | Path, before: str) -> str:
     return before
 
 
-def anybody() -> ssl.SSLContext:
+def unverified_context() -> ssl.SSLContext:
     """For a process of this host that was found by other means, and is told nothing that others may not know."""
     made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     made.check_hostname = False
@@ -38,7 +38,7 @@ def anybody() -> ssl.SSLContext:
 def speaks_tls(host: str, port: int, within_s: float) -> bool:
     """Whether a server that did not answer plain HTTP wants HTTPS; it is not asked who it is, and told nothing."""
     try:
-        with socket.create_connection((host, port), within_s) as sock, anybody().wrap_socket(sock):
+        with socket.create_connection((host, port), within_s) as sock, unverified_context().wrap_socket(sock):
             return True
     except OSError:
         return False
@@ -50,15 +50,15 @@ def context() -> ssl.SSLContext:
     Raises:
         OSError: a file cannot be read or is no PEM; the text names it.
     """
-    authorities, cert = os.environ.get(CA), os.environ.get(CERT)
+    authorities, cert = os.environ.get(CA_VARIABLE), os.environ.get(CERT_VARIABLE)
     try:
         made = ssl.create_default_context(cafile=authorities or None)
     except OSError as problem:
-        raise OSError(f"{CA}={authorities}: {problem.strerror or problem}") from problem
+        raise OSError(f"{CA_VARIABLE}={authorities}: {problem.strerror or problem}") from problem
     made.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if cert:
         try:
-            made.load_cert_chain(cert, os.environ.get(KEY) or None)
+            made.load_cert_chain(cert, os.environ.get(KEY_VARIABLE) or None)
         except OSError as problem:
-            raise OSError(f"{CERT}={cert}: {problem.strerror or problem}") from problem
+            raise OSError(f"{CERT_VARIABLE}={cert}: {problem.strerror or problem}") from problem
     return made

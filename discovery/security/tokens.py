@@ -19,7 +19,7 @@ FILE: Final = "operator-token"
 _SECRET_BYTES: Final = 32
 
 
-def mint(name: str, rules: tuple[str, ...], expires_ms: int = 0) -> tuple[str, Token]:
+def generate(name: str, rules: tuple[str, ...], expires_ms: int = 0) -> tuple[str, Token]:
     """A new token, for who will show it, and what is kept of it."""
     secret = secrets.token_urlsafe(_SECRET_BYTES)
     return f"{name}.{secret}", Token(name, digest(secret), rules, expires_ms=expires_ms)
@@ -30,12 +30,12 @@ def digest(secret: str) -> bytes:
     return hashlib.sha256(secret.encode("utf-8", "surrogateescape")).digest()
 
 
-def fits(token: Token, secret: str) -> bool:
+def matches(token: Token, secret: str) -> bool:
     """Whether it is the token's secret; takes the same time for any that is not."""
     return hmac.compare_digest(token.digest, digest(secret))
 
 
-def keep(directory: Path, node: str) -> Token:
+def write_local_token(directory: Path, node: str) -> Token:
     """Write a new token of the node's own into its data directory, in place of the former one.
 
     It may operate, is known to this node alone and is no part of the state: whoever may read the directory gets in,
@@ -44,7 +44,7 @@ def keep(directory: Path, node: str) -> Token:
     Raises:
         OSError: it cannot be written.
     """
-    text, token = mint(f"operator@{node}", ("operate",))  # no name of a token that is part of the state has an @
+    text, token = generate(f"operator@{node}", ("operate",))  # no name of a token that is part of the state has an @
     path = directory / FILE
     fresh = directory / f"{FILE}.new"
     fresh.unlink(missing_ok=True)

@@ -26,7 +26,7 @@ _KEY: Final = re.compile(r'\s*key\s+"?([^"\s{]+)"?\s*\{(.*)\}\s*;?\s*\Z', re.S)
 _STATEMENT: Final = re.compile(r'(algorithm|secret)\s+"?([^"\s;]+)"?\s*;')
 
 
-class Unfit(ValueError):
+class InvalidKeyFile(ValueError):
     """The file holds no key that can be used; the text says why."""
 
 
@@ -42,38 +42,38 @@ class Key(msgspec.Struct, frozen=True):
 
 
 def load(name: str, path: str) -> Key:
-    """The key of that name in a file. Raises :class:`Unfit`."""
+    """The key of that name in a file. Raises :class:`InvalidKeyFile`."""
     try:
         with Path(path).open("rb") as file:
             text = file.read(limits.TSIG_FILE_BYTES_MAX).decode("ascii")
     except OSError as problem:
-        raise Unfit(f"cannot be read: {problem.strerror}") from None
+        raise InvalidKeyFile(f"cannot be read: {problem.strerror}") from None
     except UnicodeDecodeError:
-        raise Unfit("must be text, as tsig-keygen writes it") from None
+        raise InvalidKeyFile("must be text, as tsig-keygen writes it") from None
     return parse(name, text)
 
 
 def parse(name: str, text: str) -> Key:
-    """The key of that name in a file's text: ``key "NAME" { … };``, or a secret in base64. Raises :class:`Unfit`."""
+    """The key of that name in a file's text: ``key "NAME" { … };``, or a secret in base64. Raises :class:`InvalidKeyFile`."""
     name = name.removesuffix(".").lower()
     text = "\n".join(line for line in text.splitlines() if not line.lstrip().startswith(("#", "//")))
     whole = _KEY.match(text)
     if whole is None:
-        return Key(name, DEFAULT_ALGORITHM, _secret(text.strip()))
+        return Key(name, DEFAULT_ALGORITHM, _decode_secret(text.strip()))
     if whole[1].removesuffix(".").lower() != name:
-        raise Unfit(f"holds the key {whole[1]}, not {name}")
+        raise InvalidKeyFile(f"holds the key {whole[1]}, not {name}")
     said = dict(_STATEMENT.findall(whole[2]))
     algorithm = said.get("algorithm", DEFAULT_ALGORITHM).removesuffix(".").lower()
     if algorithm not in ALGORITHMS:
-        raise Unfit(f"must have an algorithm of {', '.join(ALGORITHMS)}, not {algorithm}")
-    return Key(name, algorithm, _secret(said.get("secret", "")))
+        raise InvalidKeyFile(f"must have an algorithm of {', '.join(ALGORITHMS)}, not {algorithm}")
+    return Key(name, algorithm, _decode_secret(said.get("secret", "")))
 
 
-def _secret(text: str) -> bytes:
+def _decode_secret(text: str) -> bytes:
     try:
         secret = base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError):
-        raise Unfit('must hold a key as tsig-keygen writes it, key "NAME" { … };, or its secret in base64') from None
+        raise InvalidKeyFile('must hold a key as tsig-keygen writes it, key "NAME" { … };, or its secret in base64') from None
     if len(secret) < SECRET_BYTES_MIN:
-        raise Unfit(f"must hold a secret of at least {SECRET_BYTES_MIN} bytes")
+        raise InvalidKeyFile(f"must hold a secret of at least {SECRET_BYTES_MIN} bytes")
     return secret

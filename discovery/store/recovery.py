@@ -23,7 +23,7 @@ def with_new_history(store: Store, history: str, now_ms: int) -> Store:
     tables.serial = restored_serial(tables.serial, now_ms) + staging.STEP
     tables.log, tables.events, tables.staged = ChangeLog(revision), EventLog(), None
     tables.events.floor = tables.catalog.changed = tables.keys.changed = revision
-    leases = tables.leases.held
+    leases = tables.leases.records
     for lease_id, lease in leases.items():
         leases[lease_id] = replace(lease, remaining_ms=None)
     staging.mark_leases(tables)

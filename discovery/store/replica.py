@@ -18,26 +18,26 @@ from discovery.store.snapshot.writer import ChangeRow
 from discovery.store.tables.state import Tables
 
 TTL_UNKNOWN: Final = 0
-LeaseTold = tuple[int, int]
+LeaseTtl = tuple[int, int]
 """Id and TTL in milliseconds."""
-BrakeTold = tuple[str, str, list[tuple[int, int]]]
+BrakeState = tuple[str, str, list[tuple[int, int]]]
 """Namespace, service, and the leases held back, each with the log time in ms since when."""
 
 
-class Beside(msgspec.Struct, frozen=True, gc=False, array_like=True):
+class SideData(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """What readers are shown with the changes: of leases and brakes that they touch, and what happened.
 
     Args:
         events_floor: those up to this revision are no longer known.
     """
 
-    leases: tuple[LeaseTold, ...] = ()
-    brakes: tuple[BrakeTold, ...] = ()
+    leases: tuple[LeaseTtl, ...] = ()
+    brakes: tuple[BrakeState, ...] = ()
     events: tuple[Event, ...] = ()
     events_floor: int = 0
 
 
-def beside(tables: Tables, groups: Sequence[Group]) -> Beside:
+def side_data(tables: Tables, groups: Sequence[Group]) -> SideData:
     """What belongs to the groups, as it is now."""
     leases, brakes = {}, {}
     for group in groups:
@@ -47,10 +47,10 @@ def beside(tables: Tables, groups: Sequence[Group]) -> Beside:
             brake = tables.brakes.services.get(key)
             if key not in brakes and (brake is not None or isinstance(record, ServiceRecord)):
                 brakes[key] = [] if brake is None else sorted(brake.held.items())
-            if isinstance(record, InstanceRecord | KeyRecord) and record.lease in tables.leases.held:
-                leases[record.lease] = tables.leases.held[record.lease].ttl_ms
+            if isinstance(record, InstanceRecord | KeyRecord) and record.lease in tables.leases.records:
+                leases[record.lease] = tables.leases.records[record.lease].ttl_ms
     held = tuple((*key, held) for key, held in brakes.items())
-    return Beside(tuple(leases.items()), held, _events(tables, groups), tables.events.floor)
+    return SideData(tuple(leases.items()), held, _events(tables, groups), tables.events.floor)
 
 
 def _events(tables: Tables, groups: Sequence[Group]) -> tuple[Event, ...]:
@@ -71,50 +71,50 @@ def groups(rows: Iterable[ChangeRow]) -> Iterator[Group]:
         yield Group(revision, serial, time_ms, changes)
 
 
-def follow(tables: Tables, groups: Iterable[Group], told: Beside) -> list[Group]:
+def follow(tables: Tables, groups: Iterable[Group], told: SideData) -> list[Group]:
     """Apply the next groups; the same as they are kept here, their records made of shared parts.
 
     Raises:
         CorruptData: one is missing, or removes what is not there. Then the state is worth nothing any more.
     """
     for lease, ttl_ms in told.leases:
-        if lease not in tables.leases.held or tables.leases.held[lease].ttl_ms != ttl_ms:
-            tables.leases.replace(lease, tables.shared.ttls.admit(ttl_ms, []), own=True)
+        if lease not in tables.leases.records or tables.leases.records[lease].ttl_ms != ttl_ms:
+            tables.leases.replace(lease, tables.interner.ttls.intern(ttl_ms, []), own=True)
     if told.events_floor > tables.revision:
         tables.events.floor = told.events_floor
     tables.events.extend(list(told.events))
-    step = _Step(tables, {lease: None for lease, _ in told.leases})
-    kept = [step.group(group) for group in groups]
-    for lease in step.loose:
-        if lease in tables.leases.held and not tables.leases.count(lease):
-            del tables.leases.held[lease]  # nothing hangs on it: of no interest here
+    step = _Applier(tables, {lease: None for lease, _ in told.leases})
+    kept = [step.apply_group(group) for group in groups]
+    for lease in step.detached:
+        if lease in tables.leases.records and not tables.leases.count(lease):
+            del tables.leases.records[lease]  # nothing hangs on it: of no interest here
             tables.brakes.release(lease)
     for namespace, service, held in told.brakes:
-        _hold(tables, (namespace, service), held)
+        _set_brake(tables, (namespace, service), held)
     return kept
 
 
-def _hold(tables: Tables, key: tuple[str, str], held: list[tuple[int, int]]) -> None:
+def _set_brake(tables: Tables, key: tuple[str, str], held: list[tuple[int, int]]) -> None:
     """Hold back these leases of a service and no others; one that is not known yet is told again when it is."""
     brakes = tables.brakes
     before = brakes.services.pop(key, None)
     for lease in () if before is None else before.held:
         brakes.leases.pop(lease, None)
     for lease, since_ms in held:
-        if lease in tables.leases.held:
+        if lease in tables.leases.records:
             brakes.hold(lease, key, since_ms)
 
 
-class _Step:
+class _Applier:
     """Groups being applied; ``loose`` are the leases from which something may have been taken."""
 
-    __slots__ = ("loose", "tables")
+    __slots__ = ("detached", "tables")
 
     def __init__(self, tables: Tables, loose: dict[int, None]) -> None:
         self.tables = tables
-        self.loose = loose
+        self.detached = loose
 
-    def group(self, group: Group) -> Group:
+    def apply_group(self, group: Group) -> Group:
         tables = self.tables
         if group.revision != tables.revision + 1:
             raise CorruptData(f"revision {group.revision} came after {tables.revision}: one is missing")
@@ -124,7 +124,7 @@ class _Step:
             raise CorruptData(f"revision {group.revision} removes what is not there: {error}") from error
         group = msgspec.structs.replace(group, changes=kept)
         tables.time_ms = max(tables.time_ms, group.time_ms)
-        tables.note(group)
+        tables.commit(group)
         return group
 
     def _apply(self, revision: int, change: Change) -> Change:
@@ -133,14 +133,14 @@ class _Step:
             return self._put_instance(change, record)
         if isinstance(record, ServiceRecord):
             catalog.put_service(record)
-            catalog.note_change(change.namespace, change.service, revision)  # a brake's is not the record's own
+            catalog.mark_changed(change.namespace, change.service, revision)  # a brake's is not the record's own
         elif isinstance(record, KeyRecord):
             self._put_key(change.name, record)
         elif change.resource == "instance":
             self._remove_instance(revision, change)
         elif change.resource == "service":
             catalog.remove_service(change.namespace, change.service, revision)
-            _hold(self.tables, (change.namespace, change.service), [])
+            _set_brake(self.tables, (change.namespace, change.service), [])
         else:
             self._detach(self.tables.keys.records[change.name].lease, change.name)
             self.tables.keys.remove(change.name, revision)
@@ -148,7 +148,7 @@ class _Step:
 
     def _put_instance(self, change: Change, record: InstanceRecord) -> Change:
         tables = self.tables
-        spec = tables.shared.instance(record.spec, change.namespace, change.service, [])
+        spec = tables.interner.instance(record.spec, change.namespace, change.service, [])
         record = msgspec.structs.replace(record, spec=spec)
         old = tables.catalog.instance(change.namespace, change.service, change.name)
         tables.catalog.put_instance(record)
@@ -174,11 +174,11 @@ class _Step:
     def _attach(self, lease: int, what: Instance | str) -> None:
         """A lease that was not told has ended meanwhile: that is among the changes to come, and its TTL is unknown."""
         if lease:
-            if lease not in self.tables.leases.held:
+            if lease not in self.tables.leases.records:
                 self.tables.leases.replace(lease, TTL_UNKNOWN, own=True)
             self.tables.leases.attach(lease, what)
 
     def _detach(self, lease: int, what: Instance | str) -> None:
-        if lease in self.tables.leases.held:
+        if lease in self.tables.leases.records:
             self.tables.leases.detach(lease, what)
-            self.loose[lease] = None
+            self.detached[lease] = None

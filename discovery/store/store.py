@@ -24,21 +24,21 @@ from discovery.store.apply import catalog as registrations
 from discovery.store.apply import check_results, kv, quotas, tokens
 from discovery.store.apply import leases as grants
 from discovery.store.apply import restore as staging
-from discovery.store.apply.context import Work
+from discovery.store.apply.context import ApplyContext
 from discovery.store.snapshot import reader
 from discovery.store.snapshot.writer import Snapshot
 from discovery.store.tables.brakes import policy_of
-from discovery.store.tables.idempotency import is_essential, only_reads
-from discovery.store.tables.leases import Held
+from discovery.store.tables.idempotency import is_essential, is_read_only
+from discovery.store.tables.leases import LeaseRecord
 from discovery.store.tables.state import Tables
 
-_HANDLERS: Final[dict[type, Callable[[Work, Any], Result]]] = {
+_HANDLERS: Final[dict[type, Callable[[ApplyContext, Any], Result]]] = {
     commands.Register: registrations.register,
     commands.Deregister: registrations.deregister,
     commands.Guarded: registrations.guarded,
     commands.Batch: batches.apply,
     commands.SetStatus: registrations.set_status,
-    commands.Judge: check_results.judge,
+    commands.ReportChecks: check_results.report_checks,
     commands.SetService: registrations.set_service,
     commands.DeleteService: registrations.delete_service,
     commands.Grant: grants.grant,
@@ -46,7 +46,7 @@ _HANDLERS: Final[dict[type, Callable[[Work, Any], Result]]] = {
     commands.Evict: grants.evict,
     commands.Unbrake: grants.unbrake,
     commands.Checkpoint: grants.checkpoint,
-    commands.Found: grants.found,
+    commands.StartHistory: grants.start_history,
     commands.Put: kv.put,
     commands.Delete: kv.delete,
     commands.Txn: kv.txn,
@@ -56,7 +56,7 @@ _HANDLERS: Final[dict[type, Callable[[Work, Any], Result]]] = {
     commands.PutToken: tokens.put,
     commands.DropToken: tokens.drop,
 }
-_NOTHING: Final[Mapping[str, InstanceRecord]] = MappingProxyType({})
+_NO_INSTANCES: Final[Mapping[str, InstanceRecord]] = MappingProxyType({})
 
 
 class Outcome(msgspec.Struct, frozen=True, gc=False):
@@ -144,23 +144,23 @@ class Store:
             # As a version without this kind would: nothing at all, not even the log time moves.
             return Outcome(Failure("invalid_input", f"needs feature level {needed}, the cluster is at {meta.level}"))
         now_ms = max(self._tables.time_ms, meta.time_ms)
-        work = Work(self._tables, meta.term, now_ms, envelope.actor, meta.level)
+        work = ApplyContext(self._tables, meta.term, now_ms, envelope.actor, meta.level)
         request = envelope.idempotency
-        if request is None or (meta.level >= feature_levels.EXACT and only_reads(envelope.command)):
+        if request is None or (meta.level >= feature_levels.EXACT and is_read_only(envelope.command)):
             return self._execute(work, envelope.command)
         return self._execute_once(work, envelope.command, request)
 
-    def _execute(self, work: Work, command: Command) -> Outcome:
+    def _execute(self, work: ApplyContext, command: Command) -> Outcome:
         result = _HANDLERS[type(command)](work, command)
         if isinstance(result, Failure):
             return Outcome(result)
         self._tables = work.tables
         self._tables.time_ms = work.time_ms
-        staging.drop_old(self._tables)
+        staging.drop_stale(self._tables)
         return Outcome(result, work.finish(), tuple(work.effects))
 
-    def _execute_once(self, work: Work, command: Command, request: Idempotency) -> Outcome:
-        dedup = self._tables.dedup
+    def _execute_once(self, work: ApplyContext, command: Command, request: Idempotency) -> Outcome:
+        dedup = self._tables.idempotency
         self._tables.time_ms = work.time_ms
         known = dedup.find(request, work.time_ms, work.level)
         if known is not None:
@@ -172,16 +172,16 @@ class Store:
                 return self._execute(work, command)
         outcome = self._execute(work, command)
         if not (isinstance(outcome.result, Failure) and outcome.result.code == "overloaded"):
-            self._tables.dedup.keep(request, work.time_ms, outcome.result, work.owner)
+            self._tables.idempotency.store(request, work.time_ms, outcome.result, work.owner)
         return outcome
 
     def refusal(self, batch: commands.Batch, actor: str, level: int) -> Failure | None:
         """Check a batch against this state without applying it; return the reason it would fail, if any."""
-        return batches.refusal(Work(self._tables, 0, self.time_ms, actor, level), batch)
+        return batches.refusal(ApplyContext(self._tables, 0, self.time_ms, actor, level), batch)
 
     # Without commands, on an edge
 
-    def follow(self, groups: Iterable[Group], told: replica.Beside) -> list[Group]:
+    def follow(self, groups: Iterable[Group], told: replica.SideData) -> list[Group]:
         """Apply the next groups of another state of this history; the same as they are kept here.
 
         Raises:
@@ -189,9 +189,9 @@ class Store:
         """
         return replica.follow(self._tables, groups, told)
 
-    def beside(self, groups: Sequence[Group]) -> replica.Beside:
+    def beside(self, groups: Sequence[Group]) -> replica.SideData:
         """What who follows must be told with the groups."""
-        return replica.beside(self._tables, groups)
+        return replica.side_data(self._tables, groups)
 
     def follow_tokens(self, tokens: Iterable[Token]) -> None:
         """These are the tokens, and no others."""
@@ -210,7 +210,7 @@ class Store:
     def instances(self, namespace: str, service: str) -> Mapping[str, InstanceRecord]:
         """The service's instances by id, in no particular order; a live view."""
         state = self._tables.catalog.find(namespace, service)
-        return _NOTHING if state is None else MappingProxyType(state.instances)
+        return _NO_INSTANCES if state is None else MappingProxyType(state.instances)
 
     def instance_ids(self, namespace: str, service: str) -> list[str]:
         """Ids of the service's instances, sorted. The list is shared: read it only."""
@@ -262,28 +262,28 @@ class Store:
 
     def lease(self, lease_id: int) -> Lease | None:
         """The lease with all that hangs on it, sorted; or ``None``."""
-        return self._tables.leases.full(lease_id) if lease_id in self._tables.leases.held else None
+        return self._tables.leases.full(lease_id) if lease_id in self._tables.leases.records else None
 
     def brief_lease(self, lease_id: int) -> Lease | None:
         """The lease without what hangs on it, in O(1); or ``None``."""
-        return self._tables.leases.brief(lease_id) if lease_id in self._tables.leases.held else None
+        return self._tables.leases.brief(lease_id) if lease_id in self._tables.leases.records else None
 
     def is_restored_lease(self, lease_id: int) -> bool:
         """Return whether the lease came from a restore and no registration has used it since."""
-        lease = self._tables.leases.held.get(lease_id)
+        lease = self._tables.leases.records.get(lease_id)
         return lease is not None and 0 < self._tables.base == lease.version
 
     def lease_weight(self, lease_id: int) -> int:
         """How many instances and keys hang on the lease, in O(1); 0 when there is none."""
-        return self._tables.leases.count(lease_id) if lease_id in self._tables.leases.held else 0
+        return self._tables.leases.count(lease_id) if lease_id in self._tables.leases.records else 0
 
     def leases(self) -> Iterable[Lease]:
         """Every lease, without what hangs on it."""
         return self._tables.leases.all()
 
-    def lease_terms(self) -> Mapping[int, Held]:
+    def lease_terms(self) -> Mapping[int, LeaseRecord]:
         """TTL, version and checkpoint of every lease by its id; a live view."""
-        return MappingProxyType(self._tables.leases.held)
+        return MappingProxyType(self._tables.leases.records)
 
     def braked(self, namespace: str, service: str) -> int:
         """How many leases of the service have expired and are held back by its brake."""
@@ -301,7 +301,7 @@ class Store:
 
     def unbraked_leases(self) -> list[int]:
         """Leases that are held back though their service could do without them by now."""
-        return list(self._tables.brakes.may_go(self._tables.catalog, self._tables.leases.held, self.time_ms))
+        return list(self._tables.brakes.releasable(self._tables.catalog, self._tables.leases.records, self.time_ms))
 
     # Tokens
 
@@ -374,7 +374,7 @@ class Store:
         """How much there is of everything, in O(1)."""
         tables = self._tables
         catalog, keys = tables.catalog, tables.keys
-        return Totals(catalog.instances, catalog.services, len(keys.records), keys.bytes, len(tables.leases.held))
+        return Totals(catalog.instances, catalog.services, len(keys.records), keys.bytes, len(tables.leases.records))
 
     def occupied(self) -> Failure | None:
         """Why no backup can be restored into this state, or ``None``: it is empty."""

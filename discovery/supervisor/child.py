@@ -13,7 +13,7 @@ logger: Final = logging.getLogger("discovery.supervisor")
 
 RESTART_S_MIN: Final = 0.1
 RESTART_S_MAX: Final = 5.0
-STEADY_S: Final = 3.0  # a child that lived this long is restarted at once again
+STABLE_UPTIME_S: Final = 3.0  # a child that lived this long is restarted at once again
 
 
 class Backoff:
@@ -22,9 +22,9 @@ class Backoff:
     def __init__(self) -> None:
         self.failures = 0
 
-    def delay_s(self, lived_s: float) -> float:
+    def delay_s(self, uptime_s: float) -> float:
         """Seconds to wait after a child has died that lived for ``lived_s`` seconds."""
-        if lived_s >= STEADY_S:
+        if uptime_s >= STABLE_UPTIME_S:
             self.failures = 0
         self.failures += 1
         if self.failures == 1:
@@ -32,7 +32,7 @@ class Backoff:
         return min(RESTART_S_MIN * 2.0 ** (self.failures - 2), RESTART_S_MAX)
 
 
-class Adopted:
+class AdoptedProcess:
     """A child from before the supervisor re-executed itself; as much of :class:`subprocess.Popen` as is used."""
 
     def __init__(self, pid: int) -> None:
@@ -51,7 +51,7 @@ class Child:
         self.name = name
         self._start = start
         self._backoff = Backoff()
-        self.popen: subprocess.Popen[bytes] | Adopted | None = None
+        self.popen: subprocess.Popen[bytes] | AdoptedProcess | None = None
         self.started = 0.0
         self.starts = 0
         self.due: float | None = 0.0  # monotonic time of the next start; None while it runs or must not run
@@ -61,14 +61,14 @@ class Child:
         """Its process id while it runs."""
         return self.popen.pid if self.popen else None
 
-    def told(self, now: float) -> tuple[str, int, float]:
+    def status(self, now: float) -> tuple[str, int, float]:
         """Its name, how often it was started, and for how many seconds its next start is held back (0: it is not)."""
         return self.name, self.starts, 0.0 if self.due is None else round(max(0.0, self.due - now), 3)
 
     def adopt(self, pid: int) -> None:
         """It runs already, as process ``pid``; 0: it does not, and is due."""
         if pid:
-            self.popen, self.starts, self.due = Adopted(pid), 1, None
+            self.popen, self.starts, self.due = AdoptedProcess(pid), 1, None
 
     def start(self, now: float) -> None:
         """Start it; the kernel's refusal (memory, processes) counts as a death."""
@@ -81,12 +81,12 @@ class Child:
             self.due = now + delay
         self.starts += 1
 
-    def died(self, status: int, now: float, again: bool) -> float | None:
+    def on_exit(self, status: int, now: float, restart: bool) -> float | None:
         """Record its death; returns the seconds until it is started again, ``None`` when it is not."""
         assert self.popen is not None
         self.popen.returncode = status  # so that Popen does not look for it
         self.popen = None
-        if not again:
+        if not restart:
             return None
         delay = self._backoff.delay_s(now - self.started)
         self.due = now + delay

@@ -1,7 +1,7 @@
 """The processes of one node, who of them runs, and word between them and the node process; part of the supervisor.
 
 It starts, names and tells; what a death or a signal means for the whole is the supervisor's to decide. A process that
-runs beside node and workers (a *helper*) needs no more than its line in :meth:`discovery.supervisor.launch.Launch.helpers`: it is
+runs beside node and workers (a *helper*) needs no more than its line in :meth:`discovery.supervisor.launch.Launcher.helpers`: it is
 started again when it dies, told to end when the node drains, and replaced when the version changes.
 """
 
@@ -20,10 +20,10 @@ from discovery.supervisor import launch, upgrade
 from discovery.supervisor.child import Child
 from discovery.supervisor.control import Channel
 
-Take = Callable[[dict[str, Any]], None]
+MessageHandler = Callable[[dict[str, Any]], None]
 
 
-class Family:
+class Children:
     """Node process, DNS workers and helpers.
 
     Attributes:
@@ -40,31 +40,31 @@ class Family:
         take: called with each message of the node process, after it was noted here.
     """
 
-    def __init__(self, lines: launch.Launch, selector: selectors.BaseSelector, take: Take) -> None:
+    def __init__(self, lines: launch.Launcher, selector: selectors.BaseSelector, take: MessageHandler) -> None:
         self._launch = lines
         self._selector = selector
-        self._take = take
+        self._message_handler = take
         self.node: Final = Child("node", self._start_node)
         self.workers: Final = [Child(f"dns-{index}", self._start_worker) for index in range(lines.config.dns.workers)]
         self.helpers: Final = [Child(name, self._start_helper) for name in lines.helpers()]
-        self.leaving: dict[Child, int] = {}
+        self.retiring: dict[Child, int] = {}
         self.ready = self.node_ready = False
         self.serving: list[int] = []
         self.control: Channel | None = None
 
-    def children(self) -> Sequence[Child]:
+    def all(self) -> Sequence[Child]:
         """All, in the order of their start: the node counts the workers of its first list as being on the port."""
-        return (*self.workers, *self.leaving, self.node, *self.helpers)
+        return (*self.workers, *self.retiring, self.node, *self.helpers)
 
     def running(self) -> bool:
         """Whether any of them is."""
-        return any(child.popen for child in self.children())
+        return any(child.popen for child in self.all())
 
     def find(self, pid: int) -> Child | None:
         """The child that is process ``pid``."""
-        return next((child for child in self.children() if child.pid == pid), None)
+        return next((child for child in self.all() if child.pid == pid), None)
 
-    def silent(self, now: float) -> Sequence[Child]:
+    def unresponsive(self, now: float) -> Sequence[Child]:
         """The node process and workers that gave no sign of life for too long, at the monotonic time ``now``.
 
         Such as were adopted are not judged: they give it to the version before, and are about to be replaced.
@@ -75,11 +75,11 @@ class Family:
 
     def start_due(self, now: float) -> None:
         """Start those whose time has come."""
-        due = [child for child in self.children() if child.due is not None and child.due <= now]
+        due = [child for child in self.all() if child.due is not None and child.due <= now]
         for child in due:
             child.start(now)
         if due:
-            self.tell()
+            self.notify_node()
 
     # Over a re-execution
 
@@ -97,31 +97,31 @@ class Family:
             helpers={helper.name: helper.pid for helper in self.helpers if helper.pid},
         )
 
-    def resume(self, handover: upgrade.Handover) -> upgrade.Roll:
+    def resume(self, handover: upgrade.Handover) -> upgrade.Rollout:
         """Take over those of the former version. Returns in which order they are replaced."""
         self.ready = self.node_ready = True
         self.node.adopt(handover.node)
         fd, received = handover.control
         os.set_inheritable(fd, False)
         self._listen(Channel(socket.socket(fileno=fd), self._on_message, received))
-        formers = upgrade.formers(handover.workers, self._start_worker)
-        self.leaving = {former: index for index, former in formers}
+        formers = upgrade.adopt_old_workers(handover.workers, self._start_worker)
+        self.retiring = {former: index for index, former in formers}
         replaced = [(index, former) for index, former in formers if index < len(self.workers)]
         for index, _ in replaced:
             self.workers[index].due = None
         for _, former in formers[len(replaced) :]:
-            former.signal(upgrade.END)
+            former.signal(upgrade.STOP_SIGNAL)
         former_helpers = dict(handover.helpers)
         for helper in self.helpers:
             helper.adopt(former_helpers.pop(helper.name, 0))
         for pid in former_helpers.values():  # such as this version has not; nobody else reaps, so the pid is theirs
-            os.kill(pid, upgrade.END)
-        return upgrade.Roll([self.node, *self.helpers], replaced, self._successor)
+            os.kill(pid, upgrade.STOP_SIGNAL)
+        return upgrade.Rollout([self.node, *self.helpers], replaced, self._start_successor)
 
-    def renew(self) -> upgrade.Roll:
+    def restart_for_reload(self) -> upgrade.Rollout:
         """Have workers, in the order returned, and helpers replaced by such as are told what holds now."""
         for helper in self.helpers:
-            helper.signal(upgrade.END)
+            helper.signal(upgrade.STOP_SIGNAL)
         formers = []
         for index, worker in enumerate(self.workers):
             if worker.popen is not None:
@@ -129,10 +129,10 @@ class Family:
                 former.popen, former.due = worker.popen, None
                 worker.popen, worker.due, worker.starts = None, None, 0
                 formers.append((index, former))
-        self.leaving.update({former: index for index, former in formers})
-        return upgrade.Roll([], formers, self._successor)
+        self.retiring.update({former: index for index, former in formers})
+        return upgrade.Rollout([], formers, self._start_successor)
 
-    def _successor(self, index: int) -> Child:
+    def _start_successor(self, index: int) -> Child:
         worker = self.workers[index]
         worker.due = time.monotonic()
         return worker
@@ -163,14 +163,14 @@ class Family:
 
     # Control channel
 
-    def tell(self, *, reload: Mapping[str, Any] | None = None) -> None:
+    def notify_node(self, *, reload: Mapping[str, Any] | None = None) -> None:
         """Tell the node who runs. ``reload``: and to read its certificate again, and what holds now."""
         running = [(index, worker.pid) for index, worker in enumerate(self.workers) if worker.pid is not None]
-        running += [(index, former.pid) for former, index in self.leaving.items() if former.pid is not None]
+        running += [(index, former.pid) for former, index in self.retiring.items() if former.pid is not None]
         if self.control is not None:
-            self.control.tell_workers(running, (self.node, *self.workers, *self.helpers), reload=reload)
+            self.control.send_workers(running, (self.node, *self.workers, *self.helpers), reload=reload)
 
-    def hang_up(self) -> None:
+    def on_node_exit(self) -> None:
         """The node process has ended: hear its last word, which may name the reason, and close the channel."""
         self.node_ready = False
         self._read()
@@ -186,7 +186,7 @@ class Family:
     def _listen(self, control: Channel) -> None:
         self.control = control
         self._selector.register(control.sock, selectors.EVENT_READ, self._read)
-        self.tell()
+        self.notify_node()
 
     def _read(self) -> None:
         if self.control is not None:
@@ -199,4 +199,4 @@ class Family:
             self.serving = list(message["serving"])
         if message.get("ready"):
             self.node_ready = True
-        self._take(message)
+        self._message_handler(message)

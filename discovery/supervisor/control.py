@@ -34,9 +34,9 @@ class Channel:
         self.sock = sock
         self.received = received
         self.open = True
-        self._take = take
+        self._on_message = take
 
-    def tell_workers(
+    def send_workers(
         self,
         workers: Sequence[tuple[int, int]],
         children: Sequence[Child] = (),
@@ -49,7 +49,7 @@ class Channel:
         """
         with contextlib.suppress(OSError):
             now = time.monotonic()
-            told: dict[str, Any] = {"workers": workers, "children": [child.told(now) for child in children]}
+            told: dict[str, Any] = {"workers": workers, "children": [child.status(now) for child in children]}
             told |= {} if reload is None else {"reload": reload}
             self.sock.sendall(json.dumps(told).encode() + b"\n")
 
@@ -71,6 +71,6 @@ class Channel:
     def _on_line(self, line: bytes) -> None:
         """A line that is no message must not stop the supervisor."""
         try:
-            self._take(json.loads(line))
+            self._on_message(json.loads(line))
         except (ValueError, KeyError, TypeError, AttributeError):
             logger.exception("the node process said something unintelligible, it is passed over: a defect, report it")

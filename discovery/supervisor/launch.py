@@ -27,7 +27,7 @@ from discovery.supervisor import sockets as listen
 from discovery.system import liveness as pulse
 from discovery.system import process
 
-Line = tuple[Sequence[str], Sequence[int]]
+CommandLine = tuple[Sequence[str], Sequence[int]]
 """Module and arguments of a process, and the descriptors that it inherits."""
 
 FEED_SOCKET: Final = "feed"
@@ -110,7 +110,7 @@ def cookie_secret(config: Config) -> bytes:
     return hashlib.blake2b(secret, digest_size=_COOKIE_SECRET_BYTES, person=b"dns cookies").digest()
 
 
-def _in_memory(data: bytes) -> int:
+def _memfd(data: bytes) -> int:
     """A descriptor to read ``data`` from, for children to inherit: unlike a command line nobody else can."""
     fd = os.memfd_create("dns-cookies")
     os.write(fd, data)
@@ -134,7 +134,7 @@ def spawn(arguments: Sequence[str], fds: Sequence[int]) -> subprocess.Popen[byte
     )
 
 
-class Launch:
+class Launcher:
     """The command lines of the children of one supervisor."""
 
     def __init__(self, config: Config, sockets: listen.Sockets, directory: Path) -> None:
@@ -142,19 +142,19 @@ class Launch:
         self.sockets = sockets
         self.directory = directory
         self._feed = str(directory / FEED_SOCKET)
-        self._dns = [listen.bound(sock) for sock in sockets.dns]
+        self._dns = [listen.bound_address(sock) for sock in sockets.dns]
         self._scheme = "https" if config.http.cert else "http"
-        self.http_url = config.http.advertise or f"{self._scheme}://{listen.preferred(sockets.http)}"
-        self.raft_address = config.raft.advertise or (listen.preferred(sockets.raft) if sockets.raft else "")
-        self.dns_address = listen.preferred(sockets.dns)
-        self._cookie_fd = _in_memory(cookie_secret(config))
-        self._pulses = pulse.Pulses()
+        self.http_url = config.http.advertise or f"{self._scheme}://{listen.preferred_address(sockets.http)}"
+        self.raft_address = config.raft.advertise or (listen.preferred_address(sockets.raft) if sockets.raft else "")
+        self.dns_address = listen.preferred_address(sockets.dns)
+        self._cookie_fd = _memfd(cookie_secret(config))
+        self._liveness = pulse.LivenessTable()
 
     def settings(self) -> dict[str, Any]:
         """Of DNS and log, as they hold now."""
         return dns_settings(self.config, self._dns)
 
-    def node(self, control_fd: int) -> Line:
+    def node(self, control_fd: int) -> CommandLine:
         """Module and arguments of the node process, and the descriptors it inherits."""
         settings = NodeSettings(
             config=self.config,
@@ -166,15 +166,15 @@ class Launch:
             control_fd=control_fd,
             feed=self._feed,
             dns=self.settings(),
-            pulse=self._pulse(NODE_SLOT),
+            pulse=self._liveness_argument(NODE_SLOT),
             xds_fds=tuple(sock.fileno() for sock in self.sockets.xds),
         )
         module = "discovery.edge" if self.config.edge.follow else "discovery.node"
         raft = [sock.fileno() for sock in self.sockets.raft]
         arguments = (module, "--settings", msgspec.json.encode(settings).decode())
-        return arguments, (*settings.http_fds, *settings.xds_fds, *raft, control_fd, self._pulses.fd)
+        return arguments, (*settings.http_fds, *settings.xds_fds, *raft, control_fd, self._liveness.fd)
 
-    def worker(self, index: int, join: str) -> Line:
+    def worker(self, index: int, join: str) -> CommandLine:
         """Module and arguments of a DNS worker, and the descriptors it inherits.
 
         Args:
@@ -192,19 +192,19 @@ class Launch:
                 arguments += [option, str(listener.fileno())]
                 fds += (listener.fileno(),)
         arguments += ["--settings", json.dumps(settings), "--join", join]
-        arguments += ["--pulse", self._pulse(NODE_SLOT + 1 + index)]
-        return arguments, (*fds, self._cookie_fd, self._pulses.fd)
+        arguments += ["--pulse", self._liveness_argument(NODE_SLOT + 1 + index)]
+        return arguments, (*fds, self._cookie_fd, self._liveness.fd)
 
-    def _pulse(self, slot: int) -> str:
+    def _liveness_argument(self, slot: int) -> str:
         """A new process begins at this slot."""
-        self._pulses.clear(slot)
-        return f"{self._pulses.fd}:{slot}"
+        self._liveness.clear(slot)
+        return f"{self._liveness.fd}:{slot}"
 
     def silent_s(self, worker: int | None, now: float) -> float:
         """For how long a worker, or the node process (``None``), has given no sign of life at ``now`` (monotonic)."""
-        return self._pulses.silent_s(NODE_SLOT if worker is None else NODE_SLOT + 1 + worker, now)
+        return self._liveness.silent_s(NODE_SLOT if worker is None else NODE_SLOT + 1 + worker, now)
 
-    def helpers(self) -> Mapping[str, Line]:
+    def helpers(self) -> Mapping[str, CommandLine]:
         """What else runs beside node and workers, by name; each started anew with the line that holds then."""
         if not self.config.containers.engines:
             return {}
@@ -216,17 +216,17 @@ class Launch:
         given = self.config.containers
         return AgentSettings(
             engines=given.engines,
-            servers=(f"{self._scheme}://{listen.preferred(self.sockets.http)}",),
+            servers=(f"{self._scheme}://{listen.preferred_address(self.sockets.http)}",),
             token_file=str(Path(self.config.data_dir) / tokens.FILE) if self.config.http.anonymous != "operate" else "",
             host=given.host or self.config.id,
-            host_address=given.host_address or self._reachable(),
+            host_address=given.host_address or self._external_address(),
             network=given.network,
             listen=given.listen,
             log_format=self.config.log.format,
             log_level=self.config.log.level,
         )
 
-    def _reachable(self) -> str:
+    def _external_address(self) -> str:
         """An address under which others reach this host, as far as the options say one."""
         named = (self.http_url.partition("://")[2], self.raft_address, self.dns_address)
         dialled = [parts[0] for text in named if (parts := listen_address(text)) and not is_loopback(text)]
@@ -237,4 +237,4 @@ class Launch:
         line = f"ready id={self.config.id} http={self.http_url} dns={self.dns_address}"
         line += "" if self.config.edge.follow else f" raft={self.raft_address}"
         others = {"dns-tls": self.sockets.dns_tls, "dns-https": self.sockets.dns_https, "xds": self.sockets.xds}
-        return " ".join([line, *(f"{name}={listen.preferred(group)}" for name, group in others.items() if group)])
+        return " ".join([line, *(f"{name}={listen.preferred_address(group)}" for name, group in others.items() if group)])

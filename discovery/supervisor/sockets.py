@@ -18,15 +18,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeVar
 
-from discovery.config.schema import BY_KEY, Config, Settings, replaced, value_of
-from discovery.config.validation import WILDCARDS, join_address, listen_address, protection
+from discovery.config.schema import BY_KEY, Config, RawConfig, with_value, value_of
+from discovery.config.validation import WILDCARDS, join_address, listen_address, check_exposure
 from discovery.errors import ConfigError
 
 log: Final = logging.getLogger(__name__)
 
 BACKLOG: Final = 1024
 RETRY_S: Final = 2.0  # how long the children of a supervisor killed a moment ago may take to die
-RETRY_EVERY_S: Final = 0.05
+RETRY_INTERVAL_S: Final = 0.05
 PORT_SEARCHES_MAX: Final = 16
 _T = TypeVar("_T")
 _KEYS: Final = {  # of the options that say where the groups of sockets listen
@@ -46,7 +46,7 @@ class Sockets:
     dns_tls: list[socket.socket] = field(default_factory=list)
     dns_https: list[socket.socket] = field(default_factory=list)
 
-    def every(self) -> Iterator[socket.socket]:
+    def all(self) -> Iterator[socket.socket]:
         """All of them."""
         for group in vars(self).values():
             yield from group
@@ -57,11 +57,11 @@ class Sockets:
 
     def addresses(self) -> dict[str, tuple[str, ...]]:
         """Of each group, ``HOST:PORT``."""
-        return {name: tuple(map(bound, group)) for name, group in vars(self).items()}
+        return {name: tuple(map(bound_address, group)) for name, group in vars(self).items()}
 
     def close(self) -> None:
         """Close all of them."""
-        for sock in self.every():
+        for sock in self.all():
             sock.close()
 
 
@@ -71,19 +71,19 @@ def adopt(descriptors: Mapping[str, Sequence[int]], config: Config) -> Sockets:
     What a node may do without is opened if the former version had none of it; when that fails, all others go on.
     """
     sockets = Sockets(**{name: [socket.socket(fileno=fd) for fd in fds] for name, fds in descriptors.items()})
-    for sock in sockets.every():
+    for sock in sockets.all():
         sock.set_inheritable(False)
         sock.setblocking(False)
-    for group, key, addresses in _optional(sockets, config):
+    for group, key, addresses in _optional_groups(sockets, config):
         if not group:
             try:
-                group += [_tcp(key, address) for address in addresses]
+                group += [_listen_tcp(key, address) for address in addresses]
             except ConfigError as problem:
                 log.error("one address is not served until the next start: %s", problem.detail)
     return sockets
 
 
-def _optional(sockets: Sockets, config: Config) -> tuple[tuple[list[socket.socket], str, Sequence[str]], ...]:
+def _optional_groups(sockets: Sockets, config: Config) -> tuple[tuple[list[socket.socket], str, Sequence[str]], ...]:
     """Groups that may be empty, each with its option."""
     return (
         (sockets.xds, "xds.listen", config.xds.listen),
@@ -92,7 +92,7 @@ def _optional(sockets: Sockets, config: Config) -> tuple[tuple[list[socket.socke
     )
 
 
-def in_force(held: Mapping[str, Sequence[str]], config: Config) -> Config:
+def effective_config(held: Mapping[str, Sequence[str]], config: Config) -> Config:
     """``config`` with the addresses ``held`` where it names others: those wait for a restart.
 
     Args:
@@ -102,13 +102,13 @@ def in_force(held: Mapping[str, Sequence[str]], config: Config) -> Config:
     for name, addresses in held.items():
         given = value_of(config, _KEYS[name])
         is_one = isinstance(given, str)
-        if (addresses or not is_one) and not _are((given,) if is_one else given, addresses):
+        if (addresses or not is_one) and not _addresses_match((given,) if is_one else given, addresses):
             log.info("%s waits for a restart: what it was before stays", _KEYS[name])
-            config = replaced(config, _KEYS[name], addresses[0] if is_one else tuple(addresses))
+            config = with_value(config, _KEYS[name], addresses[0] if is_one else tuple(addresses))
     return config
 
 
-def examine(held: Mapping[str, Sequence[str]], config: Config) -> None:
+def check_upgrade_exposure(held: Mapping[str, Sequence[str]], config: Config) -> None:
     """Whether ``config`` protects what is ``held`` as well as what it names.
 
     Raises:
@@ -116,12 +116,12 @@ def examine(held: Mapping[str, Sequence[str]], config: Config) -> None:
     """
     stays = {name: addresses for name, addresses in held.items() if addresses}  # the others may still begin
     try:
-        protection(in_force(stays, config), Settings())
+        check_exposure(effective_config(stays, config), RawConfig())
     except ConfigError as problem:
         raise ConfigError(f"{problem.detail}; an upgrade keeps this address: restart instead") from problem
 
 
-def _are(given: Sequence[str], held: Sequence[str]) -> bool:
+def _addresses_match(given: Sequence[str], held: Sequence[str]) -> bool:
     """Whether sockets bound to the addresses ``given`` may have those ``held``: port 0 is any."""
     pairs = [(listen_address(one), listen_address(other)) for one, other in zip(given, held, strict=False)]
     return len(given) == len(held) and all(
@@ -138,16 +138,16 @@ def open_sockets(config: Config) -> Sockets:
     sockets = Sockets()
     with contextlib.ExitStack() as undo:
         undo.callback(sockets.close)
-        sockets.http += [_tcp("http.listen", address) for address in config.http.listen]
-        sockets.dns += [_dns(address) for address in config.dns.listen]
-        sockets.raft += [] if config.edge.follow else [_tcp("raft.listen", config.raft.listen)]
-        for group, key, addresses in _optional(sockets, config):
-            group += [_tcp(key, address) for address in addresses]
+        sockets.http += [_listen_tcp("http.listen", address) for address in config.http.listen]
+        sockets.dns += [_listen_dns(address) for address in config.dns.listen]
+        sockets.raft += [] if config.edge.follow else [_listen_tcp("raft.listen", config.raft.listen)]
+        for group, key, addresses in _optional_groups(sockets, config):
+            group += [_listen_tcp(key, address) for address in addresses]
         undo.pop_all()
     return sockets
 
 
-def bound(sock: socket.socket) -> str:
+def bound_address(sock: socket.socket) -> str:
     """The address a listener has, ``HOST:PORT`` (differs from the option's when that says port 0)."""
     host, port = sock.getsockname()[:2]
     return join_address(host, port)
@@ -159,18 +159,18 @@ def dialable(address: str) -> str:
     return join_address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port)  # noqa: S104 -- recognised
 
 
-def preferred(sockets: list[socket.socket]) -> str:
+def preferred_address(sockets: list[socket.socket]) -> str:
     """The first address that is no wildcard, else the first, as one can dial it."""
-    addresses = [bound(sock) for sock in sockets]
+    addresses = [bound_address(sock) for sock in sockets]
     fixed = [address for address in addresses if (listen_address(address) or ("",))[0] not in WILDCARDS]
     return dialable((fixed or addresses)[0])
 
 
-def _dns(address: str) -> socket.socket:
+def _listen_dns(address: str) -> socket.socket:
     """The TCP listener of a DNS address whose UDP port is free as well."""
-    host, port = _parsed(address)
+    host, port = _parse_address(address)
     for _ in range(1 if port else PORT_SEARCHES_MAX):
-        listener = _tcp("dns.listen", address)
+        listener = _listen_tcp("dns.listen", address)
         try:
             _probe_udp(host, listener.getsockname()[1], RETRY_S if port else 0.0)
         except ConfigError:
@@ -194,8 +194,8 @@ def _probe_udp(host: str, port: int, retry_s: float) -> None:
     _bind("dns.listen", "UDP", join_address(host, port), probe, retry_s)
 
 
-def _tcp(key: str, address: str) -> socket.socket:
-    host, port = _parsed(address)
+def _listen_tcp(key: str, address: str) -> socket.socket:
+    host, port = _parse_address(address)
 
     def listen() -> socket.socket:
         sock = socket.socket(_family(host), socket.SOCK_STREAM)
@@ -223,16 +223,16 @@ def _bind(key: str, transport: str, address: str, attempt: Callable[[], _T], ret
             return attempt()
         except OSError as problem:
             if problem.errno != errno.EADDRINUSE or time.monotonic() >= deadline:
-                raise ConfigError(_explained(key, transport, address, problem)) from problem
+                raise ConfigError(_bind_error_text(key, transport, address, problem)) from problem
         if not waited:
             log.info("%s port %s is in use; an earlier node may be going away", transport, address)
             waited = True
-        time.sleep(RETRY_EVERY_S)
+        time.sleep(RETRY_INTERVAL_S)
 
 
-def _explained(key: str, transport: str, address: str, problem: OSError) -> str:
+def _bind_error_text(key: str, transport: str, address: str, problem: OSError) -> str:
     """What was wrong with a listening address, the option that sets it, and the way out."""
-    port = _parsed(address)[1]
+    port = _parse_address(address)[1]
     reasons = {
         errno.EADDRINUSE: f"{transport} port {port} is in use by another process"
         f" (ss -lnp 'sport = :{port}' shows which)",
@@ -256,7 +256,7 @@ def _unprivileged_start() -> str:
         return "1024 unless set"
 
 
-def _parsed(address: str) -> tuple[str, int]:
+def _parse_address(address: str) -> tuple[str, int]:
     parts = listen_address(address)
     assert parts is not None, address  # the configuration was checked
     return parts

@@ -1,10 +1,10 @@
 """Replacing a running daemon by the version that is installed now, without losing an answer (guarantee 6).
 
-On SIGUSR2 the supervisor first has the new version try itself (:func:`preflight`: the same command line, its modules,
+On SIGUSR2 the supervisor first has the new version try itself (:func:`spawn_preflight`: the same command line, its modules,
 configuration and data directory, no socket touched). If that ends well it re-executes itself: the process id, the
 listening sockets and the children stay, what must be known about them travels in one environment variable
 (:class:`Handover`). Then the new supervisor replaces the node process and when that serves the helpers, if any, then
-the DNS workers, one by one (:class:`Roll`): the successor of a worker joins the port before its predecessor leaves it.
+the DNS workers, one by one (:class:`Rollout`): the successor of a worker joins the port before its predecessor leaves it.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from discovery.supervisor.child import Child
 
 logger: Final = logging.getLogger("discovery.supervisor")
 
-HANDOVER: Final = "DISCOVERY_HANDOVER"
-CHECK: Final = "DISCOVERY_UPGRADE_CHECK"
-HELD: Final = "DISCOVERY_UPGRADE_ADDRESSES"
-CHECK_S_MAX: Final = 30.0  # for the installed version to try itself
-NODE_S_MAX: Final = 25.0  # for the node process to hand over leadership and end
-WORKER_S_MAX: Final = 5.0
-END: Final = signal.SIGTERM
+HANDOVER_VARIABLE: Final = "DISCOVERY_HANDOVER"
+PREFLIGHT_VARIABLE: Final = "DISCOVERY_UPGRADE_CHECK"
+ADDRESSES_VARIABLE: Final = "DISCOVERY_UPGRADE_ADDRESSES"
+PREFLIGHT_TIMEOUT_S: Final = 30.0  # for the installed version to try itself
+NODE_STOP_TIMEOUT_S: Final = 25.0  # for the node process to hand over leadership and end
+WORKER_STOP_TIMEOUT_S: Final = 5.0
+STOP_SIGNAL: Final = signal.SIGTERM
 MODULES: Final = ("discovery.node.main", "discovery.edge.main", "discovery.dns.worker")
 
 
@@ -71,20 +71,20 @@ class Handover(msgspec.Struct, frozen=True):
         return (*(fd for group in self.listeners().values() for fd in group), self.directory[0], self.control[0])
 
 
-def take(env: dict[str, str] | os._Environ[str] = os.environ) -> Handover | None:
+def take_handover(env: dict[str, str] | os._Environ[str] = os.environ) -> Handover | None:
     """What this process left to itself, if it was re-executed; taken once, so that no child inherits it."""
-    text = env.pop(HANDOVER, "")
+    text = env.pop(HANDOVER_VARIABLE, "")
     return msgspec.json.decode(text, type=Handover) if text else None
 
 
-def execute(handover: Handover) -> None:
+def reexec(handover: Handover) -> None:
     """Become the new version; returns only by an OSError.
 
     The signals of the supervisor are blocked until the new one can take them: one that came in between would kill it.
     """
     for fd in handover.descriptors():
         os.set_inheritable(fd, True)
-    environment = os.environ | {HANDOVER: msgspec.json.encode(handover).decode()}
+    environment = os.environ | {HANDOVER_VARIABLE: msgspec.json.encode(handover).decode()}
     try:
         os.execve(sys.executable, command(), environment)  # noqa: S606 -- our own command line
     finally:
@@ -97,36 +97,36 @@ def command() -> list[str]:
     return [sys.executable, *sys.orig_argv[1:]]
 
 
-def preflight(addresses: Mapping[str, Sequence[str]]) -> subprocess.Popen[bytes]:
+def spawn_preflight(addresses: Mapping[str, Sequence[str]]) -> subprocess.Popen[bytes]:
     """Start the new version's trial of itself; exit code 0: it can be changed to.
 
     ``addresses``: where this process listens, and the new version will too, whatever its configuration says.
     """
-    environment = os.environ | {CHECK: "1", HELD: json.dumps(addresses)}
+    environment = os.environ | {PREFLIGHT_VARIABLE: "1", ADDRESSES_VARIABLE: json.dumps(addresses)}
     return subprocess.Popen(  # noqa: S603 -- our own command line
         command(), stdin=subprocess.DEVNULL, stdout=2, env=environment, start_new_session=True
     )
 
 
-def held(env: Mapping[str, str] = os.environ) -> dict[str, list[str]]:
+def inherited_addresses(env: Mapping[str, str] = os.environ) -> dict[str, list[str]]:
     """In a trial: the addresses that stay, by what they are for; none from a version that does not tell them."""
-    return msgspec.json.decode(env.get(HELD, "{}"), type=dict[str, list[str]])
+    return msgspec.json.decode(env.get(ADDRESSES_VARIABLE, "{}"), type=dict[str, list[str]])
 
 
-def trial(env: Mapping[str, str] = os.environ) -> bool:
+def is_preflight(env: Mapping[str, str] = os.environ) -> bool:
     """Whether this process is such a trial. Raises ImportError (and kin) when the version cannot work."""
-    if env.get(CHECK) != "1":
+    if env.get(PREFLIGHT_VARIABLE) != "1":
         return False
     for module in MODULES:
         importlib.import_module(module)
     return True
 
 
-class Trial(Child):
+class Preflight(Child):
     """The installed version trying itself, with whatever it starts; killed when it has not ended in its time."""
 
     def __init__(self, addresses: Mapping[str, Sequence[str]]) -> None:
-        super().__init__("the trial", lambda child: preflight(addresses))
+        super().__init__("the trial", lambda child: spawn_preflight(addresses))
         self._overdue = False
 
     def start(self, now: float) -> None:
@@ -136,14 +136,14 @@ class Trial(Child):
 
     def deadline(self) -> float | None:
         """Monotonic time at which it is killed; ``None`` when it does not run, or is killed already."""
-        return None if self.popen is None or self._overdue else self.started + CHECK_S_MAX
+        return None if self.popen is None or self._overdue else self.started + PREFLIGHT_TIMEOUT_S
 
-    def enforce(self) -> None:
+    def enforce_deadline(self) -> None:
         """Kill it if its time is over."""
         deadline = self.deadline()
         if deadline is not None and time.monotonic() >= deadline:
             self._overdue = True
-            logger.error("the installed version did not end its trial within %g s and is killed", CHECK_S_MAX)
+            logger.error("the installed version did not end its trial within %g s and is killed", PREFLIGHT_TIMEOUT_S)
             self.signal(signal.SIGKILL)
 
     def signal(self, number: signal.Signals) -> None:
@@ -152,7 +152,7 @@ class Trial(Child):
             os.killpg(self.popen.pid, number)
 
 
-def formers(pids: Sequence[int], start: Callable[[Child], subprocess.Popen[bytes]]) -> list[tuple[int, Child]]:
+def adopt_old_workers(pids: Sequence[int], start: Callable[[Child], subprocess.Popen[bytes]]) -> list[tuple[int, Child]]:
     """The workers of the former version, each with its index.
 
     Args:
@@ -168,7 +168,7 @@ def formers(pids: Sequence[int], start: Callable[[Child], subprocess.Popen[bytes
     return found
 
 
-class Roll:
+class Rollout:
     """The order in which children are replaced: the node, then each helper, then each worker, one after the other.
 
     It decides; the supervisor acts: ``successor`` puts a new worker beside an old one, and whoever of the others ends
@@ -184,22 +184,22 @@ class Roll:
         self, places: Sequence[Child], workers: Iterable[tuple[int, Child]], successor: Callable[[int], Child]
     ) -> None:
         self._node = places[0] if places else None
-        self._places = [(child, child.pid) for child in places if child.pid is not None]
+        self._in_place = [(child, child.pid) for child in places if child.pid is not None]
         self._queue = list(workers)
         self._successor = successor
         self._pair: tuple[Child, Child] | None = None
-        self._told = False
+        self._stop_sent = False
         self._kill_at: float | None = None
 
     @property
-    def whole(self) -> bool:
+    def is_upgrade(self) -> bool:
         """Whether the node process is replaced too, as for another version."""
         return self._node is not None
 
     @property
     def done(self) -> bool:
         """Whether everything is of the new version."""
-        return not self._places and not self._queue and self._pair is None
+        return not self._in_place and not self._queue and self._pair is None
 
     def deadline(self) -> float | None:
         """Monotonic time at which a child that was told to end is killed."""
@@ -212,22 +212,22 @@ class Roll:
             ready: the node process that runs now serves.
             serving: workers that are on the port, by process id.
         """
-        if self._places and self._places[0][0].pid != self._places[0][1]:
+        if self._in_place and self._in_place[0][0].pid != self._in_place[0][1]:
             self._kill_at = None  # it has ended; the one that follows has all the time that it needs
         if self._kill_at is not None and time.monotonic() >= self._kill_at:
-            self._end(signal.SIGKILL, None)
-        while self._places and self._replaced(ready):
-            self._places.pop(0)
-            self._told = False
-        if not self._places and ready:
+            self._signal_current(signal.SIGKILL, None)
+        while self._in_place and self._replace_in_place(ready):
+            self._in_place.pop(0)
+            self._stop_sent = False
+        if not self._in_place and ready:
             self._replace_workers(serving)
 
-    def _replaced(self, ready: bool) -> bool:
+    def _replace_in_place(self, ready: bool) -> bool:
         """Whether the first of those that are replaced on the spot is; told to end if it was not yet."""
-        child, former = self._places[0]
+        child, former = self._in_place[0]
         if child.pid == former:
-            if not self._told:
-                self._end(END, NODE_S_MAX if child is self._node else WORKER_S_MAX)
+            if not self._stop_sent:
+                self._signal_current(STOP_SIGNAL, NODE_STOP_TIMEOUT_S if child is self._node else WORKER_STOP_TIMEOUT_S)
             return False
         return child is not self._node or ready
 
@@ -235,16 +235,16 @@ class Roll:
         if self._pair is not None:
             old, new = self._pair
             if old.popen is None:
-                self._pair, self._kill_at, self._told = None, None, False
-            elif new.pid in serving and not self._told:
-                self._end(END, WORKER_S_MAX)
+                self._pair, self._kill_at, self._stop_sent = None, None, False
+            elif new.pid in serving and not self._stop_sent:
+                self._signal_current(STOP_SIGNAL, WORKER_STOP_TIMEOUT_S)
         if self._pair is None and self._queue:
             index, old = self._queue.pop(0)
             self._pair = (old, self._successor(index))
 
-    def _end(self, number: signal.Signals, patience_s: float | None) -> None:
-        child = self._places[0][0] if self._places else self._pair[0] if self._pair else self._node
+    def _signal_current(self, number: signal.Signals, patience_s: float | None) -> None:
+        child = self._in_place[0][0] if self._in_place else self._pair[0] if self._pair else self._node
         if child is not None:
             child.signal(number)
-        self._told = True
+        self._stop_sent = True
         self._kill_at = None if patience_s is None else time.monotonic() + patience_s

@@ -48,51 +48,51 @@ class Progress(msgspec.Struct, frozen=True):
     workers: tuple[int, ...] = ()
 
 
-class Teller:
+class ProgressWriter:
     """The supervisor's end: writes what changed, and never fails for it."""
 
     def __init__(self, directory: Path, version: str, counts: tuple[int, int, int]) -> None:
         self._path = directory / FILE
         self._version = version
-        self._told: Progress | None = None
-        self._said = ""
-        self._asked, self._refused, self._failed = counts
+        self._last_written: Progress | None = None
+        self._last_error = ""
+        self._started, self._refused, self._failed = counts
 
     @property
     def counts(self) -> tuple[int, int, int]:
         """Upgrades begun, refused, failed."""
-        return self._asked, self._refused, self._failed
+        return self._started, self._refused, self._failed
 
     def begin(self, text: str) -> None:
         """An upgrade begins."""
-        self._asked += 1
+        self._started += 1
         logger.info("%s", text)
 
     def refuse(self, text: str) -> None:
         """It was asked for at a time when it cannot be done."""
-        self._refused, self._said = self._refused + 1, text
+        self._refused, self._last_error = self._refused + 1, text
         logger.warning("no other version now: %s", text)
 
     def fail(self, text: str) -> None:
         """What was begun came to nothing; everything goes on as it was."""
-        self._failed, self._said = self._failed + 1, text
+        self._failed, self._last_error = self._failed + 1, text
         logger.error("the version stays: %s", text)
 
-    def tell(self, trial: Child | None, roll: object, node: Child, workers: Sequence[Child]) -> None:
+    def write(self, trial: Child | None, roll: object, node: Child, workers: Sequence[Child]) -> None:
         """Say what is so now. ``trial``, ``roll``: what is under way of an upgrade."""
         step = "trying" if trial is not None and trial.popen else "steady" if roll is None else "replacing"
         pids = tuple(worker.pid or 0 for worker in workers)
-        progress = Progress(self._version, step, *self.counts, self._said, node=node.pid or 0, workers=pids)
-        if progress == self._told:
+        progress = Progress(self._version, step, *self.counts, self._last_error, node=node.pid or 0, workers=pids)
+        if progress == self._last_written:
             return
-        self._told = progress
+        self._last_written = progress
         new = self._path.with_suffix(".new")
         with contextlib.suppress(OSError):
             new.write_bytes(msgspec.json.encode(progress))
             new.replace(self._path)
 
 
-class Found(msgspec.Struct, frozen=True):
+class Daemon(msgspec.Struct, frozen=True):
     """A running supervisor and its node process.
 
     Args:
@@ -105,10 +105,10 @@ class Found(msgspec.Struct, frozen=True):
     directory: Path
     node: int
     http: str = ""
-    asks: bool = False
+    requires_client_cert: bool = False
 
 
-def find(data_dir: Path) -> Found:
+def find(data_dir: Path) -> Daemon:
     """The supervisor whose node process works on ``data_dir``.
 
     Raises:
@@ -123,14 +123,14 @@ def find(data_dir: Path) -> Found:
         if not (data_dir / "lock").samefile(Path(settings["config"]["data_dir"]) / "lock"):
             raise ValueError(settings)
         asks = bool(settings["config"]["http"].get("client_ca"))
-        return Found(_parent(node), Path(settings["feed"]).parent, node, _http(settings), asks)
+        return Daemon(_parent_pid(node), Path(settings["feed"]).parent, node, _local_http_url(settings), asks)
     except PermissionError as error:
         raise RegistryError(f"{error.filename}: not readable by this user; run it as the user of the daemon") from error
     except (OSError, ValueError, KeyError, IndexError, TypeError) as error:
         raise NotFound(f"no node runs on the data directory {data_dir.absolute()}") from error
 
 
-def _http(settings: dict[str, Any]) -> str:
+def _local_http_url(settings: dict[str, Any]) -> str:
     """The URL of its first HTTP address, as seen from the same host: what is advertised may be for others only."""
     host, _, port = settings["config"]["http"]["listen"][0].rpartition(":")
     if port == "0":
@@ -139,11 +139,11 @@ def _http(settings: dict[str, Any]) -> str:
     return f"{scheme}://{ {'0.0.0.0': '127.0.0.1', '[::]': '[::1]'}.get(host, host) }:{port}"  # noqa: S104
 
 
-def _parent(pid: int) -> int:
+def _parent_pid(pid: int) -> int:
     return int((Path("/proc") / str(pid) / "stat").read_text().rpartition(")")[2].split()[1])
 
 
-def read(found: Found) -> Progress:
+def read(found: Daemon) -> Progress:
     """What the supervisor tells now.
 
     Raises:

@@ -15,14 +15,14 @@ from typing import Final
 
 from discovery import limits
 from discovery.supervisor.child import Child
-from discovery.system.sd_notify import Manager
+from discovery.system.sd_notify import Notifier
 
 logger: Final = logging.getLogger("discovery.supervisor")
 
-LOOK_S: Final = 5.0
+POLL_INTERVAL_S: Final = 5.0
 LATE_S: Final = 1.0
 
-Silent = Callable[[float], Sequence[Child]]
+FindUnresponsive = Callable[[float], Sequence[Child]]
 
 
 class Watchdog:
@@ -34,22 +34,22 @@ class Watchdog:
         now: monotonic time of the start.
     """
 
-    def __init__(self, manager: Manager, silent: Silent, now: float) -> None:
+    def __init__(self, manager: Notifier, silent: FindUnresponsive, now: float) -> None:
         self._manager = manager
-        self._silent = silent
-        self._every_s = min(LOOK_S, (manager.watchdog_s or LOOK_S * 4) / 4)
+        self._find_unresponsive = silent
+        self._interval_s = min(POLL_INTERVAL_S, (manager.watchdog_s or POLL_INTERVAL_S * 4) / 4)
         self._suspects: frozenset[Child] = frozenset()
         self.due = now
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """If it is time: kill who hangs, or say that nobody does.
 
         Nobody is killed for one look: after a stop of the whole host, of this process too, all were silent.
         """
         if now < self.due:
             return
-        late, self.due = now - self.due > LATE_S, now + self._every_s
-        silent = frozenset() if late else frozenset(self._silent(now))
+        late, self.due = now - self.due > LATE_S, now + self._interval_s
+        silent = frozenset() if late else frozenset(self._find_unresponsive(now))
         for child in silent & self._suspects:
             logger.error(
                 "%s hangs: it gave no sign of life for %g s and is killed", child.name, limits.CHILD_SILENT_S_MAX
@@ -57,4 +57,4 @@ class Watchdog:
             child.signal(signal.SIGKILL)
         self._suspects = silent
         if not silent and self._manager.watchdog_s:
-            self._manager.well()
+            self._manager.ping_watchdog()

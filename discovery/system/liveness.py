@@ -13,12 +13,12 @@ import struct
 import time
 from typing import Final
 
-BEAT_S: Final = 1.0  # how often a child notes the time
+INTERVAL_S: Final = 1.0  # how often a child notes the time
 _SLOT: Final = struct.Struct("=d")
 SLOTS: Final = mmap.PAGESIZE // _SLOT.size
 
 
-class Pulses:
+class LivenessTable:
     """The parent's view of the page. ``fd`` is for children to inherit."""
 
     def __init__(self) -> None:
@@ -36,18 +36,18 @@ class Pulses:
         return max(0.0, now - noted) if noted else 0.0
 
 
-class Pulse:
+class LivenessSlot:
     """A child's slot, as the parent named it on the command line: ``FD:SLOT``; without one, nobody looks."""
 
     def __init__(self, named: str) -> None:
         self._page: mmap.mmap | None = None
-        self._at = 0
+        self._offset = 0
         if named:
             fd, slot = map(int, named.split(":"))
-            self._page, self._at = mmap.mmap(fd, mmap.PAGESIZE), slot * _SLOT.size
+            self._page, self._offset = mmap.mmap(fd, mmap.PAGESIZE), slot * _SLOT.size
             os.close(fd)
 
-    def beat(self) -> None:
+    def touch(self) -> None:
         """Note that the caller's loop goes round."""
         if self._page is not None:
-            _SLOT.pack_into(self._page, self._at, time.monotonic())
+            _SLOT.pack_into(self._page, self._offset, time.monotonic())

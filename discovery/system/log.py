@@ -12,7 +12,7 @@ import sys
 from datetime import UTC, datetime
 from typing import Any, Final, TextIO
 
-_STANDARD: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
+_STANDARD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 _PLAIN_CHARS: Final = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_.:/[]@+%")
 
 
@@ -34,15 +34,15 @@ def setup(format: str = "text", level: str = "info", *, process: str, stream: Te
 
 
 def _fields(record: logging.LogRecord) -> dict[str, Any]:
-    return {name: value for name, value in vars(record).items() if name not in _STANDARD}
+    return {name: value for name, value in vars(record).items() if name not in _STANDARD_ATTRIBUTES}
 
 
-def _time(record: logging.LogRecord) -> str:
+def _format_time(record: logging.LogRecord) -> str:
     moment = datetime.fromtimestamp(record.created, UTC)
     return f"{moment:%Y-%m-%dT%H:%M:%S}.{moment.microsecond // 1000:03d}Z"  # RFC 3339, UTC
 
 
-def _source(record: logging.LogRecord) -> str:
+def _logger_name(record: logging.LogRecord) -> str:
     return record.name.removeprefix("discovery.")
 
 
@@ -56,10 +56,10 @@ class JsonFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """The line for ``record``."""
         line = {
-            "time": _time(record),
+            "time": _format_time(record),
             "level": record.levelname.lower(),
             "process": self.process,
-            "logger": _source(record),
+            "logger": _logger_name(record),
             "message": record.getMessage(),
         }
         line.update((name, value) for name, value in _fields(record).items() if name not in line)
@@ -77,19 +77,19 @@ class TextFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """The line for ``record``, with a traceback below it when there is one."""
-        source = _source(record)
+        source = _logger_name(record)
         speaker = self.process if source == self.process else f"{self.process} {source}"
-        parts = [_time(record), record.levelname, f"{speaker}:", _escaped(record.getMessage())]
-        parts += [f"{name}={_value(value)}" for name, value in _fields(record).items()]
+        parts = [_format_time(record), record.levelname, f"{speaker}:", _escape(record.getMessage())]
+        parts += [f"{name}={_format_value(value)}" for name, value in _fields(record).items()]
         trace = "\n" + self.formatException(record.exc_info) if record.exc_info else ""
         return " ".join(parts) + trace
 
 
-def _value(value: Any) -> str:
+def _format_value(value: Any) -> str:
     text = str(value)
     return text if text and _PLAIN_CHARS.issuperset(text) else json.dumps(text, ensure_ascii=False)
 
 
-def _escaped(text: str) -> str:
+def _escape(text: str) -> str:
     """``text`` on one line: whoever can choose a name must not be able to forge a log line with it."""
     return text if text.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)

@@ -13,11 +13,11 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-SEND_S_MAX: Final = 0.2
-EXTEND_S: Final = 60  # asked for again long before it is over
+SEND_TIMEOUT_S: Final = 0.2
+EXTEND_TIMEOUT_S: Final = 60  # asked for again long before it is over
 
 
-class Manager:
+class Notifier:
     """The manager, if there is one.
 
     Attributes:
@@ -35,16 +35,16 @@ class Manager:
         ours = whose in ("", str(os.getpid() if pid is None else pid))
         self.watchdog_s = int(usec) / 1e6 if self._address and ours and usec.isdecimal() and int(usec) else None
 
-    def _tell(self, *lines: str) -> None:
+    def _send(self, *lines: str) -> None:
         if not self._address:
             return
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
-            sock.settimeout(SEND_S_MAX)
+            sock.settimeout(SEND_TIMEOUT_S)
             sock.sendto("\n".join(lines).encode(), self._address)
 
     def starting(self, waits_for: str) -> None:
         """Not ready yet, and at work: a start has all the time it needs as long as this is said."""
-        self._tell(f"STATUS=waiting for {waits_for}", f"EXTEND_TIMEOUT_USEC={EXTEND_S * 1_000_000}")
+        self._send(f"STATUS=waiting for {waits_for}", f"EXTEND_TIMEOUT_USEC={EXTEND_TIMEOUT_S * 1_000_000}")
 
     def ready(self, status: str) -> None:
         """It serves; also after a change of version, during which the process stays the same.
@@ -52,20 +52,20 @@ class Manager:
         The first process of a container has a number that means another one to a manager outside.
         """
         pid = os.getpid()
-        self._tell("READY=1", *([f"MAINPID={pid}"] if pid != 1 else []), f"STATUS={status}")
+        self._send("READY=1", *([f"MAINPID={pid}"] if pid != 1 else []), f"STATUS={status}")
 
     def reloading(self, status: str) -> None:
         """It changes to another version; :meth:`ready` ends that."""
-        self._tell("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}", f"STATUS={status}")
+        self._send("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}", f"STATUS={status}")
 
     def stopping(self) -> None:
         """It drains."""
-        self._tell("STOPPING=1", "STATUS=draining")
+        self._send("STOPPING=1", "STATUS=draining")
 
     def status(self, text: str) -> None:
         """A line for people."""
-        self._tell(f"STATUS={text}")
+        self._send(f"STATUS={text}")
 
-    def well(self) -> None:
+    def ping_watchdog(self) -> None:
         """Feed the watchdog."""
-        self._tell("WATCHDOG=1")
+        self._send("WATCHDOG=1")

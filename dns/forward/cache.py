@@ -12,38 +12,38 @@ from typing import Final, NamedTuple
 import msgspec
 
 from discovery import limits
-from discovery.dns.forward.message import is_denial
+from discovery.dns.forward.message import is_negative
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import Labels
-from discovery.dns.protocol.sections import Answer, RRSet
+from discovery.dns.protocol.sections import Response, RRSet
 
 STALE_TTL_S: Final = 30  # RFC 8767 section 4
 _ENTRY_BYTES: Final = 800  # about what an entry costs besides its bytes
 _RECORD_BYTES: Final = 60
 _SET_BYTES: Final = 150
-_ADDRESSES: Final = frozenset({codes.A, codes.AAAA})
+_ADDRESS_TYPES: Final = frozenset({codes.A, codes.AAAA})
 
 
-class Key(NamedTuple):
+class CacheKey(NamedTuple):
     """What an answer depends on. ``zone``: whose servers were asked."""
 
     labels: Labels
     rtype: int
     dnssec_ok: bool
-    checking_off: bool
+    checking_disabled: bool
     zone: Labels
 
 
 class _Entry(msgspec.Struct):
-    answer: Answer
+    answer: Response
     stored_at: float
-    ends_at: float
+    expires_at: float
     size: int
-    uses: int = 0
+    hits: int = 0
 
 
 class ForwardCache:
-    """Answers by :class:`Key`. Times are monotonic seconds."""
+    """Answers by :class:`CacheKey`. Times are monotonic seconds."""
 
     def __init__(
         self,
@@ -53,87 +53,87 @@ class ForwardCache:
         self.bytes = 0
         self._entries_max = entries_max
         self._bytes_max = bytes_max
-        self._entries: dict[Key, _Entry] = {}  # the longest unused first
-        self._failed: dict[Key, float] = {}
+        self._entries: dict[CacheKey, _Entry] = {}  # the longest unused first
+        self._failures: dict[CacheKey, float] = {}
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def get(self, key: Key, now: float) -> Answer | None:
+    def get(self, key: CacheKey, now: float) -> Response | None:
         """An answer that still holds, its TTLs as they stand now."""
         entry = self._entries.get(key)
-        if entry is None or now >= entry.ends_at:
+        if entry is None or now >= entry.expires_at:
             return None
-        return self._give(key, entry, int(now - entry.stored_at))
+        return self._serve(key, entry, int(now - entry.stored_at))
 
-    def stale(self, key: Key, now: float) -> Answer | None:
+    def get_stale(self, key: CacheKey, now: float) -> Response | None:
         """An answer that held once, for want of a better one; marked as such (RFC 8914, codes 3 and 19)."""
         entry = self._entries.get(key)
-        if entry is None or now >= entry.ends_at + limits.DNS_FORWARD_STALE_S_MAX:
+        if entry is None or now >= entry.expires_at + limits.DNS_FORWARD_STALE_S_MAX:
             return None
-        if now < entry.ends_at:
-            return self._give(key, entry, int(now - entry.stored_at))
-        answer = self._give(key, entry, None)
+        if now < entry.expires_at:
+            return self._serve(key, entry, int(now - entry.stored_at))
+        answer = self._serve(key, entry, None)
         answer.ede = codes.EDE_STALE_NXDOMAIN if answer.rcode == codes.NXDOMAIN else codes.EDE_STALE
         return answer
 
-    def put(self, key: Key, answer: Answer, ttl: int, now: float) -> None:
+    def put(self, key: CacheKey, answer: Response, ttl: int, now: float) -> None:
         """Keep an answer for ``ttl`` seconds, within the limits; 0: not at all. The one before is past either way."""
-        denial = is_denial(key.rtype, answer.rcode, answer.answer)
+        denial = is_negative(key.rtype, answer.rcode, answer.answer)
         ttl = min(ttl, limits.DNS_FORWARD_DENIAL_TTL_S_MAX if denial else limits.DNS_FORWARD_TTL_S_MAX)
-        self._failed.pop(key, None)
-        self._drop(key)
-        size = _size(key, answer)
+        self._failures.pop(key, None)
+        self._remove(key)
+        size = _estimated_size(key, answer)
         if ttl <= 0 or size > self._bytes_max // 8:
             return
-        self._entries[key] = _Entry(_capped(answer, ttl), now, now + ttl, size)
+        self._entries[key] = _Entry(_with_ttl_cap(answer, ttl), now, now + ttl, size)
         self.bytes += size
         while len(self._entries) > self._entries_max or self.bytes > self._bytes_max:
-            self._drop(next(iter(self._entries)))
+            self._remove(next(iter(self._entries)))
 
-    def fail(self, key: Key, now: float) -> None:
+    def put_failure(self, key: CacheKey, now: float) -> None:
         """Nobody answered: for a moment nobody is asked again."""
-        if len(self._failed) >= self._entries_max:
-            self._failed.clear()
-        self._failed[key] = now + limits.DNS_FORWARD_FAILURE_S
+        if len(self._failures) >= self._entries_max:
+            self._failures.clear()
+        self._failures[key] = now + limits.DNS_FORWARD_FAILURE_S
 
-    def has_failed(self, key: Key, now: float) -> bool:
+    def has_failed(self, key: CacheKey, now: float) -> bool:
         """Whether nobody answered just now."""
-        until = self._failed.get(key)
+        until = self._failures.get(key)
         if until is not None and now >= until:
-            del self._failed[key]
+            del self._failures[key]
             return False
         return until is not None
 
-    def _drop(self, key: Key) -> None:
+    def _remove(self, key: CacheKey) -> None:
         entry = self._entries.pop(key, None)
         if entry is not None:
             self.bytes -= entry.size
 
-    def _give(self, key: Key, entry: _Entry, age: int | None) -> Answer:
+    def _serve(self, key: CacheKey, entry: _Entry, age: int | None) -> Response:
         """A copy, addresses turned by one from the time before; ``age`` in seconds, ``None``: stale."""
         self._entries[key] = self._entries.pop(key)
-        entry.uses += 1
+        entry.hits += 1
         kept = entry.answer
-        return Answer(
+        return Response(
             rcode=kept.rcode,
-            answer=[_aged(rrset, age, entry.uses) for rrset in kept.answer],
-            authority=[_aged(rrset, age, 0) for rrset in kept.authority],
-            additional=[_aged(rrset, age, 0) for rrset in kept.additional],
+            answer=[_with_age(rrset, age, entry.hits) for rrset in kept.answer],
+            authority=[_with_age(rrset, age, 0) for rrset in kept.authority],
+            additional=[_with_age(rrset, age, 0) for rrset in kept.additional],
             authoritative=False,
         )
 
 
-def _aged(rrset: RRSet, age: int | None, turn: int) -> RRSet:
+def _with_age(rrset: RRSet, age: int | None, turn: int) -> RRSet:
     ttl = min(rrset.ttl, STALE_TTL_S) if age is None else max(0, rrset.ttl - age)
     data = rrset.data
-    if len(data) > 1 and turn and rrset.rtype in _ADDRESSES:  # many programs take the first address and stay with it
+    if len(data) > 1 and turn and rrset.rtype in _ADDRESS_TYPES:  # many programs take the first address and stay with it
         at = turn % len(data)
         data = data[at:] + data[:at]
     return RRSet(rrset.rtype, ttl, data, rrset.owner)
 
 
-def _capped(answer: Answer, ttl: int) -> Answer:
+def _with_ttl_cap(answer: Response, ttl: int) -> Response:
     """Nobody is told to keep longer what we do not keep longer."""
     longest = max(ttl, 1)
 
@@ -141,10 +141,10 @@ def _capped(answer: Answer, ttl: int) -> Answer:
         return [RRSet(one.rtype, min(one.ttl, longest), one.data, one.owner) for one in sets]
 
     parts = cut(answer.answer), cut(answer.authority), cut(answer.additional)
-    return Answer(answer.rcode, parts[0], parts[1], parts[2], authoritative=False)
+    return Response(answer.rcode, parts[0], parts[1], parts[2], authoritative=False)
 
 
-def _size(key: Key, answer: Answer) -> int:
+def _estimated_size(key: CacheKey, answer: Response) -> int:
     sets = (*answer.answer, *answer.authority, *answer.additional)
     records = sum(len(data) + _RECORD_BYTES for rrset in sets for data in rrset.data)
     return _ENTRY_BYTES + sum(map(len, key.labels)) + _SET_BYTES * len(sets) + records

@@ -9,33 +9,33 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, Protocol
 
 from discovery import limits
-from discovery.dns.forward.cache import Key
-from discovery.dns.forward.message import Reply, Sent
+from discovery.dns.forward.cache import CacheKey
+from discovery.dns.forward.message import UpstreamResponse, UpstreamQuery
 from discovery.dns.forward.upstreams import Upstream
-from discovery.dns.protocol.sections import Answer
+from discovery.dns.protocol.sections import Response
 
-STALE_S: Final = 1.8  # RFC 8767 section 5: after this an answer that held once is better than none
+SERVE_STALE_AFTER_S: Final = 1.8  # RFC 8767 section 5: after this an answer that held once is better than none
 
-Done = Callable[[Answer], None]
-Course = tuple[Key, tuple[bytes, ...]]  # what is asked, and the ids that it came through
+ResponseCallback = Callable[[Response], None]
+QueryKey = tuple[CacheKey, tuple[bytes, ...]]  # what is asked, and the ids that it came through
 
 
 class Attempt:
     """One message to one server. ``handle`` is the shell's. ``flight`` ``None``: looks after a server that was down."""
 
-    __slots__ = ("flight", "forgeries", "handle", "sent", "sent_at", "stream", "upstream")
+    __slots__ = ("pending", "mismatches", "handle", "query", "sent_at", "tcp", "upstream")
 
-    def __init__(self, flight: Flight | None, upstream: Upstream, sent: Sent, now: float, *, stream: bool) -> None:
-        self.flight = flight
+    def __init__(self, flight: PendingQuery | None, upstream: Upstream, sent: UpstreamQuery, now: float, *, tcp: bool) -> None:
+        self.pending = flight
         self.upstream = upstream
-        self.sent = sent
+        self.query = sent
         self.sent_at = now
-        self.stream = stream
-        self.forgeries = 0
+        self.tcp = tcp
+        self.mismatches = 0
         self.handle: Any = None
 
 
-class Network(Protocol):
+class Transport(Protocol):
     """Who sends: the shell."""
 
     def start(self, attempt: Attempt) -> bool:
@@ -45,7 +45,7 @@ class Network(Protocol):
         """Listen for its answer no more."""
 
 
-class Flight:
+class PendingQuery:
     """One question on its way, for everybody who waits for it and came the same way.
 
     Args:
@@ -54,33 +54,33 @@ class Flight:
     """
 
     __slots__ = (
-        "attempts", "course", "deadline", "fallback", "given_up", "key", "next_at", "order", "path", "started_at",
-        "timer", "told_stale", "tries", "waiters",
+        "attempts", "query_key", "deadline", "truncated_reply", "failed_upstreams", "key", "next_attempt_at", "upstreams", "path", "started_at",
+        "timer_id", "served_stale", "tries", "waiters",
     )  # fmt: skip
 
-    def __init__(self, course: Course, order: list[Upstream], own_id: bytes, now: float) -> None:
-        self.course = course
+    def __init__(self, course: QueryKey, order: list[Upstream], own_id: bytes, now: float) -> None:
+        self.query_key = course
         self.key = course[0]
-        self.order = order
+        self.upstreams = order
         self.path = [*course[1], own_id]
         self.started_at = now
         self.deadline = now + limits.DNS_FORWARD_S_MAX
-        self.next_at = now
+        self.next_attempt_at = now
         self.tries = 0
-        self.timer = 0  # number of the timer that counts
+        self.timer_id = 0  # number of the timer that counts
         self.attempts: list[Attempt] = []
-        self.waiters: list[tuple[str, Done]] = []
-        self.given_up: set[Upstream] = set()  # have answered that they cannot, or cannot be reached
-        self.fallback: Reply | None = None
-        self.told_stale = False
+        self.waiters: list[tuple[str, ResponseCallback]] = []
+        self.failed_upstreams: set[Upstream] = set()  # have answered that they cannot, or cannot be reached
+        self.truncated_reply: UpstreamResponse | None = None
+        self.served_stale = False
 
-    def wakes_at(self) -> float:
+    def next_wakeup(self) -> float:
         """When it should be looked at again."""
-        wake = min(self.deadline, self.next_at)
-        return wake if self.told_stale else min(wake, self.started_at + STALE_S)
+        wake = min(self.deadline, self.next_attempt_at)
+        return wake if self.served_stale else min(wake, self.started_at + SERVE_STALE_AFTER_S)
 
 
-class Flights:
+class PendingQueries:
     """All that are on their way, by course.
 
     Who forges answers has as many chances with each as questions for the name are open (RFC 5452 section 5), and a
@@ -88,35 +88,35 @@ class Flights:
     """
 
     def __init__(self) -> None:
-        self._flights: dict[Key, dict[tuple[bytes, ...], Flight]] = {}
+        self._by_key: dict[CacheKey, dict[tuple[bytes, ...], PendingQuery]] = {}
         self._count = 0
 
     def __len__(self) -> int:
         return self._count
 
-    def __iter__(self) -> Iterator[Flight]:
-        return iter([flight for alike in self._flights.values() for flight in alike.values()])
+    def __iter__(self) -> Iterator[PendingQuery]:
+        return iter([flight for alike in self._by_key.values() for flight in alike.values()])
 
-    def __contains__(self, flight: Flight) -> bool:
-        return self._flights.get(flight.key, {}).get(flight.course[1]) is flight
+    def __contains__(self, flight: PendingQuery) -> bool:
+        return self._by_key.get(flight.key, {}).get(flight.query_key[1]) is flight
 
-    def find(self, course: Course) -> Flight | None:
+    def find(self, course: QueryKey) -> PendingQuery | None:
         """The flight that a question joins; ``None``: it gets its own, as who comes straight to us always does."""
         key, path = course
-        alike = self._flights.get(key, {})
+        alike = self._by_key.get(key, {})
         if path in alike or not path or len(alike) < limits.DNS_FORWARD_PATHS_MAX:
             return alike.get(path)
         return alike.get(()) or next(iter(alike.values()))
 
-    def add(self, flight: Flight) -> None:
+    def add(self, flight: PendingQuery) -> None:
         """It begins. There is none of its course."""
-        self._flights.setdefault(flight.key, {})[flight.course[1]] = flight
+        self._by_key.setdefault(flight.key, {})[flight.query_key[1]] = flight
         self._count += 1
 
-    def remove(self, flight: Flight) -> None:
+    def remove(self, flight: PendingQuery) -> None:
         """It has ended."""
         if flight in self:
             self._count -= 1
-            del self._flights[flight.key][flight.course[1]]
-            if not self._flights[flight.key]:
-                del self._flights[flight.key]
+            del self._by_key[flight.key][flight.query_key[1]]
+            if not self._by_key[flight.key]:
+                del self._by_key[flight.key]

@@ -1,7 +1,7 @@
 """Names outside the zone in a worker: who asks, who is asked for them, and the answer on its way back.
 
 Stands between the sockets and the responder. What the responder leaves unanswered because it is not the last word
-(:class:`discovery.dns.forward.policy.Policy`) is asked for elsewhere without keeping anything waiting: the answer is
+(:class:`discovery.dns.forward.policy.ForwardPolicy`) is asked for elsewhere without keeping anything waiting: the answer is
 sent when it comes. Questions about the zone pass untouched.
 """
 
@@ -19,22 +19,22 @@ from typing import Any, Final, Protocol
 from discovery.config import upstreams as config_forward
 from discovery.dns.forward import message as forward_message
 from discovery.dns.forward import policy
-from discovery.dns.forward.cache import ForwardCache, Key
+from discovery.dns.forward.cache import ForwardCache, CacheKey
 from discovery.dns.forward.forwarder import Forwarder
-from discovery.dns.forward.policy import Policy, Routes
-from discovery.dns.forward.sockets import Sockets
+from discovery.dns.forward.policy import ForwardPolicy, Routes
+from discovery.dns.forward.sockets import SocketTransport
 from discovery.dns.forward.upstreams import Pool, Upstream
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol import message as wire
 from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.name import Labels
-from discovery.dns.protocol.sections import Answer, RRSet
-from discovery.dns.server.edns_options import client_of
+from discovery.dns.protocol.sections import Response, RRSet
+from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
 from discovery.dns.transport.mmsg import Slots
-from discovery.dns.transport.sockaddr import sender
-from discovery.dns.transport.tcp import Asker
+from discovery.dns.transport.sockaddr import decode_sender
+from discovery.dns.transport.tcp import ReplyChannel
 from discovery.dns.zone.catalog import Origin
 from discovery.feed import frames
 
@@ -45,7 +45,7 @@ _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 Send = Callable[[bytes], None]
 
 
-class Forwarding:
+class ForwardHandler:
     """The whole of it, for one worker.
 
     Args:
@@ -73,26 +73,26 @@ class Forwarding:
         self._clock = clock
         random = secrets.SystemRandom().getrandbits
         self._listen = listen
-        self._files = _versions(settings.forward)
-        pools = _pools(settings.forward, listen, ())
+        self._file_versions = _stat_files(settings.forward)
+        pools = _build_pools(settings.forward, listen, ())
         self._routes = Routes(pools)
-        self._policy = Policy(origin, self._routes, settings.forward_clients)
-        sockets = Sockets(loop, clock, random)
-        self.forwarder = Forwarder(pools, ForwardCache(), sockets, random, _own_id(listen))
+        self._policy = ForwardPolicy(origin, self._routes, settings.forward_clients)
+        sockets = SocketTransport(loop, clock, random)
+        self.forwarder = Forwarder(pools, ForwardCache(), sockets, random, _server_id(listen))
         sockets.receiver = self.forwarder
-        responder.forwards, responder.offered = self._takes, wire.RA
+        responder.should_forward, responder.ra_flag = self._should_forward, wire.RA
 
-    def _takes(self, query: Query, answer: Answer) -> bool:
-        """Whether a question is to come to :meth:`ask`."""
+    def _should_forward(self, query: Query, answer: Response) -> bool:
+        """Whether a question is to come to :meth:`handle`."""
         return self._target(query, answer) is not None
 
-    def _target(self, query: Query, answer: Answer) -> Labels | None:
+    def _target(self, query: Query, answer: Response) -> Labels | None:
         """The name to ask others for; only for clients that want that (RD), and of our class."""
         if not query.flags & wire.RD or query.rclass != codes.IN:
             return None
         return self._policy.target(query.labels, query.rtype, answer)
 
-    def ask(self, packet: bytes, host: str, send: Send, idle_s: float | None) -> bytes | None:
+    def handle(self, packet: bytes, host: str, send: Send, idle_s: float | None) -> bytes | None:
         """The reply to a message that the responder left unanswered, or ``None``.
 
         Args:
@@ -105,48 +105,48 @@ class Forwarding:
             The reply; ``b""`` when it comes later; ``None`` when the message deserves none.
         """
         try:
-            return self._reply(packet, host, send, idle_s)
-        except wire.Refused:
+            return self._handle(packet, host, send, idle_s)
+        except wire.QueryRejected:
             return None
         except Exception:
             log.exception(
                 "a question could not be sent on: a defect, report it",
                 extra={"packet": packet[:512].hex()},
             )
-            return wire.refusal(packet, codes.SERVFAIL)
+            return wire.error_response(packet, codes.SERVFAIL)
 
-    def _reply(self, packet: bytes, host: str, send: Send, idle_s: float | None) -> bytes | None:
+    def _handle(self, packet: bytes, host: str, send: Send, idle_s: float | None) -> bytes | None:
         query = wire.read(packet)
         if query is None:
             return None
-        query.client, query.idle_s, query.offered = client_of((host,)), idle_s, self.responder.offered
-        answer = self.responder.own(query)
+        query.client, query.idle_s, query.ra_flag = packed_address((host,)), idle_s, self.responder.ra_flag
+        answer = self.responder.resolve_locally(query)
         target = self._target(query, answer)
         if target is None:
             return None
         if not self._policy.allows(host):
             self.refused += 1
-            return self.responder.finish(query, _denied(answer, query))
-        return self._ask(query, packet, answer, target, host, send)
+            return self.responder.encode(query, _prohibited(answer, query))
+        return self._forward(query, packet, answer, target, host, send)
 
-    def _ask(self, query: Query, packet: bytes, own: Answer, target: Labels, host: str, send: Send) -> bytes | None:
-        def finish(answer: Answer) -> bytes:
-            return self.responder.finish(query, _joined(own, target, answer))
+    def _forward(self, query: Query, packet: bytes, own: Response, target: Labels, host: str, send: Send) -> bytes | None:
+        def finish(answer: Response) -> bytes:
+            return self.responder.encode(query, _with_cname_chain(own, target, answer))
 
         zone = self._routes.zone(target)
         if zone is None:
-            return finish(policy.special(target, query.rtype))
+            return finish(policy.special_use_response(target, query.rtype))
         dnssec_ok = query.edns is not None and query.edns.dnssec_ok
-        key = Key(target, query.rtype, dnssec_ok, bool(query.flags & wire.CD), zone)
-        path = forward_message.path(packet) if query.edns is not None and query.edns.has_options else []
-        share = policy.share(host)
+        key = CacheKey(target, query.rtype, dnssec_ok, bool(query.flags & wire.CD), zone)
+        path = forward_message.read_path(packet) if query.edns is not None and query.edns.has_options else []
+        share = policy.quota_key(host)
         now = self._clock()
-        known = self.forwarder.ask(key, path, query.question, share, now, lambda answer: send(finish(answer)))
+        known = self.forwarder.resolve(key, path, query.question, share, now, lambda answer: send(finish(answer)))
         return b"" if known is None else finish(known)
 
-    def later(self, message: bytes, asker: Asker) -> bool:
+    def handle_stream(self, message: bytes, asker: ReplyChannel) -> bool:
         """Take a message of a TCP connection; false: it deserves no answer."""
-        return owe(self, message, asker)
+        return handle_stream_message(self, message, asker)
 
     def tick(self) -> float:
         """Do what is due; seconds until there is something to do again."""
@@ -155,12 +155,12 @@ class Forwarding:
     def reload(self) -> None:
         """Read a resolv.conf again that has changed; where nobody is named any more those from before are asked on."""
         entries = self.responder.settings.forward
-        files = _versions(entries)
-        if files != self._files:
-            self._files = files
-            pools = _pools(entries, self._listen, self.forwarder.upstreams)
+        files = _stat_files(entries)
+        if files != self._file_versions:
+            self._file_versions = files
+            pools = _build_pools(entries, self._listen, self.forwarder.upstreams)
             named = {zone: pool for zone, pool in pools.items() if pool.upstreams}
-            self.forwarder.use(self.forwarder.pools | named)
+            self.forwarder.set_pools(self.forwarder.pools | named)
 
     def close(self) -> None:
         """Answer everybody who waits."""
@@ -170,9 +170,9 @@ class Forwarding:
         """What ``/metrics`` shows, counted since the start."""
         core = self.forwarder
         plain = {
-            "dns_forward_questions_total": core.asked,
-            "dns_forward_cache_hits_total": core.cached,
-            "dns_forward_stale_total": core.stale,
+            "dns_forward_questions_total": core.forwarded,
+            "dns_forward_cache_hits_total": core.cache_hits,
+            "dns_forward_stale_total": core.stale_responses,
             "dns_forward_refused_total": self.refused,
             "dns_forward_overloaded_total": core.overloaded,
             "dns_forward_loops_total": core.loops,
@@ -181,45 +181,45 @@ class Forwarding:
             "dns_forward_cache_bytes": core.cache.bytes,
         }
         each = [
-            frames.Sample(what, (("upstream", upstream.text),), value)
+            frames.Sample(what, (("upstream", upstream.address),), value)
             for upstream in core.upstreams
             for what, value in (
-                ("dns_upstream_questions_total", upstream.asked),
-                ("dns_upstream_answers_total", upstream.answered),
-                ("dns_upstream_failures_total", upstream.failed),
-                ("dns_upstream_mismatches_total", upstream.mismatched),
+                ("dns_upstream_questions_total", upstream.queries),
+                ("dns_upstream_answers_total", upstream.responses),
+                ("dns_upstream_failures_total", upstream.failures_total),
+                ("dns_upstream_mismatches_total", upstream.mismatches),
                 ("dns_upstream_up", int(not upstream.is_down)),
             )
         ]
         return (*(frames.Sample(what, (), value) for what, value in plain.items()), *each)
 
 
-class Later(Protocol):
+class DeferredHandler(Protocol):
     """Who answers what the responder leaves unanswered."""
 
     responder: Responder
 
-    def ask(self, packet: bytes, host: str, send: Send, idle_s: float | None) -> bytes | None:
-        """See :meth:`Forwarding.ask`."""
+    def handle(self, packet: bytes, host: str, send: Send, idle_s: float | None) -> bytes | None:
+        """See :meth:`ForwardHandler.handle`."""
 
 
-def owe(later: Later, message: bytes, asker: Asker) -> bool:
+def handle_stream_message(later: DeferredHandler, message: bytes, asker: ReplyChannel) -> bool:
     """Have a message of a TCP connection answered, now or when the answer comes; false: it deserves none."""
-    reply = later.ask(message, asker.client, asker.reply, asker.idle_s)
+    reply = later.handle(message, asker.client, asker.send_deferred, asker.idle_s)
     if reply is None:
         return False
     later.responder.dropped -= 1
     if reply:
-        asker.give(reply)
+        asker.queue_deferred(reply)
     return True
 
 
-class Front:
+class DeferringServer:
     """A :class:`discovery.dns.transport.udp.Server`: the responder, and for what it leaves unanswered somebody else."""
 
-    def __init__(self, forwarding: Later) -> None:
+    def __init__(self, forwarding: DeferredHandler) -> None:
         self.sock: socket.socket | None = None  # to be set once the socket is there
-        self._forwarding = forwarding
+        self._handler = forwarding
         self._responder = forwarding.responder
 
     def serve(self, batch: list[tuple[bytes, Any]]) -> list[tuple[bytes, Any]]:
@@ -227,7 +227,7 @@ class Front:
         replies = []
         for packet, place in batch:
             now = self._responder.serve(((packet, place),))
-            reply = now[0][0] if now else self._later(packet, place)
+            reply = now[0][0] if now else self._defer(packet, place)
             if reply:
                 replies.append((reply, place))
         return replies
@@ -238,20 +238,20 @@ class Front:
         if not silent:
             return 0
         for slot in range(count):
-            if slots.lengths[slot] or slots.is_cut(slot):
+            if slots.lengths[slot] or slots.is_truncated(slot):
                 continue
             start = slots.starts[slot]
             packet = slots.memory[start - 2 : start - 2 + slots.sizes[slot]]
-            reply = self._later(packet, sender(*slots.sender(slot)))
+            reply = self._defer(packet, decode_sender(*slots.sender(slot)))
             if reply:
                 slots.memory[start - 2 : start - 2 + len(reply)] = reply
                 slots.lengths[slot] = len(reply)
                 silent -= 1
         return silent
 
-    def _later(self, packet: bytes, place: Any) -> bytes | None:
+    def _defer(self, packet: bytes, place: Any) -> bytes | None:
         address = place if isinstance(place[0], str) else place[1]
-        reply = self._forwarding.ask(packet, address[0], lambda late: self._send(late, place), None)
+        reply = self._handler.handle(packet, address[0], lambda late: self._send(late, place), None)
         if reply is not None:
             self._responder.dropped -= 1
         return reply
@@ -267,30 +267,30 @@ class Front:
                 self.sock.sendmsg([reply], place[0], 0, place[1])
 
 
-def _denied(own: Answer, query: Query) -> Answer:
+def _prohibited(own: Response, query: Query) -> Response:
     """What a client is told that may not have questions sent on: the alias that we know, or that it may not."""
     if own.answer:
         return own
     rcode = codes.NXDOMAIN if len(query.labels) == 1 else codes.REFUSED
-    return Answer(rcode=rcode, authoritative=False, ede=codes.EDE_PROHIBITED)
+    return Response(rcode=rcode, authoritative=False, ede=codes.EDE_PROHIBITED)
 
 
-def _joined(own: Answer, target: Labels, found: Answer) -> Answer:
+def _with_cname_chain(own: Response, target: Labels, found: Response) -> Response:
     """An alias of ours and what it leads to."""
     if not own.answer or own.answer[-1].rtype != codes.CNAME:
         return found
-    owner = name.wire(target)
+    owner = name.to_wire(target)
 
     def placed(sets: list[RRSet]) -> list[RRSet]:
         return [RRSet(one.rtype, one.ttl, one.data, owner if one.owner is None else one.owner) for one in sets]
 
-    return Answer(
+    return Response(
         found.rcode, [*own.answer, *placed(found.answer)], placed(found.authority), placed(found.additional),
         authoritative=found.rcode != codes.SERVFAIL, ede=found.ede, truncated=found.truncated,
     )  # fmt: skip
 
 
-def _pools(entries: Sequence[str], listen: Sequence[tuple[str, int]], before: Sequence[Upstream]) -> dict[Labels, Pool]:
+def _build_pools(entries: Sequence[str], listen: Sequence[tuple[str, int]], before: Sequence[Upstream]) -> dict[Labels, Pool]:
     """Servers by zone, as the entries name them; one that is in two zones, or was there before, is one server.
 
     A file stands for everything even while it names nobody: who begins without a network sends questions on later.
@@ -299,8 +299,8 @@ def _pools(entries: Sequence[str], listen: Sequence[tuple[str, int]], before: Se
     zones: dict[Labels, dict[Upstream, None]] = {}
     for entry in entries:
         try:
-            targets = config_forward.others(entry, listen)
-        except config_forward.BadTarget as problem:  # a file that was good when the node started
+            targets = config_forward.parse_excluding_self(entry, listen)
+        except config_forward.InvalidTarget as problem:  # a file that was good when the node started
             log.error("no server for names outside by %s, it is left out: it %s", entry, problem)
             if entry.startswith("/"):
                 zones.setdefault((), {})
@@ -312,7 +312,7 @@ def _pools(entries: Sequence[str], listen: Sequence[tuple[str, int]], before: Se
     return {zone: Pool(list(upstreams)) for zone, upstreams in zones.items()}
 
 
-def _versions(entries: Sequence[str]) -> list[tuple[int, int]]:
+def _stat_files(entries: Sequence[str]) -> list[tuple[int, int]]:
     """What changes when a file among the entries does."""
     found = []
     for entry in entries:
@@ -323,7 +323,7 @@ def _versions(entries: Sequence[str]) -> list[tuple[int, int]]:
     return found
 
 
-def _own_id(listen: Sequence[tuple[str, int]]) -> bytes:
+def _server_id(listen: Sequence[tuple[str, int]]) -> bytes:
     """Eight bytes that all workers of one server have and no other server has: this network, these addresses."""
     parts = [repr(sorted(listen))]
     with contextlib.suppress(OSError):

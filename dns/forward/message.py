@@ -19,40 +19,40 @@ from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.instance import rdata
 
-SIZE: Final = 1232  # of an answer that we take by UDP: no fragments, nowhere
+UDP_PAYLOAD_SIZE: Final = 1232  # of an answer that we take by UDP: no fragments, nowhere
 PATH_OPTION: Final = 65313  # for local use (RFC 6891 section 9): the servers of ours that a question came through
 PATH_ID_BYTES: Final = 8
 PATH_MAX: Final = 4
-_FIXED: Final = struct.Struct("!HHIH")  # TYPE, CLASS, TTL, RDLENGTH
+_RR_HEADER: Final = struct.Struct("!HHIH")  # TYPE, CLASS, TTL, RDLENGTH
 _OPTION: Final = struct.Struct("!HH")
 _RECORDS_MAX: Final = 4096
 _POINTER: Final = 0xC0
 
 # Types whose data may hold compressed names (RFC 1035, RFC 3597 section 4): bytes before the names, how many names.
-_NAMES: Final[dict[int, tuple[int, int]]] = {
+_COMPRESSIBLE: Final[dict[int, tuple[int, int]]] = {
     codes.NS: (0, 1), 3: (0, 1), 4: (0, 1), codes.CNAME: (0, 1), codes.SOA: (0, 2), 7: (0, 1), 8: (0, 1), 9: (0, 1),
     codes.PTR: (0, 1), 14: (0, 2), 15: (2, 1), 17: (0, 2), 18: (2, 1), 21: (2, 1), 26: (2, 2), 36: (2, 1),
     codes.SRV: (6, 1), 39: (0, 1),
 }  # fmt: skip
-_SIZES: Final = {codes.A: 4, codes.AAAA: 16}
+_ADDRESS_SIZES: Final = {codes.A: 4, codes.AAAA: 16}
 
 
-class Malformed(ValueError):
+class MalformedResponse(ValueError):
     """Not a message, or one that ends too early."""
 
 
-class Reply(msgspec.Struct):
+class UpstreamResponse(msgspec.Struct):
     """An answer of another server. ``ttl``: how many seconds all of it holds; 0: not to be kept."""
 
     rcode: int
     truncated: bool
-    unhelpful: bool  # neither an answer nor a denial: the server does not resolve for us
+    lame: bool  # neither an answer nor a denial: the server does not resolve for us
     edns: bool
     sections: tuple[list[RRSet], list[RRSet], list[RRSet]]
     ttl: int
 
 
-class Sent(msgspec.Struct, frozen=True):
+class UpstreamQuery(msgspec.Struct, frozen=True):
     """A question on its way. ``question``: its bytes with the letter case that the answer must repeat."""
 
     ident: int
@@ -61,7 +61,7 @@ class Sent(msgspec.Struct, frozen=True):
     edns: bool
 
 
-def mixed_case(wire_name: bytes, bits: int) -> bytes:
+def randomize_case(wire_name: bytes, bits: int) -> bytes:
     """A lower-case wire name with each letter in upper case where the next of ``bits`` is set.
 
     Lengths are below 64, so that no length looks like a letter.
@@ -75,15 +75,15 @@ def mixed_case(wire_name: bytes, bits: int) -> bytes:
     return bytes(out)
 
 
-def is_mixed(question: bytes) -> bool:
+def is_mixed_case(question: bytes) -> bool:
     """Whether the name of a question, type and class behind it, has letters of both cases."""
     wire_name = question[:-4]
     return wire_name not in (wire_name.lower(), wire_name.upper())
 
 
-def question(
-    labels: Labels, rtype: int, *, dnssec_ok: bool, checking_off: bool, edns: bool, path: Sequence[bytes], bits: int
-) -> Sent:
+def build_query(
+    labels: Labels, rtype: int, *, dnssec_ok: bool, checking_disabled: bool, edns: bool, path: Sequence[bytes], bits: int
+) -> UpstreamQuery:
     """What another server is asked.
 
     Args:
@@ -93,17 +93,17 @@ def question(
         bits: random, at least 272 of them: id and letter case.
     """
     ident = bits & 0xFFFF
-    asked = mixed_case(name.wire(labels), bits >> 16) + struct.pack("!HH", rtype, codes.IN)
-    flags = message.RD | (message.CD if checking_off else 0)
+    asked = randomize_case(name.to_wire(labels), bits >> 16) + struct.pack("!HH", rtype, codes.IN)
+    flags = message.RD | (message.CD if checking_disabled else 0)
     header = message.HEADER.pack(ident, flags, 1, 0, 0, 1 if edns else 0)
     opt = b""
     if edns:
         ids = b"".join(path)
-        opt = edns_record.write(SIZE, 0, dnssec_ok, None, edns_record.option(PATH_OPTION, ids) if ids else b"")
-    return Sent(ident, asked, header + asked + opt, edns)
+        opt = edns_record.write(UDP_PAYLOAD_SIZE, 0, dnssec_ok, None, edns_record.option(PATH_OPTION, ids) if ids else b"")
+    return UpstreamQuery(ident, asked, header + asked + opt, edns)
 
 
-def matches(sent: Sent, packet: bytes) -> bool:
+def matches(sent: UpstreamQuery, packet: bytes) -> bool:
     """Whether a message is an answer to the question ``sent``, but for the letter case of the name."""
     if len(packet) < message.HEADER_BYTES:
         return False
@@ -111,20 +111,20 @@ def matches(sent: Sent, packet: bytes) -> bool:
     if ident != sent.ident or not flags & message.QR or flags & message.OPCODE:
         return False
     end = message.HEADER_BYTES + len(sent.question)
-    return questions == 1 and _folded(packet[message.HEADER_BYTES : end]) == _folded(sent.question)
+    return questions == 1 and _lowercase(packet[message.HEADER_BYTES : end]) == _lowercase(sent.question)
 
 
-def has_our_case(sent: Sent, packet: bytes) -> bool:
+def case_matches(sent: UpstreamQuery, packet: bytes) -> bool:
     """Whether the question of a matching answer has the letters that were sent."""
     return packet[message.HEADER_BYTES : message.HEADER_BYTES + len(sent.question)] == sent.question
 
 
-def _folded(question: bytes) -> bytes:
+def _lowercase(question: bytes) -> bytes:
     return question[:-4].lower() + question[-4:]
 
 
-def read(sent: Sent, packet: bytes) -> Reply:
-    """Read an answer that matches. Raises :class:`Malformed`.
+def parse_response(sent: UpstreamQuery, packet: bytes) -> UpstreamResponse:
+    """Read an answer that matches. Raises :class:`MalformedResponse`.
 
     The question is put back in lower case first, so that names that point into it come out without the letters that
     only we drew.
@@ -133,40 +133,40 @@ def read(sent: Sent, packet: bytes) -> Reply:
     packet = packet[: message.HEADER_BYTES] + sent.question[:-4].lower() + packet[at - 4 :]
     _, flags, _, *counts = message.HEADER.unpack_from(packet)
     if sum(counts) > _RECORDS_MAX:
-        raise Malformed("more records than a message holds")
+        raise MalformedResponse("more records than a message holds")
     sections: tuple[list[RRSet], list[RRSet], list[RRSet]] = ([], [], [])
     opt_ttl = None
     truncated = bool(flags & message.TC)
     try:
         for section, count in zip(sections, counts, strict=True):
             for _ in range(count):
-                at, found = _record(packet, at, section, sent.question[:-4].lower())
+                at, found = _read_record(packet, at, section, sent.question[:-4].lower())
                 opt_ttl = found if found is not None else opt_ttl
-    except Malformed:
+    except MalformedResponse:
         if not truncated:  # some cut inside a record
             raise
     rcode = flags & 0xF | (opt_ttl or 0) >> 20 & 0xFF0
     unhelpful = not flags & (message.AA | message.RA) and rcode == codes.NOERROR and not sections[0] and not truncated
     rtype = int.from_bytes(sent.question[-4:-2], "big")
-    return Reply(rcode, truncated, unhelpful, opt_ttl is not None, sections, _ttl(rtype, rcode, sections))
+    return UpstreamResponse(rcode, truncated, unhelpful, opt_ttl is not None, sections, _cache_ttl(rtype, rcode, sections))
 
 
-def _record(packet: bytes, at: int, section: list[RRSet], asked: bytes) -> tuple[int, int | None]:
+def _read_record(packet: bytes, at: int, section: list[RRSet], asked: bytes) -> tuple[int, int | None]:
     """Read one record into ``section``; the offset behind it, and the TTL of an OPT, which is kept out."""
-    owner, at = _name(packet, at)
+    owner, at = _read_name(packet, at)
     try:
-        rtype, rclass, ttl, length = _FIXED.unpack_from(packet, at)
+        rtype, rclass, ttl, length = _RR_HEADER.unpack_from(packet, at)
     except struct.error:
-        raise Malformed("cut off inside a record") from None
-    at += _FIXED.size
+        raise MalformedResponse("cut off inside a record") from None
+    at += _RR_HEADER.size
     end = at + length
     if end > len(packet):
-        raise Malformed("cut off inside a record's data")
+        raise MalformedResponse("cut off inside a record's data")
     if rtype == codes.OPT:
         return end, ttl
     if rclass != codes.IN or rtype == codes.TSIG:
         return end, None
-    data = rdata(_data(packet, at, end, rtype))
+    data = rdata(_read_rdata(packet, at, end, rtype))
     ttl = ttl if ttl < 0x80000000 else 0  # RFC 2181 section 8
     place = None if owner.lower() == asked else owner
     last = section[-1] if section else None
@@ -177,24 +177,24 @@ def _record(packet: bytes, at: int, section: list[RRSet], asked: bytes) -> tuple
     return end, None
 
 
-def _data(packet: bytes, at: int, end: int, rtype: int) -> bytes:
+def _read_rdata(packet: bytes, at: int, end: int, rtype: int) -> bytes:
     """Record data with its names written out."""
-    before, names = _NAMES.get(rtype, (0, 0))
+    before, names = _COMPRESSIBLE.get(rtype, (0, 0))
     if not names:
-        if end - at != _SIZES.get(rtype, end - at):
-            raise Malformed("an address of another size than addresses have")
+        if end - at != _ADDRESS_SIZES.get(rtype, end - at):
+            raise MalformedResponse("an address of another size than addresses have")
         return packet[at:end]
     parts = [packet[at : at + before]]
     at += before
     for _ in range(names):
-        one, at = _name(packet, at)
+        one, at = _read_name(packet, at)
         parts.append(one)
     if at > end:
-        raise Malformed("a name runs past its record")
+        raise MalformedResponse("a name runs past its record")
     return b"".join((*parts, packet[at:end]))
 
 
-def _name(packet: bytes, at: int) -> tuple[bytes, int]:
+def _read_name(packet: bytes, at: int) -> tuple[bytes, int]:
     """A name written out, and the offset behind it. Every pointer must lead further back, so that there is an end."""
     parts = []
     behind = -1
@@ -206,60 +206,60 @@ def _name(packet: bytes, at: int) -> tuple[bytes, int]:
                 place = (length & 0x3F) << 8 | packet[at + 1]
                 behind = at + 2 if behind < 0 else behind
                 if place >= limit:
-                    raise Malformed("a pointer that does not lead back")
+                    raise MalformedResponse("a pointer that does not lead back")
                 at = limit = place
                 continue
             if length > name.LABEL_BYTES_MAX:
-                raise Malformed("an unknown label type")
+                raise MalformedResponse("an unknown label type")
             size += 1 + length
             label = packet[at : at + 1 + length]
             if size > name.NAME_BYTES_MAX or len(label) <= length:
-                raise Malformed("a name that is too long")
+                raise MalformedResponse("a name that is too long")
             parts.append(label)
             at += 1 + length
     except IndexError:
-        raise Malformed("cut off inside a name") from None
+        raise MalformedResponse("cut off inside a name") from None
     return b"".join((*parts, b"\0")), at + 1 if behind < 0 else behind
 
 
-def is_denial(rtype: int, rcode: int, answers: Sequence[RRSet]) -> bool:
+def is_negative(rtype: int, rcode: int, answers: Sequence[RRSet]) -> bool:
     """Whether an answer holds nothing of the type asked for: an alias, and its signature, may stand before a denial."""
     return rcode != codes.NOERROR or not any(rtype in (rrset.rtype, codes.ANY) for rrset in answers)
 
 
-def _ttl(rtype: int, rcode: int, sections: tuple[list[RRSet], list[RRSet], list[RRSet]]) -> int:
+def _cache_ttl(rtype: int, rcode: int, sections: tuple[list[RRSet], list[RRSet], list[RRSet]]) -> int:
     """How long an answer holds: its least TTL; a denial as long as its SOA says (RFC 2308 section 5), else not."""
     answers, authorities, _ = sections
     if rcode not in (codes.NOERROR, codes.NXDOMAIN):
         return 0
     ttls = [rrset.ttl for rrset in answers]
-    if is_denial(rtype, rcode, answers):
-        soas = [min(rrset.ttl, _minimum(rrset)) for rrset in authorities if rrset.rtype == codes.SOA]
+    if is_negative(rtype, rcode, answers):
+        soas = [min(rrset.ttl, _soa_minimum(rrset)) for rrset in authorities if rrset.rtype == codes.SOA]
         if soas or not answers or rcode == codes.NXDOMAIN:
             ttls.append(min(soas, default=0))
     return min(ttls, default=0)
 
 
-def _minimum(soa: RRSet) -> int:
+def _soa_minimum(soa: RRSet) -> int:
     return int.from_bytes(soa.data[0][-4:], "big")
 
 
-def path(packet: bytes) -> list[bytes]:
+def read_path(packet: bytes) -> list[bytes]:
     """The ids in the path option of a question that :func:`discovery.dns.protocol.message.read` has accepted."""
     try:
         at = name.skip(packet, message.HEADER_BYTES) + 4
         for _ in range(sum(message.HEADER.unpack_from(packet)[3:])):
             at = name.skip(packet, at)
-            rtype, _, _, length = _FIXED.unpack_from(packet, at)
-            at += _FIXED.size + length
+            rtype, _, _, length = _RR_HEADER.unpack_from(packet, at)
+            at += _RR_HEADER.size + length
             if rtype == codes.OPT:
-                return _path(packet[at - length : at])
+                return _parse_path_option(packet[at - length : at])
     except (name.BadName, struct.error):
         pass
     return []
 
 
-def _path(options: bytes) -> list[bytes]:
+def _parse_path_option(options: bytes) -> list[bytes]:
     at = 0
     while at + _OPTION.size <= len(options):
         code, length = _OPTION.unpack_from(options, at)

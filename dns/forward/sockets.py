@@ -20,11 +20,11 @@ log: Final = logging.getLogger(__name__)
 
 _PORT_MIN: Final = 1024
 _PORTS: Final = 65536 - _PORT_MIN
-_DRAWS: Final = 4  # then the kernel draws, from fewer
+_BIND_TRIES: Final = 4  # then the kernel draws, from fewer
 _DATAGRAM_BYTES: Final = 65535
 _READ_BYTES: Final = 64 * 1024
 _LENGTH_BYTES: Final = 2
-_DATAGRAMS: Final = 8  # of one socket at a time; a forger must not keep the loop
+_DATAGRAMS_PER_EVENT: Final = 8  # of one socket at a time; a forger must not keep the loop
 
 
 class Receiver(Protocol):
@@ -37,8 +37,8 @@ class Receiver(Protocol):
         """The server cannot be reached."""
 
 
-class Sockets:
-    """A :class:`discovery.dns.forward.forward_flight.Network` of real sockets.
+class SocketTransport:
+    """A :class:`discovery.dns.forward.forward_flight.Transport` of real sockets.
 
     Args:
         loop: to be registered with.
@@ -62,7 +62,7 @@ class Sockets:
             return False
         upstream = attempt.upstream
         family = socket.AF_INET6 if ":" in upstream.host else socket.AF_INET
-        kind = socket.SOCK_STREAM if attempt.stream else socket.SOCK_DGRAM
+        kind = socket.SOCK_STREAM if attempt.tcp else socket.SOCK_DGRAM
         try:
             sock = socket.socket(family, kind | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         except OSError:  # no descriptor left, or no such family here
@@ -77,21 +77,21 @@ class Sockets:
 
     def _connect(self, sock: socket.socket, attempt: Attempt) -> None:
         address = (attempt.upstream.host, attempt.upstream.port)
-        if attempt.stream:
+        if attempt.tcp:
             with contextlib.suppress(BlockingIOError):
                 sock.connect(address)
-            attempt.handle = _Stream(self, sock, attempt)
+            attempt.handle = _TcpExchange(self, sock, attempt)
             self._loop.add(sock.fileno(), READ | WRITE, attempt.handle.on_event)
             return
         self._bind(sock)
         sock.connect(address)
-        sock.send(attempt.sent.packet)
-        attempt.handle = _Datagrams(self, sock, attempt)
+        sock.send(attempt.query.packet)
+        attempt.handle = _UdpExchange(self, sock, attempt)
         self._loop.add(sock.fileno(), READ, attempt.handle.on_event)
 
     def _bind(self, sock: socket.socket) -> None:
         wildcard = "::" if sock.family == socket.AF_INET6 else ""
-        for _ in range(_DRAWS):
+        for _ in range(_BIND_TRIES):
             with contextlib.suppress(OSError):  # taken by another
                 sock.bind((wildcard, _PORT_MIN + self._random(32) % _PORTS))
                 return
@@ -122,21 +122,21 @@ class Sockets:
         if self.receiver is not None:
             self.receiver.failed(attempt, self._clock())
 
-    def change(self, fd: int, events: int) -> None:
+    def set_events(self, fd: int, events: int) -> None:
         """Wait for other events."""
-        self._loop.change(fd, events)
+        self._loop.modify(fd, events)
 
 
-class _Datagrams:
+class _UdpExchange:
     """One question by UDP."""
 
-    def __init__(self, sockets: Sockets, sock: socket.socket, attempt: Attempt) -> None:
+    def __init__(self, sockets: SocketTransport, sock: socket.socket, attempt: Attempt) -> None:
         self._sockets = sockets
         self.sock = sock
         self._attempt = attempt
 
     def on_event(self, events: int) -> None:
-        for _ in range(_DATAGRAMS):
+        for _ in range(_DATAGRAMS_PER_EVENT):
             try:
                 packet = self.sock.recv(_DATAGRAM_BYTES)
             except BlockingIOError:
@@ -149,14 +149,14 @@ class _Datagrams:
                 return
 
 
-class _Stream:
+class _TcpExchange:
     """One question by TCP (RFC 7766): connect, send, read one answer."""
 
-    def __init__(self, sockets: Sockets, sock: socket.socket, attempt: Attempt) -> None:
+    def __init__(self, sockets: SocketTransport, sock: socket.socket, attempt: Attempt) -> None:
         self._sockets = sockets
         self.sock = sock
         self._attempt = attempt
-        packet = attempt.sent.packet
+        packet = attempt.query.packet
         self._out = bytearray(len(packet).to_bytes(_LENGTH_BYTES, "big") + packet)
         self._in = bytearray()
 
@@ -165,7 +165,7 @@ class _Stream:
             if self._out and events & WRITE:
                 del self._out[: self.sock.send(self._out)]
                 if not self._out:
-                    self._sockets.change(self.sock.fileno(), READ)
+                    self._sockets.set_events(self.sock.fileno(), READ)
             if events & ~WRITE:
                 self._receive()
         except BlockingIOError:

@@ -12,11 +12,11 @@ import struct
 from collections.abc import Iterable
 from typing import Final
 
-from discovery.dns.lookup.records import Found, targets
+from discovery.dns.lookup.records import LookupResult, additional_addresses
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone import catalog
-from discovery.dns.zone.instance import Member, rdata
+from discovery.dns.zone.instance import PublishedInstance, rdata
 from discovery.dns.zone.service import ServiceView
 from discovery.model import Port
 
@@ -33,7 +33,7 @@ _ALPN_BYTES_MAX: Final = 255  # of one protocol (RFC 7301 section 3.1)
 _OWN_NAME: Final = b"\0"
 
 
-def find(view: ServiceView, rtype: int, key: tuple[bytes, bytes] | None, ttl_cap: int, count_max: int) -> Found:
+def find(view: ServiceView, rtype: int, key: tuple[bytes, bytes] | None, ttl_cap: int, count_max: int) -> LookupResult:
     """The bindings of a service.
 
     Args:
@@ -46,52 +46,52 @@ def find(view: ServiceView, rtype: int, key: tuple[bytes, bytes] | None, ttl_cap
         key = HTTPS_PORT
     if view.is_virtual():
         return _virtual(view, rtype, key, ttl_cap, count_max)
-    rotor = view.named if key is None else view.ports.get(key[0], {}).get(key[1])
+    rotor = view.with_named_ports if key is None else view.ports.get(key[0], {}).get(key[1])
     if not rotor:
-        return Found(view=view)
+        return LookupResult(view=view)
     data: list[bytes] = []
-    found = Found(rrset=RRSet(rtype, rotor.ttls.least(ttl_cap), data), view=view)
-    for member in rotor.deal_best(count_max):
+    found = LookupResult(rrset=RRSet(rtype, rotor.ttls.minimum(ttl_cap), data), view=view)
+    for member in rotor.select_by_priority(count_max):
         target = view.target(member)
         owner = bytes((len(target),)) + target + view.wire
-        data += dict.fromkeys(of_member(member, key, owner))
-        found.additional += targets(member, ttl_cap, owner)
+        data += dict.fromkeys(instance_rdata(member, key, owner))
+        found.additional += additional_addresses(member, ttl_cap, owner)
         if len(data) >= count_max:
             break
     del data[count_max:]
     return found
 
 
-def of_member(member: Member, key: tuple[bytes, bytes] | None, owner: bytes) -> Iterable[bytes]:
+def instance_rdata(member: PublishedInstance, key: tuple[bytes, bytes] | None, owner: bytes) -> Iterable[bytes]:
     """Record data for the named ports of an instance, all or the one; ``owner``: the name that it alone has."""
     meta = dict(member.spec.meta)
     priority = min(1 + member.spec.priority, _PRIORITY_MAX)
     for protocol, port, number in member.ports:
         if key is None or key == (protocol, port):
             alpn = meta.get(f"{META_ALPN}.{port.decode()}", meta.get(META_ALPN, ""))
-            yield record(priority, owner, _alpn(alpn), number, member.addresses)
+            yield encode(priority, owner, _parse_alpn(alpn), number, member.addresses)
 
 
-def _virtual(view: ServiceView, rtype: int, key: tuple[bytes, bytes] | None, ttl_cap: int, count_max: int) -> Found:
+def _virtual(view: ServiceView, rtype: int, key: tuple[bytes, bytes] | None, ttl_cap: int, count_max: int) -> LookupResult:
     """The target is the service itself; what its ports speak nobody has said."""
     ports: tuple[Port, ...] = view.settings.ports if view.settings is not None else ()
-    sets = [view.virtual.of(rtype) for rtype in catalog.ADDRESS_TYPES]
+    sets = [view.virtual.of_type(rtype) for rtype in catalog.ADDRESS_TYPES]
     addresses = [data for rotor in sets if rotor for data in rotor]
     numbers = dict.fromkeys(
         port.port for port in ports if port.name and key in (None, (port.protocol.encode(), port.name.encode()))
     )
-    data = [record(1, _OWN_NAME, (), number, addresses) for number in numbers]
-    return Found(rrset=RRSet(rtype, ttl_cap, data[:count_max]), view=view) if data else Found(view=view)
+    data = [encode(1, _OWN_NAME, (), number, addresses) for number in numbers]
+    return LookupResult(rrset=RRSet(rtype, ttl_cap, data[:count_max]), view=view) if data else LookupResult(view=view)
 
 
-def _alpn(text: str) -> tuple[bytes, ...]:
+def _parse_alpn(text: str) -> tuple[bytes, ...]:
     """Protocols of a list in text; what cannot be one is left out."""
     parts = [part.strip() for part in text.split(",")]
     encoded = dict.fromkeys(part.encode() for part in parts if part.isascii() and part.isprintable())
     return tuple(part for part in encoded if 1 <= len(part) <= _ALPN_BYTES_MAX)
 
 
-def record(priority: int, target: bytes, alpn: Iterable[bytes], port: int, addresses: Iterable[bytes]) -> bytes:
+def encode(priority: int, target: bytes, alpn: Iterable[bytes], port: int, addresses: Iterable[bytes]) -> bytes:
     """Record data in ServiceMode, with its length in front.
 
     Args:

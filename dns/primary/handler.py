@@ -16,37 +16,37 @@ from typing import Final, Protocol
 from discovery import limits
 from discovery.dns.forward import handler
 from discovery.dns.primary import records, transfer
-from discovery.dns.primary.journal import Overrun, Recorded
+from discovery.dns.primary.journal import JournalOverrun, JournaledZone
 from discovery.dns.protocol import codes, edns, name, tsig
 from discovery.dns.protocol import message as wire
 from discovery.dns.protocol.message import Query
-from discovery.dns.protocol.sections import Answer
+from discovery.dns.protocol.sections import Response
 from discovery.dns.protocol.tsig import Signer
 from discovery.dns.server.responder import Responder
-from discovery.dns.transport.tcp import Asker, Connection
+from discovery.dns.transport.tcp import ReplyChannel, Connection
 from discovery.dns.zone.catalog import Origin, Zone
 from discovery.security.tsig_keyfile import Key
 
 log: Final = logging.getLogger(__name__)
 
 SLICE_S: Final = 0.001
-_STEPS_BETWEEN_LOOKS: Final = 8
-_TRANSFERS: Final = frozenset({codes.AXFR, codes.IXFR})
-_KIND: Final = 0xF8  # of the third byte: QR and opcode
+_STEPS_PER_CLOCK_CHECK: Final = 8
+_TRANSFER_TYPES: Final = frozenset({codes.AXFR, codes.IXFR})
+_QR_OPCODE_MASK: Final = 0xF8  # of the third byte: QR and opcode
 _UPDATE: Final = 5 << 3
 Send = Callable[[bytes], None]
-Update = Callable[[bytes, bytes, str, Callable[[int], None]], None]
+UpdateCallback = Callable[[bytes, bytes, str, Callable[[int], None]], None]
 """Takes a message without its signature, the signature's MAC, the key's name, and who is told the response code."""
 
 
-class Others(Protocol):
-    """Who else answers what the responder does not, see :class:`discovery.dns.forward.handler.Forwarding`."""
+class FallbackHandler(Protocol):
+    """Who else answers what the responder does not, see :class:`discovery.dns.forward.handler.ForwardHandler`."""
 
-    def ask(self, packet: bytes, host: str, send: Send, idle_s: float | None) -> bytes | None:
+    def handle(self, packet: bytes, host: str, send: Send, idle_s: float | None) -> bytes | None:
         """The reply to a message; ``b""``: it comes by ``send``; ``None``: there is none."""
 
 
-class Running:
+class ActiveTransfer:
     """A transfer under way."""
 
     def __init__(self, messages: Iterator[bytes | None], signer: Signer) -> None:
@@ -55,12 +55,12 @@ class Running:
         self.connection: Connection | None = None
 
     @property
-    def is_gone(self) -> bool:
+    def is_abandoned(self) -> bool:
         """Whether nobody waits for it any more."""
         return self.connection is None or self.connection.sock.fileno() < 0
 
 
-class Signed:
+class TsigHandler:
     """Answers signed messages for a responder.
 
     Args:
@@ -87,93 +87,93 @@ class Signed:
         zone: Callable[[], Zone | None],
         clock: Callable[[], float],
         wall_clock: Callable[[], float],
-        others: Others | None = None,
-        update: Update | None = None,
+        fallback: FallbackHandler | None = None,
+        update: UpdateCallback | None = None,
         writers: Collection[str] = (),
     ) -> None:
         self.refused = 0
         self.transfers = 0
         self.responder = responder
         self._keys = tsig.Keys(keys)
-        self._origin: Origin = records.whole(name, responder.settings)
+        self._origin: Origin = records.transfer_origin(name, responder.settings)
         self._zone = zone
         self._clock = clock
         self._wall_clock = wall_clock
-        self._others = others
+        self._fallback = fallback
         self._update = update if writers else None
         self._writers = frozenset(key.removesuffix(".").lower() for key in writers)
-        self._begun: Running | None = None
-        self._running: deque[Running] = deque()
-        responder.refuse, responder.signs = self.answer, True
+        self._starting: ActiveTransfer | None = None
+        self._active: deque[ActiveTransfer] = deque()
+        responder.on_rejected, responder.tsig_enabled = self.handle_rejected, True
 
-    def use(self, keys: Mapping[str, Key]) -> None:
+    def set_keys(self, keys: Mapping[str, Key]) -> None:
         """Let these be the keys from now on."""
         self._keys = tsig.Keys(keys)
 
-    def answer(self, packet: bytes, rcode: int, idle_s: float | None) -> bytes | None:
+    def handle_rejected(self, packet: bytes, rcode: int, idle_s: float | None) -> bytes | None:
         """Answer what the responder would refuse with ``rcode``.
 
         Args:
             idle_s: of a TCP connection; ``None``: a datagram.
 
         Returns:
-            ``None`` when there is no answer, or it comes by :meth:`later`.
+            ``None`` when there is no answer, or it comes by :meth:`handle_stream`.
         """
         now_s = int(self._wall_clock())
         try:
             record = tsig.split(packet)
             if record is None:
                 is_update = self._update is not None and _is_update(packet)
-                return self.responder.refusal(packet, codes.REFUSED if is_update else rcode, idle_s)
-            signer = self._keys.open_request(record, now_s)
-        except tsig.Malformed:
-            return self.responder.refusal(packet, codes.FORMERR if rcode == codes.NOTAUTH else rcode, idle_s)
-        except tsig.Refused as refused:
+                return self.responder.error_response(packet, codes.REFUSED if is_update else rcode, idle_s)
+            signer = self._keys.verify(record, now_s)
+        except tsig.MalformedTsig:
+            return self.responder.error_response(packet, codes.FORMERR if rcode == codes.NOTAUTH else rcode, idle_s)
+        except tsig.VerificationFailed as refused:
             self.refused += 1
-            refusal = self._refusal(refused.signer.request.message, codes.NOTAUTH, idle_s)
+            refusal = self._error_with_question(refused.signer.request.message, codes.NOTAUTH, idle_s)
             return refused.signer.sign(refusal, now_s, refused.error)
         if self._update is not None and _is_update(packet):
             if self._may_write(signer):
                 return None
-            return signer.sign(self.responder.refusal(record.message, codes.REFUSED, idle_s), now_s)
-        reply = self._reply(record.message, signer, idle_s)
+            return signer.sign(self.responder.error_response(record.message, codes.REFUSED, idle_s), now_s)
+        reply = self._handle_verified(record.message, signer, idle_s)
         return None if reply is None else signer.sign(reply, now_s)
 
-    def _reply(self, message: bytes, signer: Signer, idle_s: float | None) -> bytes | None:
+    def _handle_verified(self, message: bytes, signer: Signer, idle_s: float | None) -> bytes | None:
         """The answer to a message whose signature holds, to be signed."""
         try:
             query = wire.read(message)
-        except wire.Refused as refused:
-            return self.responder.refusal(message, refused.rcode, idle_s)
+        except wire.QueryRejected as refused:
+            return self.responder.error_response(message, refused.rcode, idle_s)
         if query is None:
             return None
-        if query.rtype in _TRANSFERS and query.rclass == codes.IN:
-            return self._transfer(query, message, signer, idle_s)
-        return self.responder.ourselves(query, idle_s, signer.size)
+        if query.rtype in _TRANSFER_TYPES and query.rclass == codes.IN:
+            return self._start_transfer(query, message, signer, idle_s)
+        return self.responder.respond_locally(query, idle_s, signer.size)
 
-    def _refusal(self, message: bytes, rcode: int, idle_s: float | None) -> bytes:
+    def _error_with_question(self, message: bytes, rcode: int, idle_s: float | None) -> bytes:
         """A refusal that repeats the question, as far as it is legible."""
         try:
             query = wire.read(message)
-        except wire.Refused:
+        except wire.QueryRejected:
             query = None
         if query is None:
-            return self.responder.refusal(message, rcode, idle_s)
-        return self.responder.finish(query, Answer(rcode=rcode, authoritative=False))
+            return self.responder.error_response(message, rcode, idle_s)
+        return self.responder.encode(query, Response(rcode=rcode, authoritative=False))
 
     # Dynamic updates
 
-    def ask(self, packet: bytes, host: str, send: Send, idle_s: float | None) -> bytes | None:
+    def handle(self, packet: bytes, host: str, send: Send, idle_s: float | None) -> bytes | None:
         """The reply to a message that the responder left unanswered; ``b""``: it comes by ``send``; ``None``: none."""
         if self._update is None or not _is_update(packet):
-            return None if self._others is None else self._others.ask(packet, host, send, idle_s)
+            return None if self._fallback is None else self._fallback.handle(packet, host, send, idle_s)
         now_s = int(self._wall_clock())
         try:
             record = tsig.split(packet)
             if record is None:
                 return None
-            signer = self._keys.open_request(record, now_s)
-        except (tsig.Malformed, tsig.Refused):  # it was good a moment ago
+            signer = self._keys.verify(record, now_s)
+        except (tsig.MalformedTsig, tsig.VerificationFailed):  # it was good a moment ago
             return None
         if not self._may_write(signer):
             return None
@@ -182,7 +182,7 @@ class Signed:
         deliver = at_once.append
 
         def told(rcode: int) -> None:
-            deliver(packet[:2] + signer.sign(self._outcome(message, rcode), now_s)[2:])
+            deliver(packet[:2] + signer.sign(self._update_response(message, rcode), now_s)[2:])
 
         self._update(message, record.mac, key.name if key is not None else "", told)
         deliver = send
@@ -191,16 +191,16 @@ class Signed:
     def _may_write(self, signer: Signer) -> bool:
         return signer.key is not None and signer.key.name in self._writers
 
-    def _outcome(self, message: bytes, rcode: int) -> bytes:
+    def _update_response(self, message: bytes, rcode: int) -> bytes:
         """A header with the response code, and an OPT record for who sent one."""
         self.responder.responses[rcode] += 1
         asked = wire.find_opt(message)
         opt = b"" if asked is None else edns.write(self.responder.settings.udp_max, rcode, asked.dnssec_ok, None)
-        return wire.refusal(message, rcode, opt)
+        return wire.error_response(message, rcode, opt)
 
     # Transfers
 
-    def _transfer(self, query: Query, message: bytes, signer: Signer, idle_s: float | None) -> bytes | None:
+    def _start_transfer(self, query: Query, message: bytes, signer: Signer, idle_s: float | None) -> bytes | None:
         """Begin a transfer.
 
         1. of our zone only (RFC 5936 section 2.2.1);
@@ -210,59 +210,59 @@ class Signed:
         query.idle_s = idle_s
         zone = self._zone()
         if query.labels != self._origin.labels:  # 1
-            return self._refused(query, codes.NOTAUTH)
-        if not isinstance(zone, Recorded):
-            return self._refused(query, codes.SERVFAIL)
-        serial = _serial(message, len(query.question)) if query.rtype == codes.IXFR else None
+            return self._error(query, codes.NOTAUTH)
+        if not isinstance(zone, JournaledZone):
+            return self._error(query, codes.SERVFAIL)
+        serial = _ixfr_serial(message, len(query.question)) if query.rtype == codes.IXFR else None
         if query.rtype == codes.IXFR and serial is None:
-            return self._refused(query, codes.FORMERR)
-        same = serial is not None and transfer.known(zone, serial) == zone.serial
+            return self._error(query, codes.FORMERR)
+        same = serial is not None and transfer.full_serial(zone, serial) == zone.serial
         if same or (idle_s is None and serial is not None):  # 2
-            return self.responder.finish(query, Answer(answer=[transfer.soa(self._origin, zone.serial)]))
+            return self.responder.encode(query, Response(answer=[transfer.soa(self._origin, zone.serial)]))
         if idle_s is None:
-            return self._refused(query, codes.REFUSED)
-        if len(self._running) >= limits.DNS_TRANSFERS_MAX:  # 3
-            return self._refused(query, codes.SERVFAIL)
-        since = None if serial is None else transfer.known(zone, serial)
-        sets = transfer.whole(zone, self._origin) if since is None else transfer.changed(zone, self._origin, since)
-        self._begun = Running(transfer.messages(query, sets), signer)
+            return self._error(query, codes.REFUSED)
+        if len(self._active) >= limits.DNS_TRANSFERS_MAX:  # 3
+            return self._error(query, codes.SERVFAIL)
+        since = None if serial is None else transfer.full_serial(zone, serial)
+        sets = transfer.axfr(zone, self._origin) if since is None else transfer.ixfr(zone, self._origin, since)
+        self._starting = ActiveTransfer(transfer.messages(query, sets), signer)
         return None
 
-    def _refused(self, query: Query, rcode: int) -> bytes:
-        return self.responder.finish(query, Answer(rcode=rcode, authoritative=False))
+    def _error(self, query: Query, rcode: int) -> bytes:
+        return self.responder.encode(query, Response(rcode=rcode, authoritative=False))
 
-    def later(self, message: bytes, asker: Asker) -> bool:
+    def handle_stream(self, message: bytes, asker: ReplyChannel) -> bool:
         """Whether the answer to a message, which the responder left unanswered just now, will come."""
-        begun, self._begun = self._begun, None
+        begun, self._starting = self._starting, None
         if begun is None or not isinstance(asker, Connection):  # nobody else can be sent several messages
-            return handler.owe(self, message, asker)
+            return handler.handle_stream_message(self, message, asker)
         self.responder.dropped -= 1
         begun.connection = asker
-        self._running.append(begun)
+        self._active.append(begun)
         self.transfers += 1
         return True
 
     @property
     def pending(self) -> bool:
         """Whether a transfer can go on at once."""
-        return any(one.is_gone or (one.connection and one.connection.takes_more()) for one in self._running)
+        return any(one.is_abandoned or (one.connection and one.connection.has_capacity()) for one in self._active)
 
     def work(self, slice_s: float = SLICE_S) -> None:
         """Go on with one transfer for about ``slice_s`` seconds; the next time it is another's turn."""
         end = self._clock() + slice_s
-        for _ in range(len(self._running)):
-            running = self._running.popleft()
+        for _ in range(len(self._active)):
+            running = self._active.popleft()
             connection = running.connection
-            if connection is None or running.is_gone:
+            if connection is None or running.is_abandoned:
                 continue
-            if not connection.takes_more():
-                self._running.append(running)
+            if not connection.has_capacity():
+                self._active.append(running)
                 continue
-            if self._go_on(running, connection, end):
-                self._running.append(running)
+            if self._continue_transfer(running, connection, end):
+                self._active.append(running)
             return
 
-    def _go_on(self, running: Running, connection: Connection, end: float) -> bool:
+    def _continue_transfer(self, running: ActiveTransfer, connection: Connection, end: float) -> bool:
         """Send messages until the time is up or the client has enough of them; whether any are left."""
         steps = 0
         try:
@@ -270,11 +270,11 @@ class Signed:
                 if message is not None:
                     connection.push(running.signer.sign(message, int(self._wall_clock())))
                 steps += 1
-                if message is None and steps % _STEPS_BETWEEN_LOOKS:
+                if message is None and steps % _STEPS_PER_CLOCK_CHECK:
                     continue
-                if running.is_gone or not connection.takes_more() or self._clock() >= end:
+                if running.is_abandoned or not connection.has_capacity() or self._clock() >= end:
                     return True
-        except Overrun:
+        except JournalOverrun:
             log.warning("a zone transfer was given up: the zone changes faster than it can be taken")
             connection.close()
             return False
@@ -282,16 +282,16 @@ class Signed:
             log.exception("a zone transfer failed: a defect, report it")
             connection.close()
             return False
-        connection.done()
+        connection.end_push()
         return False
 
 
 def _is_update(packet: bytes) -> bool:
     """Whether it is a request to update, whole enough to be looked at; nobody is answered for an answer."""
-    return len(packet) >= wire.HEADER_BYTES and packet[2] & _KIND == _UPDATE
+    return len(packet) >= wire.HEADER_BYTES and packet[2] & _QR_OPCODE_MASK == _UPDATE
 
 
-def _serial(message: bytes, question_bytes: int) -> int | None:
+def _ixfr_serial(message: bytes, question_bytes: int) -> int | None:
     """The serial that the client of an IXFR has, from the SOA in its authority section (RFC 1995 section 3)."""
     try:
         at = name.skip(message, wire.HEADER_BYTES + question_bytes)

@@ -1,7 +1,7 @@
 """What has changed in the zone lately, so that a transfer holds one state while the zone moves on, or has an older one.
 
-Pure. :class:`Recorded` notes of every change what was there before, by reference: instances ready for the wire never
-change themselves. So a state is held by a list of references (:func:`hold`), taken a few services at a time, and any
+Pure. :class:`JournaledZone` notes of every change what was there before, by reference: instances ready for the wire never
+change themselves. So a state is held by a list of references (:func:`snapshot`), taken a few services at a time, and any
 state back to ``floor`` can be had again.
 """
 
@@ -15,21 +15,21 @@ import msgspec
 
 from discovery import limits
 from discovery.dns.zone.catalog import Origin, Zone
-from discovery.dns.zone.instance import Member
-from discovery.dns.zone.service import ServiceView, Type
+from discovery.dns.zone.instance import PublishedInstance
+from discovery.dns.zone.service import ServiceView, ServiceType
 from discovery.model import Instance, Service
 
-Key = tuple[str, str]
+ServiceKey = tuple[str, str]
 """Namespace and name of a service."""
 
 
-class State(msgspec.Struct, gc=False):
+class ServiceState(msgspec.Struct, gc=False):
     """A service at one moment: its settings and published instances by id."""
 
     settings: Service | None
-    published: dict[str, Member]
+    published: dict[str, PublishedInstance]
 
-    def view(self, origin: Origin, key: Key) -> Generator[None, None, ServiceView]:
+    def build_view(self, origin: Origin, key: ServiceKey) -> Generator[None, None, ServiceView]:
         """A view of its own that nobody changes, built a few instances at a time; the same whoever builds it."""
         view = ServiceView(*key, origin.wire)
         view.configure(self.settings)
@@ -40,31 +40,31 @@ class State(msgspec.Struct, gc=False):
         return view
 
 
-NOTHING: Final = State(None, {})
+EMPTY_STATE: Final = ServiceState(None, {})
 
 
-class Before(msgspec.Struct, frozen=True, gc=False):
+class UndoEntry(msgspec.Struct, frozen=True, gc=False):
     """What a change took the place of: an instance (``None``: there was none) or, without ``id``, settings."""
 
     serial: int
-    key: Key
+    key: ServiceKey
     id: str
-    what: Member | Service | None
+    previous: PublishedInstance | Service | None
 
 
 Row = tuple[bytes, int, int, bytes]
 """One record: owner, type, TTL, data."""
 
 
-class Difference(msgspec.Struct, frozen=True):
+class Delta(msgspec.Struct, frozen=True):
     """Records that went and came between two serials, each in order."""
 
     span: tuple[int, int]
-    gone: list[Row]
-    come: list[Row]
+    deleted: list[Row]
+    added: list[Row]
 
 
-class Recorded(Zone):
+class JournaledZone(Zone):
     """A zone that remembers. Its serial moves when all of a revision has been applied.
 
     Attributes:
@@ -75,40 +75,40 @@ class Recorded(Zone):
 
     def __init__(self, origin: Origin) -> None:
         super().__init__(origin)
-        self.floor = 0
-        self.count = 0
-        self.difference = Difference((-1, -1), [], [])
-        self._past: deque[Before] | None = None
+        self.oldest_serial = 0
+        self.change_count = 0
+        self.last_delta = Delta((-1, -1), [], [])
+        self._journal: deque[UndoEntry] | None = None
 
-    def record(self) -> None:
+    def start_journal(self) -> None:
         """The zone is whole: note what changes from now on."""
-        self.floor = self.serial
-        self._past = deque()
+        self.oldest_serial = self.serial
+        self._journal = deque()
 
-    def keys(self) -> list[Key]:
+    def keys(self) -> list[ServiceKey]:
         """Every service that has names in this zone, not what is held for that in Consul's form (namespace ``""``)."""
         return [key for key in self._services if key[0]]
 
-    def state(self, key: Key) -> State:
+    def state(self, key: ServiceKey) -> ServiceState:
         """A service as it is now."""
         view = self._services.get(key)
-        return NOTHING if view is None else State(view.settings, dict(view.published))
+        return EMPTY_STATE if view is None else ServiceState(view.settings, dict(view.published))
 
-    def since(self, serial: int) -> list[Before]:
+    def changes_since(self, serial: int) -> list[UndoEntry]:
         """What was changed since the zone had that serial, the latest first."""
         found = []
-        for before in reversed(self._past or ()):
+        for before in reversed(self._journal or ()):
             if before.serial < serial:
                 break
             found.append(before)
         return found
 
-    def latest(self, count: int) -> list[Before]:
+    def latest_changes(self, count: int) -> list[UndoEntry]:
         """The last ``count`` changes, or as many as are remembered."""
-        past = self._past or deque()
+        past = self._journal or deque()
         return [past[-at] for at in range(1, min(count, len(past)) + 1)]
 
-    def besides(self, namespace: str, keys: Container[Key]) -> tuple[bool, set[Type]]:
+    def other_services(self, namespace: str, keys: Container[ServiceKey]) -> tuple[bool, set[ServiceType]]:
         """Whether a namespace has services but these, and which types of service those offer."""
         own = namespace.encode()
         names, types = self._names.get(own, {}), self._types.get(own, {})
@@ -125,68 +125,68 @@ class Recorded(Zone):
         key = (spec.namespace, spec.service)
         before = self._published(key, spec.id)
         super().put_instance(spec)
-        self._note(key, spec.id, before)
+        self._append(key, spec.id, before)
 
     def drop_instance(self, namespace: str, service: str, instance_id: str) -> None:
         """An instance went."""
         key = (namespace, service)
         before = self._published(key, instance_id)
         super().drop_instance(namespace, service, instance_id)
-        self._note(key, instance_id, before)
+        self._append(key, instance_id, before)
 
     def put_service(self, spec: Service) -> None:
         """Settings of a service were put."""
         key = (spec.namespace, spec.name)
-        before = self._before(key)
+        before = self._state_before(key)
         super().put_service(spec)
-        self._note_settings(key, before)
+        self._append_settings(key, before)
 
     def drop_service(self, namespace: str, service: str) -> None:
         """Settings of a service went."""
-        before = self._before((namespace, service))
+        before = self._state_before((namespace, service))
         super().drop_service(namespace, service)
-        self._note_settings((namespace, service), before)
+        self._append_settings((namespace, service), before)
 
-    def _published(self, key: Key, id: str) -> Member | None:
-        view = self._services.get(key) if self._past is not None else None
+    def _published(self, key: ServiceKey, id: str) -> PublishedInstance | None:
+        view = self._services.get(key) if self._journal is not None else None
         return None if view is None else view.published.get(id)
 
-    def _before(self, key: Key) -> State:
-        return NOTHING if self._past is None else self.state(key)
+    def _state_before(self, key: ServiceKey) -> ServiceState:
+        return EMPTY_STATE if self._journal is None else self.state(key)
 
-    def _note_settings(self, key: Key, before: State) -> None:
+    def _append_settings(self, key: ServiceKey, before: ServiceState) -> None:
         """Settings may publish instances, or hide them."""
-        if self._past is None:
+        if self._journal is None:
             return
-        self._note(key, "", before.settings)
+        self._append(key, "", before.settings)
         for id in before.published.keys() ^ self.state(key).published.keys():
-            self._note(key, id, before.published.get(id))
+            self._append(key, id, before.published.get(id))
 
-    def _note(self, key: Key, id: str, what: Member | Service | None) -> None:
-        past = self._past
+    def _append(self, key: ServiceKey, id: str, what: PublishedInstance | Service | None) -> None:
+        past = self._journal
         if past is None or not key[0]:
             return
-        past.append(Before(self.serial, key, id, what))
-        self.count += 1
+        past.append(UndoEntry(self.serial, key, id, what))
+        self.change_count += 1
         if len(past) > limits.DNS_JOURNAL_CHANGES_MAX:
-            self.floor = past.popleft().serial + 1
+            self.oldest_serial = past.popleft().serial + 1
 
 
-def back(state: State, changes: Iterable[Before]) -> State:
+def undo(state: ServiceState, changes: Iterable[UndoEntry]) -> ServiceState:
     """The state of a service before these changes of it, the latest first."""
     published = dict(state.published)
     settings = state.settings
     for before in changes:
         if not before.id:
-            settings = before.what if isinstance(before.what, Service) else None
-        elif isinstance(before.what, Member):
-            published[before.id] = before.what
+            settings = before.previous if isinstance(before.previous, Service) else None
+        elif isinstance(before.previous, PublishedInstance):
+            published[before.id] = before.previous
         else:
             published.pop(before.id, None)
-    return State(settings, published)
+    return ServiceState(settings, published)
 
 
-def hold(zone: Recorded, keys: Iterable[Key]) -> Generator[None, None, dict[Key, State]]:
+def snapshot(zone: JournaledZone, keys: Iterable[ServiceKey]) -> Generator[None, None, dict[ServiceKey, ServiceState]]:
     """These services as they all are at the serial that the zone has when this returns, taken one by one.
 
     What changed since the first was taken is taken again at the end, in one go. Of a revision that is half applied
@@ -195,21 +195,21 @@ def hold(zone: Recorded, keys: Iterable[Key]) -> Generator[None, None, dict[Key,
     Raises:
         Overrun: more has changed meanwhile, or in that revision, than is remembered.
     """
-    begun = zone.count
-    held: dict[Key, State] = {}
+    begun = zone.change_count
+    held: dict[ServiceKey, ServiceState] = {}
     for key in keys:
         held[key] = zone.state(key)
         yield
-    changed = zone.count - begun
-    if changed > limits.DNS_JOURNAL_CHANGES_MAX or zone.floor > zone.serial:
-        raise Overrun
-    undone: dict[Key, list[Before]] = {before.key: [] for before in zone.latest(changed)}
-    for before in zone.since(zone.serial):
+    changed = zone.change_count - begun
+    if changed > limits.DNS_JOURNAL_CHANGES_MAX or zone.oldest_serial > zone.serial:
+        raise JournalOverrun
+    undone: dict[ServiceKey, list[UndoEntry]] = {before.key: [] for before in zone.latest_changes(changed)}
+    for before in zone.changes_since(zone.serial):
         undone.setdefault(before.key, []).append(before)
     for key, changes in undone.items():
-        held[key] = back(zone.state(key), changes)
+        held[key] = undo(zone.state(key), changes)
     return held
 
 
-class Overrun(Exception):
+class JournalOverrun(Exception):
     """The zone changes faster than it can be taken."""

@@ -8,7 +8,7 @@ import os
 from collections.abc import Mapping
 from typing import Final
 
-from discovery.security.tsig_keyfile import Key, Unfit, load
+from discovery.security.tsig_keyfile import Key, InvalidKeyFile, load
 
 log: Final = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ class KeyFiles:
     def _read(self, name: str, path: str) -> None:
         try:
             self.keys[name] = load(name, path)
-        except Unfit as problem:
+        except InvalidKeyFile as problem:
             log.error("the file of a TSIG key does not fit", extra={"key": name, "path": path, "why": str(problem)})
 
 

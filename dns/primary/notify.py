@@ -1,6 +1,6 @@
 """Telling secondaries that the zone has changed (NOTIFY, RFC 1996), so that they fetch it within a second.
 
-:class:`Told` decides when, without a clock or socket of its own. Many changes are one message: the first is told after
+:class:`NotifySchedule` decides when, without a clock or socket of its own. Many changes are one message: the first is told after
 ``DELAY_S``, when the other workers have it too, and later ones ``INTERVAL_S`` apart. Who does not answer is told again,
 less and less often but for ever: a secondary that was away hears of it within a minute of coming back.
 """
@@ -19,7 +19,7 @@ from discovery.dns.primary import transfer
 from discovery.dns.protocol import codes, tsig
 from discovery.dns.protocol import message as wire
 from discovery.dns.protocol.message import Query
-from discovery.dns.protocol.sections import Answer
+from discovery.dns.protocol.sections import Response
 from discovery.dns.transport.loop import READ, Loop
 from discovery.dns.zone.catalog import Origin
 from discovery.security.tsig_keyfile import Key
@@ -33,19 +33,19 @@ OPCODE: Final = 4 << 11
 _REPLY_BYTES_MAX: Final = 4096
 
 
-class Told:
+class NotifySchedule:
     """What one secondary has been told, and when it is due to hear more. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._answered: int | None = None
+        self._acknowledged: int | None = None
         self._sent: int | None = None
         self._sent_at = -math.inf
         self._tries = 0
         self._changed_at: float | None = None
 
-    def due(self, serial: int, now: float) -> float:
+    def seconds_until_due(self, serial: int, now: float) -> float:
         """In how many seconds the secondary is to be told of ``serial``, which the zone has now; 0: at once."""
-        if serial == self._answered:
+        if serial == self._acknowledged:
             return math.inf
         if serial == self._sent:
             wait_s = min(RETRY_S * 2.0 ** min(self._tries - 1, _DOUBLINGS_MAX), RETRY_S_MAX)
@@ -54,14 +54,14 @@ class Told:
             self._changed_at = now
         return max(0.0, max(self._changed_at + DELAY_S, self._sent_at + INTERVAL_S) - now)
 
-    def sent(self, serial: int, now: float) -> None:
+    def record_sent(self, serial: int, now: float) -> None:
         """The secondary was told of ``serial``."""
         self._tries = self._tries + 1 if serial == self._sent else 1
         self._sent, self._sent_at, self._changed_at = serial, now, None
 
-    def answered(self) -> None:
+    def record_response(self) -> None:
         """The secondary has heard what it was told last."""
-        self._answered = self._sent
+        self._acknowledged = self._sent
 
 
 class Notifier:
@@ -92,18 +92,18 @@ class Notifier:
         self._wall_clock = wall_clock
         self._random = random
         targets = [target for entry in secondaries for target in upstreams.parse(entry)]
-        self._lines = [_Line(loop, target, keys) for target in targets]
+        self._secondaries = [_Secondary(loop, target, keys) for target in targets]
 
     def tick(self, serial: int) -> float:
         """Tell whoever is due of the zone's serial; seconds until somebody is due again."""
         now = self._clock()
         wait_s = math.inf
-        for line in self._lines:
-            due_s = line.told.due(serial, now)
+        for line in self._secondaries:
+            due_s = line.schedule.seconds_until_due(serial, now)
             if not due_s:
                 line.send(self._message(serial), int(self._wall_clock()))
-                line.told.sent(serial, now)
-                due_s = line.told.due(serial, now)
+                line.schedule.record_sent(serial, now)
+                due_s = line.schedule.seconds_until_due(serial, now)
             wait_s = min(wait_s, due_s)
         return wait_s
 
@@ -111,23 +111,23 @@ class Notifier:
         """A NOTIFY with the new SOA as a hint (section 3.7)."""
         question = self._origin.wire + struct.pack("!HH", codes.SOA, codes.IN)
         query = Query(self._random(16), 0, self._origin.labels, codes.SOA, codes.IN, question)
-        message = wire.compose(query, Answer(answer=[transfer.soa(self._origin, serial)]), wire.TCP_BYTES_MAX)
+        message = wire.encode(query, Response(answer=[transfer.soa(self._origin, serial)]), wire.TCP_BYTES_MAX)
         return message[:2] + struct.pack("!H", OPCODE | wire.AA) + message[4:]
 
     def close(self) -> None:
         """Close all sockets."""
-        for line in self._lines:
+        for line in self._secondaries:
             line.close()
 
 
-class _Line:
+class _Secondary:
     """The way to one secondary. Without a route there is none for now: it is tried again like one that is silent."""
 
     def __init__(self, loop: Loop, target: upstreams.Target, keys: Mapping[str, Key]) -> None:
-        self.told = Told()
+        self.schedule = NotifySchedule()
         self._loop = loop
-        self._place = (target.host, target.port)
-        self._key = target.zone
+        self._address = (target.host, target.port)
+        self._key_name = target.zone
         self._keys = keys
         self._sock: socket.socket | None = None
         self._ident = b""
@@ -136,12 +136,12 @@ class _Line:
         """Send a message from a port of its own: an answer comes only from whom it was sent to."""
         self.close()
         self._ident = message[:2]
-        family = socket.AF_INET6 if ":" in self._place[0] else socket.AF_INET
+        family = socket.AF_INET6 if ":" in self._address[0] else socket.AF_INET
         sock = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         try:
-            sock.connect(self._place)
-            key = self._keys.get(self._key)
-            sock.send(message if key is None else tsig.request(message, key, now_s))
+            sock.connect(self._address)
+            key = self._keys.get(self._key_name)
+            sock.send(message if key is None else tsig.sign_request(message, key, now_s))
         except OSError:
             sock.close()
             return
@@ -155,7 +155,7 @@ class _Line:
             with contextlib.suppress(OSError):  # nobody is at that port
                 reply = self._sock.recv(_REPLY_BYTES_MAX)
         if reply[:2] == self._ident and len(reply) >= wire.HEADER_BYTES and reply[2] & 0x80:
-            self.told.answered()
+            self.schedule.record_response()
         self.close()
 
     def close(self) -> None:

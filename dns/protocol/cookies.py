@@ -14,12 +14,12 @@ from typing import Final
 from discovery.dns.protocol.siphash import KEY_BYTES, siphash24
 
 CLIENT_BYTES: Final = 8
-WHOLE_BYTES: Final = 24  # with the server's part
+FULL_BYTES: Final = 24  # with the server's part
 LENGTHS: Final = frozenset({CLIENT_BYTES, *range(16, 41)})  # RFC 7873 section 5.2.2: any other is FORMERR
 AGE_S_MAX: Final = 3600  # RFC 9018 section 4.3
 AHEAD_S_MAX: Final = 300
 RENEW_AFTER_S: Final = 1800
-KEY_S: Final = 86_400
+KEY_LIFETIME_S: Final = 86_400
 _HEAD: Final = struct.Struct("!B3xI")  # version, reserved, timestamp
 _VERSION: Final = 1
 
@@ -42,13 +42,13 @@ class Cookies:
             client: its address, 4 or 16 bytes.
             now_s: Unix time.
         """
-        if len(cookie) != WHOLE_BYTES or cookie[8:12] != b"\1\0\0\0":
+        if len(cookie) != FULL_BYTES or cookie[8:12] != b"\1\0\0\0":
             return False
         time_s = int.from_bytes(cookie[12:16], "big")
         age_s = _age(time_s, now_s)
         return -AHEAD_S_MAX <= age_s <= AGE_S_MAX and self._make(cookie[:CLIENT_BYTES], client, time_s) == cookie
 
-    def answer(self, cookie: bytes, client: bytes, now_s: int) -> bytes:
+    def issue(self, cookie: bytes, client: bytes, now_s: int) -> bytes:
         """The whole cookie to give back: the one that came while it is young, else a new one."""
         if self.is_valid(cookie, client, now_s):
             age_s = _age(int.from_bytes(cookie[12:16], "big"), now_s)
@@ -58,7 +58,7 @@ class Cookies:
 
     def _make(self, own: bytes, client: bytes, time_s: int) -> bytes:
         whole = own + _HEAD.pack(_VERSION, time_s)
-        return whole + siphash24(self._key(time_s // KEY_S), whole + client)
+        return whole + siphash24(self._key(time_s // KEY_LIFETIME_S), whole + client)
 
     def _key(self, day: int) -> bytes:
         key = self._keys.get(day)

@@ -41,7 +41,7 @@ class Edns(msgspec.Struct, frozen=True, gc=False):
     version: int
     dnssec_ok: bool
     has_options: bool
-    odd: bool = False
+    has_unused_bits: bool = False
     nsid: bool = False
     cookie: bytes | None = None
     keepalive: bool = False
@@ -56,7 +56,7 @@ def read(rclass: int, ttl: int, options: bytes) -> Edns:
     """The OPT record with these fields. Raises :class:`BadOptions`."""
     version, dnssec_ok, odd = ttl >> 16 & 0xFF, bool(ttl & _TTL_DO), bool(ttl & ~_TTL_DO)
     if not options:
-        return Edns(rclass, version, dnssec_ok, has_options=False, odd=odd)
+        return Edns(rclass, version, dnssec_ok, has_options=False, has_unused_bits=odd)
     found = _read_options(options)
     cookie = found.get(COOKIE)
     if cookie is not None and len(cookie) not in cookies.LENGTHS:

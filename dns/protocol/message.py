@@ -14,13 +14,13 @@ import msgspec
 from discovery.dns.protocol import codes, edns, name
 from discovery.dns.protocol.edns import Edns
 from discovery.dns.protocol.name import Labels
-from discovery.dns.protocol.sections import Answer, RRSet
+from discovery.dns.protocol.sections import Response, RRSet
 
 HEADER: Final = struct.Struct("!HHHHHH")
 HEADER_BYTES: Final = HEADER.size
 _QUESTION: Final = struct.Struct("!HH")
-_FIXED: Final = struct.Struct("!HHIH")  # TYPE, CLASS, TTL, RDLENGTH
-_HEAD: Final = struct.Struct("!HHI")
+_RR_HEADER: Final = struct.Struct("!HHIH")  # TYPE, CLASS, TTL, RDLENGTH
+_TYPE_CLASS_TTL: Final = struct.Struct("!HHI")
 _POINTER: Final = struct.Struct("!H")
 
 QR: Final = 0x8000
@@ -37,7 +37,7 @@ _POINTERS_END: Final = 0x4000
 TCP_BYTES_MAX: Final = 65535
 
 
-class Refused(Exception):
+class QueryRejected(Exception):
     """A message that gets nothing but a response code."""
 
     def __init__(self, rcode: int) -> None:
@@ -63,7 +63,7 @@ class Query(msgspec.Struct, gc=False):
     edns: Edns | None = None
     client: bytes = b""
     idle_s: float | None = None
-    offered: int = 0
+    ra_flag: int = 0
 
 
 def read(packet: bytes) -> Query | None:
@@ -84,24 +84,24 @@ def read(packet: bytes) -> Query | None:
     if flags & QR:
         return None
     if flags & OPCODE:  # 2
-        raise Refused(codes.NOTIMP)
+        raise QueryRejected(codes.NOTIMP)
     if not questions and not answers and not authorities and additional == 1:  # 3
         return _read_cookie(packet, ident, flags)
     if questions != 1 or answers or additional > ADDITIONAL_MAX:
-        raise Refused(codes.FORMERR)
+        raise QueryRejected(codes.FORMERR)
     try:
         labels, at = name.read(packet, HEADER_BYTES)
         rtype, rclass = _QUESTION.unpack_from(packet, at)
     except (name.BadName, struct.error):
-        raise Refused(codes.FORMERR) from None
+        raise QueryRejected(codes.FORMERR) from None
     at += _QUESTION.size
     query = Query(ident, flags, labels, rtype, rclass, packet[HEADER_BYTES:at])
     if authorities and not (authorities == 1 and rtype == codes.IXFR):
-        raise Refused(codes.FORMERR)
+        raise QueryRejected(codes.FORMERR)
     if authorities or additional:
         _read_records(packet, at, authorities, additional, query)
     elif at != len(packet):  # 4
-        raise Refused(codes.FORMERR)
+        raise QueryRejected(codes.FORMERR)
     return query
 
 
@@ -109,7 +109,7 @@ def _read_cookie(packet: bytes, ident: int, flags: int) -> Query:
     query = Query(ident, flags, (), 0, codes.IN, b"")
     _read_records(packet, HEADER_BYTES, 0, 1, query)
     if query.edns is None or query.edns.cookie is None:
-        raise Refused(codes.FORMERR)
+        raise QueryRejected(codes.FORMERR)
     return query
 
 
@@ -120,31 +120,31 @@ def _read_records(packet: bytes, at: int, authorities: int, additional: int, que
         start = at
         try:
             at = name.skip(packet, at)
-            rtype, rclass, ttl, length = _FIXED.unpack_from(packet, at)
+            rtype, rclass, ttl, length = _RR_HEADER.unpack_from(packet, at)
         except (name.BadName, struct.error):
-            raise Refused(codes.FORMERR) from None
-        at += _FIXED.size + length
+            raise QueryRejected(codes.FORMERR) from None
+        at += _RR_HEADER.size + length
         if at > len(packet):
-            raise Refused(codes.FORMERR)
+            raise QueryRejected(codes.FORMERR)
         if rtype == codes.OPT:
             if index < authorities or query.edns is not None or packet[start]:
-                raise Refused(codes.FORMERR)
+                raise QueryRejected(codes.FORMERR)
             query.edns = _read_opt(rclass, ttl, packet[at - length : at])
         signed = signed or rtype == codes.TSIG
     if at != len(packet):
-        raise Refused(codes.FORMERR)
+        raise QueryRejected(codes.FORMERR)
     if signed:
-        raise Refused(codes.NOTAUTH)
+        raise QueryRejected(codes.NOTAUTH)
 
 
 def _read_opt(rclass: int, ttl: int, options: bytes) -> Edns:
     try:
         return edns.read(rclass, ttl, options)
     except edns.BadOptions:
-        raise Refused(codes.FORMERR) from None
+        raise QueryRejected(codes.FORMERR) from None
 
 
-def refusal(packet: bytes, rcode: int, opt: bytes = b"") -> bytes:
+def error_response(packet: bytes, rcode: int, opt: bytes = b"") -> bytes:
     """A bare header for a message of at least 12 bytes: its id, opcode, RD and CD, the response code, our OPT."""
     ident, flags = struct.unpack_from("!HH", packet)
     return HEADER.pack(ident, QR | flags & (OPCODE | RD | CD) | rcode & 0xF, 0, 0, 0, 1 if opt else 0) + opt
@@ -165,8 +165,8 @@ def find_opt(packet: bytes) -> Edns | None:
         for _ in range(sum(others)):
             start = at
             at = name.skip(packet, at)
-            rtype, rclass, ttl, length = _FIXED.unpack_from(packet, at)
-            at += _FIXED.size + length
+            rtype, rclass, ttl, length = _RR_HEADER.unpack_from(packet, at)
+            at += _RR_HEADER.size + length
             if rtype == codes.OPT and not packet[start] and at <= len(packet):
                 return edns.read(rclass, ttl, packet[at - length : at])
     except (name.BadName, struct.error, edns.BadOptions):
@@ -174,11 +174,11 @@ def find_opt(packet: bytes) -> Edns | None:
     return None
 
 
-class _Owners:
+class _NameCompressor:
     """Compression of owner names (RFC 1035 section 4.1.4): which suffix stands where in the message."""
 
     def __init__(self, query: Query) -> None:
-        self._places: dict[bytes, int] = {}
+        self._offsets: dict[bytes, int] = {}
         self.write(query.question[: -_QUESTION.size].lower(), HEADER_BYTES)
 
     def write(self, owner: bytes, at: int) -> bytes:
@@ -186,69 +186,69 @@ class _Owners:
         start = 0
         while length := owner[start]:
             suffix = owner[start:]
-            place = self._places.get(suffix)
+            place = self._offsets.get(suffix)
             if place is not None:
                 return owner[:start] + _POINTER.pack(0xC000 | place)
             if at + start < _POINTERS_END:
-                self._places[suffix] = at + start
+                self._offsets[suffix] = at + start
             start += 1 + length
         return owner
 
 
-class _Message:
+class _RecordWriter:
     """The records of one answer, as far as they fit."""
 
     def __init__(self, query: Query, bytes_max: int) -> None:
         self._query = query
-        self._at = HEADER_BYTES + len(query.question)
+        self._offset = HEADER_BYTES + len(query.question)
         self._end = bytes_max
-        self._owners: _Owners | None = None
+        self._compressor: _NameCompressor | None = None
         self.parts: list[bytes] = []
 
-    def add(self, rrset: RRSet, *, whole: bool = False) -> tuple[int, bool]:
+    def add(self, rrset: RRSet, *, atomic: bool = False) -> tuple[int, bool]:
         """Append the records that fit (``whole``: all or none); how many those are, and whether they are all."""
         if not rrset.data:
             return 0, True
         owner = self._owner(rrset.owner)
-        head = _HEAD.pack(rrset.rtype, self._query.rclass, rrset.ttl)
-        first, again = owner + head, self._repeat(owner) + head
+        head = _TYPE_CLASS_TTL.pack(rrset.rtype, self._query.rclass, rrset.ttl)
+        first, again = owner + head, self._repeated_owner(owner) + head
         size = len(first) + len(again) * (len(rrset.data) - 1) + sum(map(len, rrset.data))
-        if self._at + size <= self._end:
+        if self._offset + size <= self._end:
             self._append(first, again, rrset.data)
             return len(rrset.data), True
-        if whole:
+        if atomic:
             return 0, False
         data = rrset.by_priority(len(rrset.data)) if rrset.by_priority else rrset.data
-        return self._fill(first, again, data), False
+        return self._append_partial(first, again, data), False
 
     def _append(self, first: bytes, again: bytes, data: list[bytes]) -> None:
         written = first + again.join(data)
         self.parts.append(written)
-        self._at += len(written)
+        self._offset += len(written)
 
-    def _fill(self, first: bytes, again: bytes, data: list[bytes]) -> int:
+    def _append_partial(self, first: bytes, again: bytes, data: list[bytes]) -> int:
         head = first
         for count, one in enumerate(data):
-            if self._at + len(head) + len(one) > self._end:
+            if self._offset + len(head) + len(one) > self._end:
                 return count
             self.parts.append(head + one)
-            self._at += len(head) + len(one)
+            self._offset += len(head) + len(one)
             head = again
         return len(data)
 
     def _owner(self, owner: bytes | None) -> bytes:
         if owner is None:
             return _QUESTION_POINTER
-        if self._owners is None:
-            self._owners = _Owners(self._query)
-        return self._owners.write(owner, self._at)
+        if self._compressor is None:
+            self._compressor = _NameCompressor(self._query)
+        return self._compressor.write(owner, self._offset)
 
-    def _repeat(self, first: bytes) -> bytes:
+    def _repeated_owner(self, first: bytes) -> bytes:
         """The owner of later records of a set: a pointer to that of the first, as far as pointers reach."""
-        return first if len(first) == 2 or self._at >= _POINTERS_END else _POINTER.pack(0xC000 | self._at)
+        return first if len(first) == 2 or self._offset >= _POINTERS_END else _POINTER.pack(0xC000 | self._offset)
 
 
-def compose(query: Query, answer: Answer, bytes_max: int, opt: bytes = b"") -> bytes:
+def encode(query: Query, answer: Response, bytes_max: int, opt: bytes = b"") -> bytes:
     """The answer's bytes, at most ``bytes_max``.
 
     1. ANSWER first; when records of it are missing nothing but OPT follows, and TC is set unless our own
@@ -257,21 +257,21 @@ def compose(query: Query, answer: Answer, bytes_max: int, opt: bytes = b"") -> b
     3. then sets of ADDITIONAL as long as they fit, whole ones; what does not fit is left out without a word;
     4. OPT last, for clients that sent one.
     """
-    message = _Message(query, bytes_max - len(opt))
+    message = _RecordWriter(query, bytes_max - len(opt))
     counts = [0, 0, 0]
     complete = _add_answers(message, answer.answer, counts) and not answer.truncated  # 1
     if complete:
-        _add_rest(message, answer, counts)  # 2, 3
+        _add_authority_and_additional(message, answer, counts)  # 2, 3
     elif query.idle_s is not None and answer.authoritative and counts[0] and not answer.truncated:
         complete = True  # no transport carries more, and resolvers treat TC over TCP as a failure
-    flags = QR | query.offered | query.flags & (RD | CD) | (AA if answer.authoritative else 0) | (0 if complete else TC)
+    flags = QR | query.ra_flag | query.flags & (RD | CD) | (AA if answer.authoritative else 0) | (0 if complete else TC)
     arcount = counts[2] + (1 if opt else 0)  # 4
     questions = 1 if query.question else 0
     header = HEADER.pack(query.ident, flags | answer.rcode & 0xF, questions, counts[0], counts[1], arcount)
     return b"".join((header, query.question, *message.parts, opt))
 
 
-def _add_answers(message: _Message, sets: list[RRSet], counts: list[int]) -> bool:
+def _add_answers(message: _RecordWriter, sets: list[RRSet], counts: list[int]) -> bool:
     for rrset in sets:
         count, fits = message.add(rrset)
         counts[0] += count
@@ -280,10 +280,10 @@ def _add_answers(message: _Message, sets: list[RRSet], counts: list[int]) -> boo
     return True
 
 
-def _add_rest(message: _Message, answer: Answer, counts: list[int]) -> None:
+def _add_authority_and_additional(message: _RecordWriter, answer: Response, counts: list[int]) -> None:
     for section, sets in ((1, answer.authority), (2, answer.additional)):
         for rrset in sets:
-            count, fits = message.add(rrset, whole=True)
+            count, fits = message.add(rrset, atomic=True)
             counts[section] += count
             if not fits:
                 return

@@ -20,7 +20,7 @@ Labels = tuple[bytes, ...]
 
 NAME_BYTES_MAX: Final = 255  # RFC 1035 section 2.3.4, length bytes and root included
 LABEL_BYTES_MAX: Final = 63
-_PLAIN: Final = frozenset(range(0x21, 0x7F)) - frozenset(b'.\\"();@$')
+_UNESCAPED: Final = frozenset(range(0x21, 0x7F)) - frozenset(b'.\\"();@$')
 UNIQUE_PREFIX: Final = "i-"
 UNIQUE_HEX_CHARS: Final = 8
 
@@ -69,7 +69,7 @@ def skip(packet: bytes, at: int) -> int:
     return at + 1
 
 
-def wire(labels: Labels) -> bytes:
+def to_wire(labels: Labels) -> bytes:
     """The uncompressed wire form."""
     return b"".join([bytes((len(label),)) + label for label in labels]) + b"\0"
 
@@ -102,7 +102,7 @@ def to_text(labels: Labels) -> str:
 
 
 def _escaped(label: bytes) -> str:
-    return "".join(chr(byte) if byte in _PLAIN else f"\\{byte:03d}" for byte in label)
+    return "".join(chr(byte) if byte in _UNESCAPED else f"\\{byte:03d}" for byte in label)
 
 
 class Kind(Enum):
@@ -111,7 +111,7 @@ class Kind(Enum):
     APEX = "apex"
     VERSION = "version"
     NAME_SERVER = "name server"
-    ALWAYS = "an empty non-terminal that always exists"
+    EMPTY_NON_TERMINAL = "an empty non-terminal that always exists"
     NAMESPACE = "namespace"
     SERVICE = "service"
     HOST = "host"
@@ -121,10 +121,10 @@ class Kind(Enum):
     BROWSE_TYPE = "type of service in a namespace"
     BROWSE_META = "what a namespace has to browse"
     BROWSE_INSTANCE = "instance of a type of service"
-    NOWHERE = "nowhere"
+    NONEXISTENT = "nowhere"
 
 
-class Place(msgspec.Struct, frozen=True, gc=False):
+class ParsedName(msgspec.Struct, frozen=True, gc=False):
     """Where in the grammar a name stands. ``host``, ``protocol`` and ``port`` come without underscore."""
 
     kind: Kind
@@ -135,14 +135,14 @@ class Place(msgspec.Struct, frozen=True, gc=False):
     port: bytes = b""
 
 
-_APEX: Final = Place(Kind.APEX)
-_VERSION: Final = Place(Kind.VERSION)
-_NAME_SERVER: Final = Place(Kind.NAME_SERVER)
-_ALWAYS: Final = Place(Kind.ALWAYS)
-NOWHERE: Final = Place(Kind.NOWHERE)
+_APEX: Final = ParsedName(Kind.APEX)
+_VERSION: Final = ParsedName(Kind.VERSION)
+_NAME_SERVER: Final = ParsedName(Kind.NAME_SERVER)
+_EMPTY_NON_TERMINAL: Final = ParsedName(Kind.EMPTY_NON_TERMINAL)
+NONEXISTENT: Final = ParsedName(Kind.NONEXISTENT)
 
 
-def parse(below: Labels) -> Place:
+def parse(below: Labels) -> ParsedName:
     """Place the labels that stand below the zone.
 
     The grammar (Kubernetes DNS-Based Service Discovery 1.1.0, section 2):
@@ -159,20 +159,20 @@ def parse(below: Labels) -> Place:
     10. anything else does not exist
     """
     if len(below) >= 3 and (len(below) > 5 or below[-3].startswith(b"_")):  # 9; no service is named so
-        return _browse(below)
+        return _parse_dnssd(below)
     match below:
         case (service, namespace, b"svc"):  # 5
-            return Place(Kind.SERVICE, namespace, service)
+            return ParsedName(Kind.SERVICE, namespace, service)
         case (first, service, namespace, b"svc"):
             if first.startswith(b"_"):  # 6
-                return Place(Kind.PROTOCOL, namespace, service, protocol=first[1:])
-            return Place(Kind.HOST, namespace, service, host=first)  # 7
+                return ParsedName(Kind.PROTOCOL, namespace, service, protocol=first[1:])
+            return ParsedName(Kind.HOST, namespace, service, host=first)  # 7
         case (port, protocol, service, namespace, b"svc"):
             if port.startswith(b"_") and protocol.startswith(b"_"):  # 8
-                return Place(Kind.PORT, namespace, service, protocol=protocol[1:], port=port[1:])
-            return NOWHERE
+                return ParsedName(Kind.PORT, namespace, service, protocol=protocol[1:], port=port[1:])
+            return NONEXISTENT
         case (namespace, b"svc"):  # 4
-            return Place(Kind.NAMESPACE, namespace)
+            return ParsedName(Kind.NAMESPACE, namespace)
         case ():  # 1
             return _APEX
         case (b"dns-version",):  # 2
@@ -180,23 +180,23 @@ def parse(below: Labels) -> Place:
         case (b"ns", b"dns"):  # 3
             return _NAME_SERVER
         case (b"dns",) | (b"svc",):
-            return _ALWAYS
-    return NOWHERE  # 10
+            return _EMPTY_NON_TERMINAL
+    return NONEXISTENT  # 10
 
 
-def _browse(below: Labels) -> Place:
+def _parse_dnssd(below: Labels) -> ParsedName:
     """Place a name that only DNS-based service discovery asks for (RFC 6763 section 4, 9 and 11)."""
     match below:
         case (protocol, namespace, b"svc"):
-            return Place(Kind.BROWSE_PROTOCOL, namespace, protocol=protocol[1:])
+            return ParsedName(Kind.BROWSE_PROTOCOL, namespace, protocol=protocol[1:])
         case (port, protocol, namespace, b"svc") if port.startswith(b"_"):
-            return Place(Kind.BROWSE_TYPE, namespace, protocol=protocol[1:], port=port[1:])
+            return ParsedName(Kind.BROWSE_TYPE, namespace, protocol=protocol[1:], port=port[1:])
         case (first, b"_dns-sd", b"_udp", namespace, b"svc"):
-            return Place(Kind.BROWSE_META, namespace, host=first)
+            return ParsedName(Kind.BROWSE_META, namespace, host=first)
         case (host, port, protocol, service, namespace, b"svc"):
             if port.startswith(b"_") and protocol.startswith(b"_") and not service.startswith(b"_"):
-                return Place(Kind.BROWSE_INSTANCE, namespace, service, host, protocol[1:], port[1:])
-    return NOWHERE
+                return ParsedName(Kind.BROWSE_INSTANCE, namespace, service, host, protocol[1:], port[1:])
+    return NONEXISTENT
 
 
 def hostname(instance: model.Instance) -> str:

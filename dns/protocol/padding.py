@@ -14,11 +14,11 @@ from discovery.dns.protocol import codes, edns, name
 from discovery.dns.protocol import message as wire
 
 BLOCK_BYTES: Final = 468  # RFC 8467 section 4.1
-_FIXED: Final = struct.Struct("!HHIH")  # TYPE, CLASS, TTL, RDLENGTH
+_RR_HEADER: Final = struct.Struct("!HHIH")  # TYPE, CLASS, TTL, RDLENGTH
 _QUESTION_BYTES: Final = 4  # behind its name
 _OPTION_BYTES: Final = 4  # before its data
 _LENGTH_BYTES: Final = 2
-_TRANSFERS: Final = frozenset({codes.AXFR, codes.IXFR})
+_TRANSFER_TYPES: Final = frozenset({codes.AXFR, codes.IXFR})
 _ANSWER: Final = 0
 _AUTHORITY: Final = 1
 
@@ -39,13 +39,13 @@ def _records(reply: bytes) -> Iterator[_Record]:
     for section, count in enumerate(counts):
         for _ in range(count):
             at = name.skip(reply, at)
-            rtype, _, ttl, length = _FIXED.unpack_from(reply, at)
-            data_at = at + _FIXED.size
+            rtype, _, ttl, length = _RR_HEADER.unpack_from(reply, at)
+            data_at = at + _RR_HEADER.size
             at = data_at + length
             yield _Record(section, rtype, ttl, data_at, at)
 
 
-def padded(reply: bytes) -> bytes:
+def pad(reply: bytes) -> bytes:
     """A reply made so long that its length says little (RFC 7830), by an option in the OPT record at its end.
 
     One without such a record stays as it is, and so does a signed one: its signature is behind that.
@@ -63,7 +63,7 @@ def padded(reply: bytes) -> bytes:
     return b"".join((reply[: data_at - _LENGTH_BYTES], length.to_bytes(_LENGTH_BYTES, "big"), reply[data_at:], option))
 
 
-def fresh_s(reply: bytes) -> int:
+def max_age_s(reply: bytes) -> int:
     """For how many seconds a reply may be kept (RFC 8484 section 5.1).
 
     The least TTL among its answers; a denial, as long as its SOA says (RFC 2308 section 5); an error not at all.
@@ -85,4 +85,4 @@ def is_transfer(message: bytes) -> bool:
         at = name.skip(message, wire.HEADER_BYTES)
     except name.BadName:
         return False
-    return int.from_bytes(message[at : at + 2], "big") in _TRANSFERS
+    return int.from_bytes(message[at : at + 2], "big") in _TRANSFER_TYPES

@@ -29,7 +29,7 @@ class RRSet(msgspec.Struct, gc=False):
     by_priority: Callable[[int], list[bytes]] | None = None
 
 
-class Answer(msgspec.Struct):
+class Response(msgspec.Struct):
     """The sections of an answer.
 
     Args:

@@ -11,7 +11,7 @@ from typing import Final
 
 KEY_BYTES: Final = 16
 _MASK: Final = 0xFFFFFFFFFFFFFFFF
-_START: Final = (0x736F6D6570736575, 0x646F72616E646F6D, 0x6C7967656E657261, 0x7465646279746573)
+_INITIAL_STATE: Final = (0x736F6D6570736575, 0x646F72616E646F6D, 0x6C7967656E657261, 0x7465646279746573)
 _State = tuple[int, int, int, int]
 
 
@@ -38,7 +38,7 @@ def siphash24(key: bytes, data: bytes) -> bytes:
         key: 16 bytes.
     """
     low, high = struct.unpack("<QQ", key)
-    a, b, c, d = (start ^ half for start, half in zip(_START, (low, high, low, high), strict=True))
+    a, b, c, d = (start ^ half for start, half in zip(_INITIAL_STATE, (low, high, low, high), strict=True))
     padded = data + bytes(7 - len(data) % 8) + bytes((len(data) & 0xFF,))
     for (word,) in struct.iter_unpack("<Q", padded):
         a, b, c, d = _rounds((a, b, c, d ^ word), 2)

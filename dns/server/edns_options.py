@@ -12,7 +12,7 @@ from discovery.dns.protocol.edns import Edns
 from discovery.dns.protocol.message import Query
 
 
-class Options:
+class EdnsOptions:
     """Makes the options of our OPT records.
 
     Args:
@@ -26,26 +26,26 @@ class Options:
         self._node = node.encode()
         self._wall_clock = wall_clock
 
-    def believes(self, asked: Edns, client: bytes) -> bool:
+    def has_valid_cookie(self, asked: Edns, client: bytes) -> bool:
         """Whether the client has shown, by a cookie of ours, that the address is his."""
         if asked.cookie is None or self.cookies is None:
             return False
         return self.cookies.is_valid(asked.cookie, client, int(self._wall_clock()))
 
-    def of(self, query: Query, asked: Edns) -> bytes:
+    def encode(self, query: Query, asked: Edns) -> bytes:
         """Options in reply to those of a question."""
         options = b""
         if asked.nsid and self._node:
             options += edns.option(edns.NSID, self._node)
         if asked.cookie is not None and self.cookies is not None and query.client:
-            whole = self.cookies.answer(asked.cookie, query.client, int(self._wall_clock()))
+            whole = self.cookies.issue(asked.cookie, query.client, int(self._wall_clock()))
             options += edns.option(edns.COOKIE, whole)
         if asked.keepalive and query.idle_s is not None:  # over UDP it means nothing (RFC 7828 section 3.2.1)
             options += edns.option(edns.KEEPALIVE, int(query.idle_s * 10).to_bytes(2, "big"))
         return options
 
 
-def client_of(address: Any) -> bytes:
+def packed_address(address: Any) -> bytes:
     """The address in what sockets of Python call one: 4 or 16 bytes; ``b""`` for none.
 
     Args:

@@ -20,21 +20,21 @@ from discovery.dns.lookup import consul
 from discovery.dns.protocol import codes, message
 from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.name import LABEL_BYTES_MAX, NAME_BYTES_MAX, NS_LABELS
-from discovery.dns.server.cache import ROTATIONS_MAX, AnswerCache, set_size
-from discovery.dns.server.nxdomain_cache import Denials
+from discovery.dns.server.cache import ROTATIONS_MAX, ResponseCache, set_size
+from discovery.dns.server.nxdomain_cache import NxdomainCache
 from discovery.dns.zone import catalog
-from discovery.dns.zone.catalog import Catalogue, Origin
-from discovery.dns.zone.instance import ALL_OF_IT, Addresses, Facet, Member, srv
+from discovery.dns.zone.catalog import Catalog, Origin
+from discovery.dns.zone.instance import ENTIRE_SERVICE, Addresses, Dependency, PublishedInstance, srv_rdata
 from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.settings import Settings
 
-SHAPES_MAX: Final = 4096
+TEMPLATES_MAX: Final = 4096
 NAMESPACES_MAX: Final = 4096
 _UNDERSCORE: Final = ord("_")
 _AFTER_ID: Final = struct.Struct("!HHHHH")  # flags and four counts
-_FIXED: Final = struct.Struct("!HHI")
+_TYPE_CLASS_TTL: Final = struct.Struct("!HHI")
 _NAME_AT: Final = message.HEADER_BYTES - 2  # offsets here count from behind the id
-_LABEL_PAST_MAX: Final = _NAME_AT + 1 + LABEL_BYTES_MAX
+_FIRST_LABEL_END_MAX: Final = _NAME_AT + 1 + LABEL_BYTES_MAX
 _TYPE_BYTES: Final = 4
 _QUESTION_POINTER: Final = b"\xc0\x0c"
 _RECORD_HEAD_BYTES: Final = 10  # a pointer, type, class, TTL
@@ -43,13 +43,13 @@ _RECORD_BYTES: Final = {codes.A: 12 + 4, codes.AAAA: 12 + 16}
 _BELOW_ZONE: Final = frozenset({b"dns-version", b"dns", b"svc"})
 
 
-class Shape(NamedTuple):
+class Template(NamedTuple):
     """All of a question but its name, and what an answer to it has of it."""
 
     rtype: int
     flags: int
-    denied: bytes  # header behind the id of "no such name"
-    empty: bytes  # of "no such type"
+    nxdomain_header: bytes  # header behind the id of "no such name"
+    nodata_header: bytes  # of "no such type"
     opt: bytes
     bytes_max: int  # of a reply without its id
 
@@ -61,7 +61,7 @@ class _Apex:
 
     def __init__(self, origin: Origin, serial: int) -> None:
         self.suffix = origin.wire
-        self._soa = _FIXED.pack(codes.SOA, codes.IN, catalog.NEGATIVE_TTL_S) + origin.soa(serial)
+        self._soa = _TYPE_CLASS_TTL.pack(codes.SOA, codes.IN, catalog.NEGATIVE_TTL_S) + origin.soa(serial)
         self._soas: dict[int, bytes] = {}
 
     def record(self, end: int) -> bytes:
@@ -73,19 +73,19 @@ class _Apex:
         return soa
 
 
-class _Question(NamedTuple):
+class _Request(NamedTuple):
     """One question on its way through this module."""
 
     key: bytes  # of its replies in the cache
-    rest: bytes
+    body: bytes
     end: int
-    shape: Shape
+    template: Template
     labels: list[bytes]  # below the zone
     view: ServiceView
     settings: Settings
 
 
-class Quick:
+class FastPath:
     """Composes what it can, and tells the cache.
 
     Args:
@@ -96,12 +96,12 @@ class Quick:
         denials: what was said of services that do not exist, for all that are like them.
     """
 
-    def __init__(self, cache: AnswerCache) -> None:
-        self._denied = 0
-        self.answered = 0
-        self.denials: Final = Denials()
+    def __init__(self, cache: ResponseCache) -> None:
+        self._nxdomain_count = 0
+        self.noerror_count = 0
+        self.nxdomain_cache: Final = NxdomainCache()
         self._cache = cache
-        self._shapes: dict[bytes, Shape] = {}
+        self._templates: dict[bytes, Template] = {}
         self._origin: Origin | None = None
         self._suffix = b""
         self._serial = -1
@@ -110,47 +110,47 @@ class Quick:
         self._namespaces: dict[bytes, bytes] = {}  # by what stands behind the service's label, zone included
 
     @property
-    def denied(self) -> int:
+    def nxdomain_count(self) -> int:
         """How many answers said "no such name"."""
-        return self._denied + self.denials.count
+        return self._nxdomain_count + self.nxdomain_cache.hits
 
     def clear(self) -> None:
         """Forget shapes: what is told in an OPT has changed."""
-        self._shapes.clear()
-        self.denials.clear()
+        self._templates.clear()
+        self.nxdomain_cache.clear()
 
-    def begin(self, catalogue: Catalogue) -> None:
+    def refresh(self, catalogue: Catalog) -> None:
         """Answer from ``catalogue`` as it is now. Cheap when nothing has changed."""
         serial = catalogue.serial
         if serial == self._serial and catalogue.origin is self._origin:
             return
         origin = self._origin = catalogue.origin
         self._serial = serial
-        self.denials.clear()  # they hold the SOA
+        self.nxdomain_cache.clear()  # they hold the SOA
         self._suffix = origin.wire
         self._apex = _Apex(origin, serial)
         self._consul = None if origin.consul is None else _Apex(origin.consul, serial)
         self._cache.serial = (serial & 0xFFFFFFFF).to_bytes(4, "big")
 
-    def learn(self, packet: bytes, query: Query, opt: bytes, bytes_max: int) -> None:
-        """Remember the shape of a question that was read and is common (:func:`discovery.dns.server.cache.is_common`).
+    def add_template(self, packet: bytes, query: Query, opt: bytes, bytes_max: int) -> None:
+        """Remember the shape of a question that was read and is common (:func:`discovery.dns.server.cache.is_cacheable`).
 
         Args:
             packet: the question with its id.
             opt: record of ours for such a question, ``b""`` for none.
             bytes_max: largest reply, id included.
         """
-        if len(self._shapes) >= SHAPES_MAX:
-            self._shapes.clear()
-        flags = message.QR | message.AA | query.offered | query.flags & (message.RD | message.CD)
+        if len(self._templates) >= TEMPLATES_MAX:
+            self._templates.clear()
+        flags = message.QR | message.AA | query.ra_flag | query.flags & (message.RD | message.CD)
         additional = 1 if opt else 0
         denied = _AFTER_ID.pack(flags | codes.NXDOMAIN, 1, 0, 1, additional)
         empty = _AFTER_ID.pack(flags, 1, 0, 1, additional)
         behind_name = message.HEADER_BYTES + len(query.question) - _TYPE_BYTES
         key = packet[2 : message.HEADER_BYTES] + packet[behind_name:]
-        self._shapes[key] = Shape(query.rtype, flags, denied, empty, opt, bytes_max - 2)
+        self._templates[key] = Template(query.rtype, flags, denied, empty, opt, bytes_max - 2)
 
-    def answer(self, catalogue: Catalogue, rest: bytes, end: int, tag: bytes = b"") -> bytes | None:
+    def respond(self, catalogue: Catalog, rest: bytes, end: int, tag: bytes = b"") -> bytes | None:
         """The reply behind its id, or ``None``: ask the general way.
 
         Args:
@@ -159,51 +159,51 @@ class Quick:
             end: in ``rest``, behind the first zero byte of the name.
             tag: before ``rest`` in the key of the reply, see :mod:`discovery.dns.server.cache`.
         """
-        shape = self._shapes.get(rest[:_NAME_AT] + rest[end:])
+        shape = self._templates.get(rest[:_NAME_AT] + rest[end:])
         stop = end - len(self._suffix)
         if shape is None or end - _NAME_AT > NAME_BYTES_MAX:
             return None
         if stop < _NAME_AT or rest[stop:end] != self._suffix:
-            return None if self._consul is None else self._in_consuls_form(catalogue, self._consul, shape, rest, end)
+            return None if self._consul is None else self._consul_nxdomain(catalogue, self._consul, shape, rest, end)
         behind = _NAME_AT + 1 + rest[_NAME_AT]
         namespace = self._namespaces.get(rest[behind:end])
-        if namespace is not None and behind <= _LABEL_PAST_MAX:
+        if namespace is not None and behind <= _FIRST_LABEL_END_MAX:
             labels = [rest[_NAME_AT + 1 : behind], namespace, b"svc"]
             absent = catalogue.find(namespace, labels[0]) is None and labels[0][0] != _UNDERSCORE
         else:
-            walked = self._walk(rest, stop)
+            walked = self._split_labels(rest, stop)
             if walked is None:
                 return None
             labels = walked
-            absent = is_absent(catalogue, labels)
+            absent = is_nxdomain(catalogue, labels)
             if len(labels) == 3 and labels[2] == b"svc" and catalogue.has_namespace(labels[1]):
-                self._know(rest[behind:end], labels[1])
+                self._remember_namespace(rest[behind:end], labels[1])
         if absent:
-            reply = self._negative(self._apex, shape, shape.denied, rest, end)
-            self._denied += reply is not None
+            reply = self._negative(self._apex, shape, shape.nxdomain_header, rest, end)
+            self._nxdomain_count += reply is not None
             if reply is not None and namespace is not None:
-                self.denials.learn(namespace, rest, reply)
+                self.nxdomain_cache.put(namespace, rest, reply)
             return reply
-        compose = _KINDS.get(len(labels))
+        compose = _BY_LABEL_COUNT.get(len(labels))
         view = catalogue.find(labels[-2], labels[-3]) if compose is not None else None
-        if compose is None or view is None or view.external() is not None:
+        if compose is None or view is None or view.external_name() is not None:
             return None
-        reply = compose(self, _Question(tag + rest, rest, end, shape, labels, view, catalogue.origin.settings))
-        self.answered += reply is not None
+        reply = compose(self, _Request(tag + rest, rest, end, shape, labels, view, catalogue.origin.settings))
+        self.noerror_count += reply is not None
         return reply
 
-    def _in_consuls_form(self, catalogue: Catalogue, apex: _Apex, shape: Shape, rest: bytes, end: int) -> bytes | None:
+    def _consul_nxdomain(self, catalogue: Catalog, apex: _Apex, shape: Template, rest: bytes, end: int) -> bytes | None:
         """No such name in Consul's form; whatever exists there is asked for the general way, once until it is ready."""
         stop = end - len(apex.suffix)
-        labels = self._walk(rest, stop) if stop > _NAME_AT and rest[stop:end] == apex.suffix else None
-        if not labels or not consul.is_absent(catalogue, tuple(labels)):
+        labels = self._split_labels(rest, stop) if stop > _NAME_AT and rest[stop:end] == apex.suffix else None
+        if not labels or not consul.is_nxdomain(catalogue, tuple(labels)):
             return None
-        reply = self._negative(apex, shape, shape.denied, rest, end)
-        self._denied += reply is not None
+        reply = self._negative(apex, shape, shape.nxdomain_header, rest, end)
+        self._nxdomain_count += reply is not None
         return reply
 
     @staticmethod
-    def _walk(rest: bytes, stop: int) -> list[bytes] | None:
+    def _split_labels(rest: bytes, stop: int) -> list[bytes] | None:
         """The labels of the name up to ``stop``, when they end exactly there."""
         labels = []
         at = _NAME_AT
@@ -216,67 +216,67 @@ class Quick:
                 return None
         return labels if at == stop else None
 
-    def _know(self, behind: bytes, namespace: bytes) -> None:
+    def _remember_namespace(self, behind: bytes, namespace: bytes) -> None:
         """Remember what stands behind a service's label: most names, and most that do not exist, end as others do."""
         if len(self._namespaces) >= NAMESPACES_MAX:
             self._namespaces.clear()
         self._namespaces[behind] = namespace
 
     @staticmethod
-    def _negative(apex: _Apex | None, shape: Shape, header: bytes, rest: bytes, end: int) -> bytes | None:
+    def _negative(apex: _Apex | None, shape: Template, header: bytes, rest: bytes, end: int) -> bytes | None:
         assert apex is not None
         reply = b"".join((header, rest[_NAME_AT : end + _TYPE_BYTES], apex.record(end), shape.opt))
         return reply if len(reply) <= shape.bytes_max else None
 
-    def _empty(self, asked: _Question, facet: Facet) -> bytes | None:
+    def _nodata(self, asked: _Request, facet: Dependency) -> bytes | None:
         """No such type."""
-        reply = self._negative(self._apex, asked.shape, asked.shape.empty, asked.rest, asked.end)
+        reply = self._negative(self._apex, asked.template, asked.template.nodata_header, asked.body, asked.end)
         if reply is not None:
-            self._cache.put_negative(asked.key, asked.view, reply, len(asked.shape.opt), facet)
+            self._cache.put_negative(asked.key, asked.view, reply, len(asked.template.opt), facet)
         return reply
 
-    def _service(self, asked: _Question) -> bytes | None:
+    def _service(self, asked: _Request) -> bytes | None:
         """A and AAAA of a service."""
-        if asked.shape.rtype not in _RECORD_BYTES:
+        if asked.template.rtype not in _RECORD_BYTES:
             return None
         view = asked.view
-        return self._addresses(asked, view.virtual if view.is_virtual() else view.addresses, asked.shape.rtype)
+        return self._addresses(asked, view.virtual if view.is_virtual() else view.addresses, asked.template.rtype)
 
-    def _host(self, asked: _Question) -> bytes | None:
+    def _host(self, asked: _Request) -> bytes | None:
         """A and AAAA of one instance, or of those that share its hostname."""
         label = asked.labels[0]
         there = asked.view.hosts.get(label)
-        rtype = asked.shape.rtype
+        rtype = asked.template.rtype
         if there is None or rtype not in _RECORD_BYTES:
             return None
-        if not isinstance(there, Member):
+        if not isinstance(there, PublishedInstance):
             return self._addresses(asked, there.addresses, label)
         size = catalog.ADDRESS_SIZES[rtype]
         data = [one for one in there.addresses if len(one) == size]
         own = there.spec.dns_ttl
         ttl = asked.view.ttl_cap(asked.settings.ttl)
         if not data:
-            return self._empty(asked, label)
+            return self._nodata(asked, label)
         return self._positive(asked, data, ttl if own is None else min(own, ttl), label)
 
-    def _addresses(self, asked: _Question, addresses: Addresses, facet: Facet) -> bytes | None:
-        rtype = asked.shape.rtype
-        rotor = addresses.of(rtype)
+    def _addresses(self, asked: _Request, addresses: Addresses, facet: Dependency) -> bytes | None:
+        rtype = asked.template.rtype
+        rotor = addresses.of_type(rtype)
         count = min(len(rotor), asked.settings.max_answers) if rotor is not None else 0
         if rotor is None or not count:
-            return self._empty(asked, facet)
-        size = asked.end + _TYPE_BYTES + count * _RECORD_BYTES[rtype] + len(asked.shape.opt)
-        if size > asked.shape.bytes_max:
+            return self._nodata(asked, facet)
+        size = asked.end + _TYPE_BYTES + count * _RECORD_BYTES[rtype] + len(asked.template.opt)
+        if size > asked.template.bytes_max:
             return None  # TC: the general way deals its own
-        ttl = rotor.ttls.least(asked.view.ttl_cap(asked.settings.ttl))
-        return self._positive(asked, rotor.deal(count), ttl, facet)
+        ttl = rotor.ttls.minimum(asked.view.ttl_cap(asked.settings.ttl))
+        return self._positive(asked, rotor.select(count), ttl, facet)
 
     def _positive(
         self,
-        asked: _Question,
+        asked: _Request,
         data: list[bytes],
         ttl: int,
-        facet: Facet,
+        facet: Dependency,
         more: bytes = b"",
         others: int = 0,
         ranked: bool = False,
@@ -285,8 +285,8 @@ class Quick:
 
         ``ranked``: the records are in priority order, so rotating the reply does not give the next one.
         """
-        rest, end, shape = asked.rest, asked.end, asked.shape
-        head = _QUESTION_POINTER + _FIXED.pack(shape.rtype, codes.IN, ttl)
+        rest, end, shape = asked.body, asked.end, asked.template
+        head = _QUESTION_POINTER + _TYPE_CLASS_TTL.pack(shape.rtype, codes.IN, ttl)
         header = _AFTER_ID.pack(shape.flags, 1, len(data), 0, others + (1 if shape.opt else 0))
         start = header + rest[_NAME_AT : end + _TYPE_BYTES]
         records = head + head.join(data)
@@ -296,55 +296,55 @@ class Quick:
         if size > ROTATIONS_MAX or ranked:
             self._cache.put(asked.key, asked.view, size, reply, facet)
         else:  # every order at once, the one that is given now last
-            turned = _turned(start, records, more, [len(head) + len(one) for one in data[:-1]])
+            turned = _rotations(start, records, more, [len(head) + len(one) for one in data[:-1]])
             self._cache.put_all(asked.key, asked.view, [*turned, reply], facet)
         return reply
 
-    def _port(self, asked: _Question) -> bytes | None:
+    def _port(self, asked: _Request) -> bytes | None:
         """SRV of a named port of a headless service (section 2.4.2), with the addresses of its targets."""
-        view, labels, shape = asked.view, asked.labels, asked.shape
+        view, labels, shape = asked.view, asked.labels, asked.template
         if view.is_virtual():
             return None
         if shape.rtype in _RECORD_BYTES:
-            return self._empty(asked, ALL_OF_IT)
+            return self._nodata(asked, ENTIRE_SERVICE)
         if shape.rtype != codes.SRV:
             return None
         rotor = view.ports[labels[1][1:]][labels[0][1:]]
-        made = self._targets(asked, rotor.deal_best(asked.settings.max_answers))
+        made = self._srv_records(asked, rotor.select_by_priority(asked.settings.max_answers))
         if made is None:  # TC, or an instance with that name twice: the general way deals its own
-            rotor.take_back()
+            rotor.undo_select()
             return None
         data, more, others = made
-        ttl = rotor.ttls.least(view.ttl_cap(asked.settings.ttl))
-        return self._positive(asked, data, ttl, ALL_OF_IT, more, others, rotor.mixed)
+        ttl = rotor.ttls.minimum(view.ttl_cap(asked.settings.ttl))
+        return self._positive(asked, data, ttl, ENTIRE_SERVICE, more, others, rotor.has_mixed_priorities)
 
-    def _targets(self, asked: _Question, members: list[Member]) -> tuple[list[bytes], bytes, int] | None:
+    def _srv_records(self, asked: _Request, members: list[PublishedInstance]) -> tuple[list[bytes], bytes, int] | None:
         """Record data, additional records and their number, when all of it fits."""
         view, labels = asked.view, asked.labels
         ttl_cap = view.ttl_cap(asked.settings.ttl)
         protocol, port = labels[1][1:], labels[0][1:]
         service = (_NAME_AT + 2 + len(labels[0]) + len(labels[1]) + 2 | 0xC000).to_bytes(2, "big")
-        size = asked.end + _TYPE_BYTES + len(asked.shape.opt)
+        size = asked.end + _TYPE_BYTES + len(asked.template.opt)
         data, glue = [], []
         for member in members:
-            numbers = list(member.numbers(protocol, port))
+            numbers = list(member.port_numbers(protocol, port))
             if len(numbers) != 1:
                 return None
             target = view.target(member)
             owner = bytes((len(target),)) + target
             spec = member.spec
-            data.append(srv(spec.priority, spec.weight, numbers[0], owner + view.wire))
+            data.append(srv_rdata(spec.priority, spec.weight, numbers[0], owner + view.wire))
             ttl = ttl_cap if spec.dns_ttl is None else min(spec.dns_ttl, ttl_cap)
             glue.append((owner + service, ttl, member.addresses))
             size += _RECORD_HEAD_BYTES + len(data[-1])
-            if size > asked.shape.bytes_max:
+            if size > asked.template.bytes_max:
                 return None
-        more = _additional(glue, size - len(asked.shape.opt) + 2)
+        more = _additional(glue, size - len(asked.template.opt) + 2)
         size += sum(map(len, more))
-        return (data, b"".join(more), len(more)) if size <= asked.shape.bytes_max else None
+        return (data, b"".join(more), len(more)) if size <= asked.template.bytes_max else None
 
 
-def _turned(start: bytes, records: bytes, more: bytes, sizes: list[int]) -> list[bytes]:
+def _rotations(start: bytes, records: bytes, more: bytes, sizes: list[int]) -> list[bytes]:
     """Replies with ``records`` in every other order; ``sizes``: of each record but the last."""
     twice, length = records + records, len(records)
     return [b"".join((start, twice[at : at + length], more)) for at in accumulate(sizes)]
@@ -358,21 +358,21 @@ def _additional(glue: list[tuple[bytes, int, tuple[bytes, ...]]], at: int) -> li
     records = []
     for owner, ttl, addresses in glue:
         for one in addresses if len(addresses) == 1 else sorted(addresses, key=len):  # stable: as they were given
-            records.append(owner + _FIXED.pack(_TYPE_BY_SIZE[len(one)], codes.IN, ttl) + one)
+            records.append(owner + _TYPE_CLASS_TTL.pack(_TYPE_BY_SIZE[len(one)], codes.IN, ttl) + one)
             if len(owner) > 2:
                 owner = (0xC000 | at).to_bytes(2, "big")
             at += len(records[-1])
     return records
 
 
-_KINDS: Final[dict[int, Callable[[Quick, _Question], bytes | None]]] = {
-    3: Quick._service,
-    4: Quick._host,
-    5: Quick._port,
+_BY_LABEL_COUNT: Final[dict[int, Callable[[FastPath, _Request], bytes | None]]] = {
+    3: FastPath._service,
+    4: FastPath._host,
+    5: FastPath._port,
 }
 
 
-def is_absent(catalogue: Catalogue, labels: Sequence[bytes]) -> bool:
+def is_nxdomain(catalogue: Catalog, labels: Sequence[bytes]) -> bool:
     """Whether a name surely does not exist, by the grammar of :func:`discovery.dns.protocol.name.parse`, in O(1).
 
     Args:
@@ -382,7 +382,7 @@ def is_absent(catalogue: Catalogue, labels: Sequence[bytes]) -> bool:
     """
     count = len(labels)
     if count < 3 or count > 6:
-        return count > 6 or _is_absent_near_apex(catalogue, labels)
+        return count > 6 or _is_nxdomain_near_apex(catalogue, labels)
     if labels[-1] != b"svc":
         return True
     view = catalogue.find(labels[-2], labels[-3])
@@ -404,7 +404,7 @@ def is_absent(catalogue: Catalogue, labels: Sequence[bytes]) -> bool:
     return not underscores or first[1:] not in view.ports.get(protocol[1:], ())
 
 
-def _is_absent_near_apex(catalogue: Catalogue, labels: Sequence[bytes]) -> bool:
+def _is_nxdomain_near_apex(catalogue: Catalog, labels: Sequence[bytes]) -> bool:
     """The same for at most two labels."""
     if len(labels) < 2:
         return bool(labels) and labels[0] not in _BELOW_ZONE

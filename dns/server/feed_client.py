@@ -28,11 +28,11 @@ SLICE_S: Final = 0.001
 RECONNECT_S: Final = 0.05
 _READ_BYTES: Final = 64 * 1024  # from 128 KiB on, malloc would map and unmap memory for every frame
 _BACKLOG_FRAMES: Final = 64  # beyond, the socket is left to wait
-_STEPS_BETWEEN_LOOKS: Final = 8  # changes applied between two looks at the clock
+_STEPS_PER_CLOCK_CHECK: Final = 8  # changes applied between two looks at the clock
 _OUT_BYTES_MAX: Final = 1024 * 1024
 
 
-class View:
+class FeedClient:
     """Keeps a responder's zone in step with the node.
 
     Args:
@@ -65,23 +65,23 @@ class View:
         self.history = ""
         self.revision = 0
         self.bound = False
-        self.counted = False
-        self.views = 0
-        self.taken: Callable[[], None] = lambda: None
+        self.awaited = False
+        self.full_syncs = 0
+        self.on_full_sync: Callable[[], None] = lambda: None
         self._loop = loop
         self._path = path
         self._index = index
         self._origin = origin
         self._responder = responder
         self._clock = clock
-        self._make = zone
+        self._zone_factory = zone
         self._zone: Zone | None = None
         self._sock: socket.socket | None = None
         self._connect_at = clock()
         self._fresh_at = clock()  # when the node last knew a leader, as far as we know
-        self._leader = False
-        self._updates = 0
-        self._asked: dict[int, Callable[[int], None]] = {}
+        self._has_leader = False
+        self._last_update_id = 0
+        self._update_callbacks: dict[int, Callable[[int], None]] = {}
         self._reset()
 
     def _reset(self) -> None:
@@ -91,7 +91,7 @@ class View:
         self._work: Iterator[None] | None = None
         self._building: tuple[str, int, Zone] | None = None
         self._out = bytearray()
-        self._owes_ack = False
+        self._ack_due = False
         self._events = 0
 
     @property
@@ -126,29 +126,29 @@ class View:
         self._responder.stale = self.stale()
         return max(0.0, self._connect_at - now) if self._sock is None else 1.0
 
-    def join(self) -> None:
+    def mark_bound(self) -> None:
         """The worker is on its port."""
         known, self.bound = self.bound, True
         if self._sock is not None and not known:
-            self._tell(frames.Bound())
+            self._send_frame(frames.Bound())
 
     def report(self, samples: tuple[frames.Sample, ...]) -> None:
         """Send counters, when there is a node to take them."""
         if self._sock is not None:
-            self._tell(frames.Stats(samples))
+            self._send_frame(frames.Stats(samples))
 
     def update(self, message: bytes, mac: bytes, key: str, told: Callable[[int], None]) -> None:
         """Have the node apply a dynamic update; ``told`` is called with its response code, maybe at once."""
-        self._updates += 1
-        self._asked[self._updates] = told
+        self._last_update_id += 1
+        self._update_callbacks[self._last_update_id] = told
         is_jammed = len(self._out) + len(message) > _OUT_BYTES_MAX // 2  # the rest is for what keeps us in step
-        if self._sock is None or is_jammed or len(self._asked) > limits.DNS_UPDATES_MAX:
-            self._updated(frames.Updated(self._updates, codes.SERVFAIL))
+        if self._sock is None or is_jammed or len(self._update_callbacks) > limits.DNS_UPDATES_MAX:
+            self._finish_update(frames.Updated(self._last_update_id, codes.SERVFAIL))
             return
-        self._tell(frames.Update(self._updates, message, mac, key))
+        self._send_frame(frames.Update(self._last_update_id, message, mac, key))
 
-    def _updated(self, frame: frames.Updated) -> None:
-        told = self._asked.pop(frame.id, None)
+    def _finish_update(self, frame: frames.Updated) -> None:
+        told = self._update_callbacks.pop(frame.id, None)
         if told is None:
             return
         try:
@@ -167,19 +167,19 @@ class View:
                     break
                 self._work = None
             self._acknowledge()
-            self._flow()
+            self._update_events()
         except frames.FeedError as error:
             self._disconnect(str(error))
 
     def _acknowledge(self) -> None:
         """Say once what all groups of this slice came to: the node waits for revisions, not for messages."""
-        if self._owes_ack:
-            self._owes_ack = False
-            self._tell(frames.Ack(self.revision))
+        if self._ack_due:
+            self._ack_due = False
+            self._send_frame(frames.Ack(self.revision))
 
     def _advance(self, work: Iterator[None], end: float) -> bool:
         """Take steps until the work is done (true) or the time is up."""
-        while len(list(islice(work, _STEPS_BETWEEN_LOOKS))) == _STEPS_BETWEEN_LOOKS:
+        while len(list(islice(work, _STEPS_PER_CLOCK_CHECK))) == _STEPS_PER_CLOCK_CHECK:
             if self._clock() >= end:
                 return False
         return True
@@ -197,7 +197,7 @@ class View:
         self._sock = sock
         self._events = READ
         self._loop.add(sock.fileno(), READ, self._on_event)
-        self._tell(frames.Hello(self._index, os.getpid(), self.history, self.revision, self.bound))
+        self._send_frame(frames.Hello(self._index, os.getpid(), self.history, self.revision, self.bound))
 
     def _disconnect(self, reason: str) -> None:
         if self._sock is None:
@@ -206,15 +206,15 @@ class View:
         self._loop.remove(self._sock.fileno())
         self._sock.close()
         self._sock = None
-        self._leader = False
+        self._has_leader = False
         self._connect_at = self._clock() + RECONNECT_S
         self._reset()
-        for id in list(self._asked):  # what became of them nobody will say
-            self._updated(frames.Updated(id, codes.SERVFAIL))
+        for id in list(self._update_callbacks):  # what became of them nobody will say
+            self._finish_update(frames.Updated(id, codes.SERVFAIL))
 
     def _on_event(self, events: int) -> None:
         try:
-            self._send()
+            self._flush()
             if events & ~WRITE and len(self._bodies) < _BACKLOG_FRAMES:
                 self._receive()
         except (OSError, frames.FeedError) as error:
@@ -233,16 +233,16 @@ class View:
             raise frames.FeedError("the node closed the connection")
         self._bodies.extend(self._splitter.push(data))
 
-    def _tell(self, frame: frames.FromWorker) -> None:
+    def _send_frame(self, frame: frames.FromWorker) -> None:
         self._out += frames.encode(frame)
         try:
-            self._send()
+            self._flush()
             if len(self._out) > _OUT_BYTES_MAX:
                 raise frames.FeedError("the node takes nothing from us")
         except (OSError, frames.FeedError) as error:
             self._disconnect(str(error))
 
-    def _send(self) -> None:
+    def _flush(self) -> None:
         if self._sock is None or not self._out:
             return
         try:
@@ -250,9 +250,9 @@ class View:
         except BlockingIOError:
             sent = 0
         del self._out[:sent]
-        self._flow()
+        self._update_events()
 
-    def _flow(self) -> None:
+    def _update_events(self) -> None:
         """Wait for what can be used now: room for unsent bytes, frames while not too many are waiting."""
         if self._sock is None:
             return
@@ -260,35 +260,35 @@ class View:
         events = (READ if reading else 0) | (WRITE if self._out else 0)
         if events != self._events:
             self._events = events
-            self._loop.change(self._sock.fileno(), events)
+            self._loop.modify(self._sock.fileno(), events)
 
     # Frames; each is a generator that yields after every change, so that it can be applied in slices
 
     def _apply(self, frame: frames.FromNode) -> Iterator[None]:
         match frame:
             case frames.Changes():
-                yield from self._changes(frame)
+                yield from self._on_changes(frame)
             case frames.State():
-                self._state(frame)
+                self._on_state(frame)
             case frames.Begin():
-                self._begin(frame)
+                self._on_begin(frame)
             case frames.Items():
-                yield from self._items(frame)
+                yield from self._on_items(frame)
             case frames.End():
-                self._end(frame)
+                self._on_end(frame)
             case frames.Resume():
-                self._resume(frame)
+                self._on_resume(frame)
             case frames.Updated():
-                self._updated(frame)
+                self._finish_update(frame)
 
-    def _begin(self, frame: frames.Begin) -> None:
+    def _on_begin(self, frame: frames.Begin) -> None:
         if frame.history == self.history and frame.revision < self.revision:
             raise frames.FeedError(f"revision {frame.revision} is older than ours, {self.revision}")
-        zone = self._make(self._origin)
+        zone = self._zone_factory(self._origin)
         zone.serial = frame.serial
         self._building = (frame.history, frame.revision, zone)
 
-    def _items(self, frame: frames.Items) -> Iterator[None]:
+    def _on_items(self, frame: frames.Items) -> Iterator[None]:
         if self._building is None:
             raise frames.FeedError("items outside of a view")
         zone = self._building[2]
@@ -299,48 +299,48 @@ class View:
             zone.put_instance(instance.spec)
             yield
 
-    def _end(self, frame: frames.End) -> None:
+    def _on_end(self, frame: frames.End) -> None:
         if self._building is None or self._building[1] != frame.revision:
             raise frames.FeedError("the end of a view that was not begun")
         self.history, self.revision, self._zone = self._building
-        self._zone.record()
+        self._zone.start_journal()
         self._building = None
         self._responder.install(self._zone)
-        self.views += 1
+        self.full_syncs += 1
         log.info("synced", extra={"history": self.history, "revision": self.revision})
-        self._owes_ack = True
-        self.taken()
+        self._ack_due = True
+        self.on_full_sync()
 
-    def _resume(self, frame: frames.Resume) -> None:
+    def _on_resume(self, frame: frames.Resume) -> None:
         if self._zone is None or (frame.history, frame.revision) != (self.history, self.revision):
             raise frames.FeedError("resumed from another state than ours")
         self._building = None  # a view that was under way is not needed any more
-        self._owes_ack = True
+        self._ack_due = True
 
-    def _changes(self, frame: frames.Changes) -> Iterator[None]:
+    def _on_changes(self, frame: frames.Changes) -> Iterator[None]:
         zone = self._zone
         if zone is None or self._building is not None:
             raise frames.FeedError("changes before the view that they belong to")
         if frame.revision > self.revision:
             for change in frame.changes:
-                _change(zone, change)
+                _apply_change(zone, change)
                 yield
             zone.serial = frame.serial
             self.revision = frame.revision
-        if self._leader:
+        if self._has_leader:
             self._fresh_at = self._clock()
-        self._owes_ack = True
+        self._ack_due = True
 
-    def _state(self, frame: frames.State) -> None:
-        self._leader = frame.leader
-        self.counted = self.counted or frame.counted
+    def _on_state(self, frame: frames.State) -> None:
+        self._has_leader = frame.leader
+        self.awaited = self.awaited or frame.counted
         since = self._clock() - (0 if frame.leader else frame.stale_ms / 1000)
         self._fresh_at = since if frame.leader else min(self._fresh_at, since)
         self.revision = max(self.revision, frame.revision) if self._zone is not None else 0
         self._responder.stale = self.stale()
 
 
-def _change(zone: Zone, change: frames.ViewChange) -> None:
+def _apply_change(zone: Zone, change: frames.ViewChange) -> None:
     match change:
         case frames.PutInstance(record=record):
             zone.put_instance(record.spec)

@@ -12,23 +12,23 @@ from typing import Any, Final
 from discovery import limits
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.protocol.message import Query
-from discovery.dns.protocol.sections import Answer
-from discovery.dns.server.edns_options import client_of
+from discovery.dns.protocol.sections import Response
+from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import SLOT_BYTES, Responder, Slots
-from discovery.dns.zone.catalog import Catalogue, Zone
-from discovery.dns.zone.networks import Networks, Seen
+from discovery.dns.zone.catalog import Catalog, Zone
+from discovery.dns.zone.networks import Networks, NetworkCatalog
 from discovery.dns.zone.settings import Settings
 
 _V4_BYTES: Final = 4
-_NOWHERE: Final = b"\0"  # tag of clients on no network
+_NO_NETWORK: Final = b"\0"  # tag of clients on no network
 
 
-def responder(settings: Settings, version: str, cookies: Cookies | None = None) -> Responder:
+def make_responder(settings: Settings, version: str, cookies: Cookies | None = None) -> Responder:
     """The responder that these settings ask for."""
-    return ByNetwork(settings, version, cookies) if settings.networks else Responder(settings, version, cookies)
+    return NetworkResponder(settings, version, cookies) if settings.networks else Responder(settings, version, cookies)
 
 
-class ByNetwork(Responder):
+class NetworkResponder(Responder):
     """Turns to each client before it answers: ``catalogue`` is the zone as he sees it, ``_tag`` says so in keys.
 
     Every key has a tag, that of clients on no network too: a question cannot be made to look like another's key.
@@ -39,40 +39,40 @@ class ByNetwork(Responder):
         self._networks = Networks(settings.networks)
         self._tags: dict[int | bytes, bytes] = {}  # by the address of a client, or all that a number holds of it
         self._by_network = {name: bytes((at,)) for at, name in enumerate(self._networks.names, 1)}
-        self._by_tag: dict[bytes, Catalogue] = {}
-        self._tag = _NOWHERE
+        self._by_tag: dict[bytes, Catalog] = {}
+        self._tag = _NO_NETWORK
 
-    def install(self, catalogue: Catalogue) -> None:
+    def install(self, catalogue: Catalog) -> None:
         """Answer from another catalogue from now on."""
         super().install(catalogue)
-        self._by_tag = {_NOWHERE: catalogue}
+        self._by_tag = {_NO_NETWORK: catalogue}
         if isinstance(catalogue, Zone):
-            self._by_tag |= {tag: Seen(catalogue, name) for name, tag in self._by_network.items()}
+            self._by_tag |= {tag: NetworkCatalog(catalogue, name) for name, tag in self._by_network.items()}
 
-    def _learn(self, client: bytes, key: int | bytes) -> bytes:
+    def _classify(self, client: bytes, key: int | bytes) -> bytes:
         """The tag of a client, who is remembered."""
         if len(self._tags) >= limits.DNS_ASKERS_MAX:
             self._tags.clear()
-        network = self._networks.of(client)
-        tag = self._tags[key] = _NOWHERE if network is None else self._by_network[network]
+        network = self._networks.match(client)
+        tag = self._tags[key] = _NO_NETWORK if network is None else self._by_network[network]
         return tag
 
-    def _turn_to(self, tag: bytes) -> None:
+    def _select_network(self, tag: bytes) -> None:
         self._tag = tag
-        self.catalogue = self._by_tag.get(tag)
+        self.catalog = self._by_tag.get(tag)
 
-    def _turn_to_client(self, client: bytes) -> None:
-        self._turn_to(self._tags.get(client) or self._learn(client, client))
+    def _select_client(self, client: bytes) -> None:
+        self._select_network(self._tags.get(client) or self._classify(client, client))
 
     def serve_slots(self, slots: Slots, count: int) -> int:
         """Write replies over the first ``count`` datagrams, behind their ids; how many got none. Never raises."""
-        self._begin()
-        self._client_of = slots.client
-        clients: Sequence[int | bytes] = slots.beginnings(count)  # of IPv4 whole, and much cheaper
+        self._start_batch()
+        self._address_of = slots.client
+        clients: Sequence[int | bytes] = slots.address_prefixes(count)  # of IPv4 whole, and much cheaper
         if slots.address_bytes != _V4_BYTES:
             clients = [slots.client(slot) for slot in range(count)]
         memory, lengths = slots.memory, slots.lengths
-        get, tag_of, learn = self._cache.ready.get, self._tags.get, self._learn
+        get, tag_of, learn = self._cache.ready.get, self._tags.get, self._classify
         missed = silent = 0
         for slot, start, size, client in zip(range(count), slots.starts, slots.sizes, clients, strict=False):
             rest = memory[start : start + size - 2]
@@ -81,15 +81,15 @@ class ByNetwork(Responder):
                 turn = get(tag + rest)
                 if turn is None:
                     missed += 1
-                    self._place = slot
-                    self._turn_to(tag)
-                    reply = self._missed(rest) if size < SLOT_BYTES or not slots.is_cut(slot) else b""
+                    self._sender = slot
+                    self._select_network(tag)
+                    reply = self._on_miss(rest) if size < SLOT_BYTES or not slots.is_truncated(slot) else b""
                 else:
                     reply = turn()
             except StopIteration:
                 missed += 1
-                self._turn_to(tag)
-                reply = self._worn(rest)
+                self._select_network(tag)
+                reply = self._on_exhausted(rest)
             if reply:
                 length = len(reply)
                 memory[start : start + length] = reply
@@ -101,17 +101,17 @@ class ByNetwork(Responder):
         self.dropped += silent
         return silent
 
-    def datagram(self, packet: bytes) -> bytes | None:
+    def handle_datagram(self, packet: bytes) -> bytes | None:
         """The answer to a datagram, or ``None``. Never raises."""
-        self._turn_to_client(self._client_of(self._place))
-        return super().datagram(packet)
+        self._select_client(self._address_of(self._sender))
+        return super().handle_datagram(packet)
 
-    def message(self, packet: bytes, client: str = "", idle_s: float | None = 0.0) -> bytes | None:
+    def handle_message(self, packet: bytes, client: str = "", idle_s: float | None = 0.0) -> bytes | None:
         """The answer to a message that came over TCP, or ``None``. Never raises."""
-        self._turn_to_client(client_of((client,)))
-        return super().message(packet, client, idle_s)
+        self._select_client(packed_address((client,)))
+        return super().handle_message(packet, client, idle_s)
 
-    def own(self, query: Query) -> Answer:
+    def resolve_locally(self, query: Query) -> Response:
         """What we say of a question ourselves."""
-        self._turn_to_client(query.client)
-        return super().own(query)
+        self._select_client(query.client)
+        return super().resolve_locally(query)

@@ -10,21 +10,21 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from discovery.dns.protocol import message
-from discovery.dns.zone.catalog import Catalogue
+from discovery.dns.zone.catalog import Catalog
 
-DENIALS_MAX: Final = 4096
+ENTRIES_MAX: Final = 4096
 _SIZE_AT: Final = message.HEADER_BYTES - 2  # offsets here count from behind the id
 _LABEL_AT: Final = _SIZE_AT + 1
 _UNDERSCORE: Final = ord("_")  # begins a name to browse, which may exist
 
 
-class _Denial(NamedTuple):
+class _Entry(NamedTuple):
     namespace: bytes
     before: bytes  # of the reply, up to the label
     after: bytes
 
 
-class Denials:
+class NxdomainCache:
     """Answers that hold for one serial of the zone.
 
     Attributes:
@@ -32,17 +32,17 @@ class Denials:
     """
 
     def __init__(self) -> None:
-        self.count = 0
-        self._known: dict[bytes, _Denial] = {}
+        self.hits = 0
+        self._entries: dict[bytes, _Entry] = {}
 
     def __len__(self) -> int:
-        return len(self._known)
+        return len(self._entries)
 
     def clear(self) -> None:
         """Forget them: the SOA has changed, or what is told in an OPT."""
-        self._known.clear()
+        self._entries.clear()
 
-    def learn(self, namespace: bytes, rest: bytes, reply: bytes) -> None:
+    def put(self, namespace: bytes, rest: bytes, reply: bytes) -> None:
         """Remember what was said of ``<label>.<namespace>.svc`` and the zone.
 
         Args:
@@ -50,12 +50,12 @@ class Denials:
             rest: the question behind its id, in lower case, its name walked.
             reply: behind its id.
         """
-        if len(self._known) >= DENIALS_MAX:
-            self._known.clear()
+        if len(self._entries) >= ENTRIES_MAX:
+            self._entries.clear()
         behind = _LABEL_AT + rest[_SIZE_AT]
-        self._known[rest[:_LABEL_AT] + rest[behind:]] = _Denial(namespace, reply[:_LABEL_AT], reply[behind:])
+        self._entries[rest[:_LABEL_AT] + rest[behind:]] = _Entry(namespace, reply[:_LABEL_AT], reply[behind:])
 
-    def reply(self, catalogue: Catalogue | None, rest: bytes) -> bytes | None:
+    def get(self, catalogue: Catalog | None, rest: bytes) -> bytes | None:
         """The answer behind its id, or ``None``: nothing like it was asked before, or the name may exist.
 
         Args:
@@ -66,11 +66,11 @@ class Denials:
             behind = _LABEL_AT + rest[_SIZE_AT]
         except IndexError:
             return None
-        known = self._known.get(rest[:_LABEL_AT] + rest[behind:])
+        known = self._entries.get(rest[:_LABEL_AT] + rest[behind:])
         if known is None or catalogue is None:
             return None
         label = rest[_LABEL_AT:behind]
         if label[0] == _UNDERSCORE or catalogue.find(known.namespace, label.lower()) is not None:
             return None
-        self.count += 1
+        self.hits += 1
         return known.before + label + known.after

@@ -20,25 +20,25 @@ from typing import Any, Final
 from discovery import limits
 from discovery.dns.protocol import codes, edns, message
 from discovery.dns.protocol.message import Query
-from discovery.dns.protocol.sections import Answer
-from discovery.dns.server.edns_options import client_of
+from discovery.dns.protocol.sections import Response
+from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.mmsg import Slots
 from discovery.dns.transport.udp import Server
 
 _WINDOW_S: Final = 1.0
-_WIDTHS: Final = {4: 4, 16: 8}  # by bytes of an address: of its beginning, that tells its network
-_NETWORKS: Final = {
+_PREFIX_BYTES: Final = {4: 4, 16: 8}  # by bytes of an address: of its beginning, that tells its network
+_NETWORK_MASKS: Final = {
     4: int.from_bytes(b"\xff\xff\xff\0", sys.byteorder),
     16: int.from_bytes(b"\xff" * 7 + b"\0", sys.byteorder),
 }
-_FIRST_OCTET: Final = {size: 0 if sys.byteorder == "little" else 8 * width - 8 for size, width in _WIDTHS.items()}
-_NOBODY, _SOME, _ALL = range(3)  # of the addresses with one first octet: who is exempt
-_ADDITIONAL: Final = slice(10, 12)  # of a header: how many records, one of them OPT with the cookie
-_NO_QUESTION_BYTES: Final = 2  # less than a header: no answer
+_FIRST_OCTET_SHIFT: Final = {size: 0 if sys.byteorder == "little" else 8 * width - 8 for size, width in _PREFIX_BYTES.items()}
+_NONE_EXEMPT, _SOME_EXEMPT, _ALL_EXEMPT = range(3)  # of the addresses with one first octet: who is exempt
+_ARCOUNT: Final = slice(10, 12)  # of a header: how many records, one of them OPT with the cookie
+_IGNORED_SIZE: Final = 2  # less than a header: no answer
 
 
-class Verdict(Enum):
+class Action(Enum):
     """What becomes of a question."""
 
     ANSWER = "answer"
@@ -46,7 +46,7 @@ class Verdict(Enum):
     DROP = "drop"
 
 
-class Limiter:
+class RateLimiter:
     """Counts questions by client network.
 
     Args:
@@ -65,55 +65,55 @@ class Limiter:
         self._rate = rate
         self._slip = slip
         self._exempt = _masks(exempt)
-        self._by_octet = {size: _by_octet(masks, 8 * size) for size, masks in self._exempt.items()}
+        self._by_octet = {size: _exemptions_by_octet(masks, 8 * size) for size, masks in self._exempt.items()}
         self._key = secrets.randbits(64) | 1  # so that nobody can choose whom he shares a count with
         self._clock = clock
-        self._until = 0.0
+        self._window_end = 0.0
         self._total = 0
         self._counts: dict[int, int] = {}
 
     def is_busy(self, count: int) -> bool:
         """Whether, with ``count`` questions more, anybody may have asked too much in this second."""
         now = self._clock()
-        if now >= self._until:
-            self._until = now + _WINDOW_S
+        if now >= self._window_end:
+            self._window_end = now + _WINDOW_S
             self._total = 0
             self._counts.clear()
         self._total += count
         return self._total > self._rate
 
-    def judge(self, client: bytes) -> Verdict:
+    def check(self, client: bytes) -> Action:
         """Count a question of a client (4 or 16 bytes of address)."""
         size = len(client)
-        beginning = int.from_bytes(client[: _WIDTHS[size]], sys.byteorder)
-        found = self.beyond([beginning], size, lambda _: client)
-        return found[0][1] if found else Verdict.ANSWER
+        beginning = int.from_bytes(client[: _PREFIX_BYTES[size]], sys.byteorder)
+        found = self.check_batch([beginning], size, lambda _: client)
+        return found[0][1] if found else Action.ANSWER
 
-    def beyond(self, beginnings: Sequence[int], size: int, client: Callable[[int], bytes]) -> list[tuple[int, Verdict]]:
+    def check_batch(self, beginnings: Sequence[int], size: int, client: Callable[[int], bytes]) -> list[tuple[int, Action]]:
         """Count questions: which of them, by index, came from somebody who asks too much, and what becomes of them.
 
         Who is exempt is not counted, so that he takes nothing from his neighbours.
 
         Args:
-            beginnings: of the clients' addresses, see :meth:`discovery.dns.transport.mmsg.Slots.beginnings`.
+            beginnings: of the clients' addresses, see :meth:`discovery.dns.transport.mmsg.Slots.address_prefixes`.
             size: 4 or 16, bytes of an address.
             client: a whole address, by index.
         """
-        by_octet, shift, network = self._by_octet[size], _FIRST_OCTET[size], _NETWORKS[size]
+        by_octet, shift, network = self._by_octet[size], _FIRST_OCTET_SHIFT[size], _NETWORK_MASKS[size]
         counts, rate, key, last = self._counts, self._rate, self._key, limits.DNS_RATE_COUNTS_MAX - 1
         found = []
         for at, beginning in enumerate(beginnings):
             exempt = by_octet[beginning >> shift & 255]
-            if exempt and (exempt == _ALL or self._is_exempt(client(at))):
+            if exempt and (exempt == _ALL_EXEMPT or self._is_exempt(client(at))):
                 continue
             bucket = (beginning & network) * key >> 48 & last
             count = counts[bucket] = counts.get(bucket, 0) + 1
             if count > rate:
-                found.append((at, self._verdict(count - rate)))
+                found.append((at, self._action(count - rate)))
         return found
 
-    def _verdict(self, beyond: int) -> Verdict:
-        return Verdict.SLIP if self._slip and beyond % self._slip == 0 else Verdict.DROP
+    def _action(self, beyond: int) -> Action:
+        return Action.SLIP if self._slip and beyond % self._slip == 0 else Action.DROP
 
     def _is_exempt(self, client: bytes) -> bool:
         value = int.from_bytes(client, "big")
@@ -129,18 +129,18 @@ def _masks(networks: Iterable[str]) -> dict[int, list[tuple[int, int]]]:
     return found
 
 
-def _by_octet(masks: list[tuple[int, int]], bits: int) -> list[int]:
+def _exemptions_by_octet(masks: list[tuple[int, int]], bits: int) -> list[int]:
     """Who is exempt of the addresses of ``bits`` bits, by their first octet: most are none of ours at one look."""
     found = []
     for octet in range(256):
         first, last = octet << bits - 8, (octet + 1 << bits - 8) - 1
         whole = any(first & mask == last & mask == network for mask, network in masks)
         some = any(network >> bits - 8 == octet for _, network in masks)
-        found.append(_ALL if whole else _SOME if some else _NOBODY)
+        found.append(_ALL_EXEMPT if whole else _SOME_EXEMPT if some else _NONE_EXEMPT)
     return found
 
 
-class Limited:
+class RateLimitedServer:
     """A server whose clients are limited.
 
     Args:
@@ -148,7 +148,7 @@ class Limited:
         responder: whose cookies those are.
     """
 
-    def __init__(self, server: Server, responder: Responder, limiter: Limiter) -> None:
+    def __init__(self, server: Server, responder: Responder, limiter: RateLimiter) -> None:
         self._server = server
         self._responder = responder
         self._limiter = limiter
@@ -159,9 +159,9 @@ class Limited:
             return self._server.serve(batch)
         passed, brief = [], []
         for packet, address in batch:
-            client = client_of(address)
-            verdict = self._limiter.judge(client)
-            reply = None if verdict is Verdict.ANSWER else self._beyond(verdict, packet, client)
+            client = packed_address(address)
+            verdict = self._limiter.check(client)
+            reply = None if verdict is Action.ANSWER else self._limited_reply(verdict, packet, client)
             if reply is None:
                 passed.append((packet, address))
             elif reply:
@@ -172,7 +172,7 @@ class Limited:
         """The same where datagrams lie in slots; how many got no reply now."""
         if not self._limiter.is_busy(count):
             return self._server.serve_slots(slots, count)
-        brief = self._hold(slots, count)
+        brief = self._remove_limited(slots, count)
         silent = self._server.serve_slots(slots, count)
         for slot, reply in brief:
             start, length = slots.starts[slot], len(reply)
@@ -180,52 +180,52 @@ class Limited:
             slots.lengths[slot] = length
         return silent - len(brief)
 
-    def _hold(self, slots: Slots, count: int) -> list[tuple[int, bytes]]:
+    def _remove_limited(self, slots: Slots, count: int) -> list[tuple[int, bytes]]:
         """Take questions of who asks too much out of the batch; those that get a brief answer, with it."""
         brief = []
-        found = self._limiter.beyond(slots.beginnings(count), slots.address_bytes, slots.client)
+        found = self._limiter.check_batch(slots.address_prefixes(count), slots.address_bytes, slots.client)
         for slot, verdict in found:
             start, size = slots.starts[slot] - 2, slots.sizes[slot]
-            reply = self._beyond(verdict, slots.memory[start : start + size], slots.client(slot))
+            reply = self._limited_reply(verdict, slots.memory[start : start + size], slots.client(slot))
             if reply is None:
                 continue
-            slots.sizes[slot] = _NO_QUESTION_BYTES
+            slots.sizes[slot] = _IGNORED_SIZE
             if reply:
                 brief.append((slot, reply))
         return brief
 
-    def _beyond(self, verdict: Verdict, packet: bytes, client: bytes) -> bytes | None:
+    def _limited_reply(self, verdict: Action, packet: bytes, client: bytes) -> bytes | None:
         """What a question beyond the limit gets: little or nothing; ``None``: its answer, for a cookie of ours.
 
         It is parsed only where something may come of it, and once.
         """
-        worth = verdict is Verdict.SLIP or packet[_ADDITIONAL] != b"\0\0"
-        query = _read(packet) if worth else None
+        worth = verdict is Action.SLIP or packet[_ARCOUNT] != b"\0\0"
+        query = _parse(packet) if worth else None
         asked = query.edns if query is not None else None
-        if asked is not None and self._responder.options.believes(asked, client):
+        if asked is not None and self._responder.options.has_valid_cookie(asked, client):
             return None
-        if query is None or verdict is Verdict.DROP:
+        if query is None or verdict is Action.DROP:
             self._limiter.dropped += 1
             return b""
         self._limiter.slipped += 1
-        return self._brief(query, client)
+        return self._slip_reply(query, client)
 
-    def _brief(self, query: Query, client: bytes) -> bytes:
+    def _slip_reply(self, query: Query, client: bytes) -> bytes:
         """No longer than the question, but for what an OPT record holds: nobody gains by asking for it."""
         asked, responder = query.edns, self._responder
         bad = asked is not None and asked.cookie is not None and responder.options.cookies is not None
-        query.client, query.offered = client, responder.offered
-        answer = Answer(rcode=codes.BADCOOKIE if bad else codes.NOERROR, authoritative=False, truncated=not bad)
+        query.client, query.ra_flag = client, responder.ra_flag
+        answer = Response(rcode=codes.BADCOOKIE if bad else codes.NOERROR, authoritative=False, truncated=not bad)
         opt = b""
         if asked is not None:
-            told = responder.options.of(query, asked) if bad else b""
+            told = responder.options.encode(query, asked) if bad else b""
             opt = edns.write(responder.settings.udp_max, answer.rcode, asked.dnssec_ok, None, told)
-        return message.compose(query, answer, message.TCP_BYTES_MAX, opt)
+        return message.encode(query, answer, message.TCP_BYTES_MAX, opt)
 
 
-def _read(packet: bytes) -> Query | None:
+def _parse(packet: bytes) -> Query | None:
     """The question, ``None`` when it deserves no answer but a complaint: who asks too much gets none."""
     try:
         return message.read(packet)
-    except message.Refused:
+    except message.QueryRejected:
         return None

@@ -19,24 +19,24 @@ from discovery.dns.protocol import codes, edns, message
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.name import Labels
-from discovery.dns.protocol.sections import Answer, RRSet
-from discovery.dns.protocol.tsig import is_signed
-from discovery.dns.server.cache import AnswerCache, is_common, set_size
-from discovery.dns.server.edns_options import Options, client_of
-from discovery.dns.server.fast_path import Quick
-from discovery.dns.zone.catalog import Catalogue
+from discovery.dns.protocol.sections import Response, RRSet
+from discovery.dns.protocol.tsig import may_be_signed
+from discovery.dns.server.cache import ResponseCache, is_cacheable, set_size
+from discovery.dns.server.edns_options import EdnsOptions, packed_address
+from discovery.dns.server.fast_path import FastPath
+from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.instance import rdata
 from discovery.dns.zone.settings import Settings
 
 log: Final = logging.getLogger(__name__)
 
-_TRANSFERS: Final = frozenset({codes.AXFR, codes.IXFR})
+_TRANSFER_TYPES: Final = frozenset({codes.AXFR, codes.IXFR})
 _VERSION_NAMES: Final = frozenset({(b"version", b"bind"), (b"version", b"server")})
 _NODE_NAMES: Final = frozenset({(b"id", b"server"), (b"hostname", b"bind")})
 _Address = TypeVar("_Address")
 _NAME_AT: Final = message.HEADER_BYTES - 2  # behind the id
-_QUESTIONS_AT: Final = 2  # behind the id
-_AUTHORITIES_AT: Final = 6  # behind the id
+_QDCOUNT_AT: Final = 2  # behind the id
+_NSCOUNT_AT: Final = 6  # behind the id
 SLOT_BYTES: Final = limits.DNS_UDP_BYTES_MAX
 
 
@@ -49,10 +49,10 @@ class Slots(Protocol):
     lengths: Any  # memoryview of unsigned integers
     address_bytes: int
 
-    def beginnings(self, count: int) -> list[int]:
+    def address_prefixes(self, count: int) -> list[int]:
         """The first 4 or 8 bytes of the addresses that datagrams came from."""
 
-    def is_cut(self, slot: int) -> bool:
+    def is_truncated(self, slot: int) -> bool:
         """Whether the datagram was longer than its slot."""
 
     def client(self, slot: int) -> bytes:
@@ -70,7 +70,7 @@ class Responder:
 
     Attributes:
         catalogue: ``None`` before the first sync: SERVFAIL then, never NXDOMAIN.
-        responses: how many of the composed answers had which response code, see :meth:`answered`.
+        responses: how many of the composed answers had which response code, see :meth:`responses_by_rcode`.
         composed: questions that were read and resolved in the general way.
         cache_hits, folded: answers that were ready, for the question as asked or for its lower case.
         dropped: messages that got no answer.
@@ -89,45 +89,45 @@ class Responder:
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
         self.settings = settings
-        self.catalogue: Catalogue | None = None
+        self.catalog: Catalog | None = None
         self.responses: Counter[int] = Counter()
-        self.composed = 0
+        self.general_queries = 0
         self.cache_hits = 0
-        self.folded = 0
+        self.lowercase_hits = 0
         self.dropped = 0
         self.truncated = 0
         self.errors = 0
-        self.forwards: Callable[[Query, Answer], bool] | None = None
-        self.offered = 0
-        self.refuse: Callable[[bytes, int, float | None], bytes | None] = self.refusal
-        self.signs = False
+        self.should_forward: Callable[[Query, Response], bool] | None = None
+        self.ra_flag = 0
+        self.on_rejected: Callable[[bytes, int, float | None], bytes | None] = self.error_response
+        self.tsig_enabled = False
         self._stale = False
-        self.options = Options(settings.node, cookies, wall_clock)
-        self._client_of: Callable[[Any], bytes] = client_of  # the address of whoever asks, by ``_place``
-        self._place: Any = None
+        self.options = EdnsOptions(settings.node, cookies, wall_clock)
+        self._address_of: Callable[[Any], bytes] = packed_address  # the address of whoever asks, by ``_place``
+        self._sender: Any = None
         self._tag = b""  # before the keys of the cache: as whom the client asks
-        self._cache = AnswerCache()
-        self._quick = Quick(self._cache)
+        self._cache = ResponseCache()
+        self._fast_path = FastPath(self._cache)
         self._chaos: dict[Labels, str] = {
             **dict.fromkeys(_VERSION_NAMES, f"discovery {version}".strip()),
             **dict.fromkeys(_NODE_NAMES, settings.node),
         }
 
-    def install(self, catalogue: Catalogue) -> None:
+    def install(self, catalogue: Catalog) -> None:
         """Answer from another catalogue from now on."""
-        self.catalogue = catalogue
+        self.catalog = catalogue
         self._cache.clear()
 
     @property
     def queries(self) -> int:
         """Messages that were looked at."""
-        return self.composed + self.cache_hits + self.folded + self._quick.denied + self._quick.answered
+        return self.general_queries + self.cache_hits + self.lowercase_hits + self._fast_path.nxdomain_count + self._fast_path.noerror_count
 
-    def answered(self) -> dict[int, int]:
+    def responses_by_rcode(self) -> dict[int, int]:
         """How many answers had which response code."""
         quick = {
-            codes.NOERROR: self.cache_hits + self.folded + self._quick.answered,
-            codes.NXDOMAIN: self._quick.denied,
+            codes.NOERROR: self.cache_hits + self.lowercase_hits + self._fast_path.noerror_count,
+            codes.NXDOMAIN: self._fast_path.nxdomain_count,
         }
         return dict(self.responses + Counter(quick))
 
@@ -141,15 +141,15 @@ class Responder:
         if stale != self._stale:
             self._stale = stale
             self._cache.clear()
-            self._quick.clear()
+            self._fast_path.clear()
 
     def serve(self, batch: Iterable[tuple[bytes, _Address]]) -> list[tuple[bytes, _Address]]:
         """Answer datagrams; what deserves no answer is left out. Never raises."""
         replies = []
-        self._client_of = client_of
+        self._address_of = packed_address
         for packet, address in batch:
-            self._place = address
-            reply = self.datagram(packet)
+            self._sender = address
+            reply = self.handle_datagram(packet)
             if reply is not None:
                 replies.append((reply, address))
         return replies
@@ -160,8 +160,8 @@ class Responder:
         Returns:
             How many got none: their length is 0.
         """
-        self._begin()
-        self._client_of = slots.client
+        self._start_batch()
+        self._address_of = slots.client
         memory, lengths = slots.memory, slots.lengths
         get = self._cache.ready.get
         missed = silent = 0
@@ -171,13 +171,13 @@ class Responder:
                 turn = get(rest)
                 if turn is None:
                     missed += 1
-                    self._place = slot
-                    reply = self._missed(rest) if size < SLOT_BYTES or not slots.is_cut(slot) else b""
+                    self._sender = slot
+                    reply = self._on_miss(rest) if size < SLOT_BYTES or not slots.is_truncated(slot) else b""
                 else:
                     reply = turn()
             except StopIteration:
                 missed += 1
-                reply = self._worn(rest)
+                reply = self._on_exhausted(rest)
             if reply:
                 length = len(reply)
                 memory[start : start + length] = reply
@@ -189,57 +189,57 @@ class Responder:
         self.dropped += silent
         return silent
 
-    def datagram(self, packet: bytes) -> bytes | None:
+    def handle_datagram(self, packet: bytes) -> bytes | None:
         """The answer to a datagram, or ``None``. Never raises."""
-        self._begin()
+        self._start_batch()
         rest = packet[2:]
         turn = self._cache.ready.get(self._tag + rest)
         try:
             if turn is None:
-                reply = self._missed(rest)
+                reply = self._on_miss(rest)
             else:
                 reply = turn()
                 self.cache_hits += 1
         except StopIteration:
-            reply = self._worn(rest)
+            reply = self._on_exhausted(rest)
         if not reply:
             self.dropped += 1
             return None
         return packet[:2] + reply
 
-    def _begin(self) -> None:
+    def _start_batch(self) -> None:
         """What the answers of a batch have in common."""
-        if self.catalogue is not None:
-            self._quick.begin(self.catalogue)
+        if self.catalog is not None:
+            self._fast_path.refresh(self.catalog)
 
-    def _worn(self, rest: bytes) -> bytes:
+    def _on_exhausted(self, rest: bytes) -> bytes:
         """Behind the id, the answer to a question whose ready replies have been given often enough."""
-        self._cache.worn(self._tag + rest)
-        return self._missed(rest)
+        self._cache.remove(self._tag + rest)
+        return self._on_miss(rest)
 
-    def _missed(self, rest: bytes) -> bytes:
+    def _on_miss(self, rest: bytes) -> bytes:
         """The answer behind the id to a question that is not ready as asked; ``b""``: none.
 
         The name is lowered, never the type behind it: what has letters there are labels, because a length that
         looks like a letter is no length. The question is given back with the letters it came with.
         """
         try:
-            denial = self._quick.denials.reply(self.catalogue, rest)
+            denial = self._fast_path.nxdomain_cache.get(self.catalog, rest)
         except Exception:
-            return self._failed(b"\0\0" + rest)[2:]
+            return self._internal_error(b"\0\0" + rest)[2:]
         if denial is not None:
             return denial
         end = rest.find(0, _NAME_AT) + 1
         name = rest[_NAME_AT:end]
         lower = name.lower()
-        if lower == name or (self.signs and is_signed(rest)):
-            return self._compose(rest, end)
+        if lower == name or (self.tsig_enabled and may_be_signed(rest)):
+            return self._build_reply(rest, end)
         asked = b"".join((rest[:_NAME_AT], lower, rest[end:]))
-        reply = self._ready(asked) or self._compose(asked, end)
-        holds_question = reply[_QUESTIONS_AT : _QUESTIONS_AT + 2] == b"\0\1"  # a refusal holds none
+        reply = self._from_cache(asked) or self._build_reply(asked, end)
+        holds_question = reply[_QDCOUNT_AT : _QDCOUNT_AT + 2] == b"\0\1"  # a refusal holds none
         return b"".join((reply[:_NAME_AT], name, reply[end:])) if holds_question else reply
 
-    def _ready(self, asked: bytes) -> bytes:
+    def _from_cache(self, asked: bytes) -> bytes:
         key = self._tag + asked
         turn = self._cache.ready.get(key)
         if turn is None:
@@ -247,101 +247,101 @@ class Responder:
         try:
             reply = turn()
         except StopIteration:
-            self._cache.worn(key)
+            self._cache.remove(key)
             return b""
-        self.folded += 1
+        self.lowercase_hits += 1
         return reply
 
-    def _compose(self, rest: bytes, end: int) -> bytes:
-        if end and self.catalogue is not None:
+    def _build_reply(self, rest: bytes, end: int) -> bytes:
+        if end and self.catalog is not None:
             try:
-                reply = self._quick.answer(self.catalogue, rest, end, self._tag)
+                reply = self._fast_path.respond(self.catalog, rest, end, self._tag)
             except Exception:
-                reply = self._failed(b"\0\0" + rest)[2:]
+                reply = self._internal_error(b"\0\0" + rest)[2:]
             if reply is not None:
                 return reply
-        return (self._guarded(b"\0\0" + rest) or b"")[2:]
+        return (self._general_path_guarded(b"\0\0" + rest) or b"")[2:]
 
-    def message(self, packet: bytes, client: str = "", idle_s: float | None = 0.0) -> bytes | None:
+    def handle_message(self, packet: bytes, client: str = "", idle_s: float | None = 0.0) -> bytes | None:
         """The answer to a message that came over TCP, or ``None``. Never raises.
 
         Args:
             client: address literal.
             idle_s: how long the connection may be idle; ``None``: answer as if it were a datagram.
         """
-        self._client_of, self._place = client_of, (client,)
-        reply = self._guarded(packet, idle_s)
+        self._address_of, self._sender = packed_address, (client,)
+        reply = self._general_path_guarded(packet, idle_s)
         if reply is None:
             self.dropped += 1
         return reply
 
-    def _guarded(self, packet: bytes, idle_s: float | None = None) -> bytes | None:
+    def _general_path_guarded(self, packet: bytes, idle_s: float | None = None) -> bytes | None:
         """No packet may end the worker: a bug met on the way is logged and costs one SERVFAIL.
 
         Args:
             idle_s: of a TCP connection; ``None``: a datagram.
         """
-        self.composed += 1
+        self.general_queries += 1
         try:
-            return self._reply(packet, idle_s)
+            return self._general_path(packet, idle_s)
         except Exception:
-            return self._failed(packet)
+            return self._internal_error(packet)
 
-    def _failed(self, packet: bytes) -> bytes:
+    def _internal_error(self, packet: bytes) -> bytes:
         self.errors += 1
         if self.errors & (self.errors - 1) == 0:  # the 1st, 2nd, 4th, 8th…: a flood must not fill the disk
             log.exception("a question could not be answered: a defect, report it", extra={"packet": packet[:512].hex()})
-        return message.refusal(packet, codes.SERVFAIL)
+        return message.error_response(packet, codes.SERVFAIL)
 
-    def _reply(self, packet: bytes, idle_s: float | None) -> bytes | None:
+    def _general_path(self, packet: bytes, idle_s: float | None) -> bytes | None:
         """Read, resolve, compose; remember what is likely to be asked for again."""
         try:
             query = message.read(packet)
-        except message.Refused as refused:
-            return self.refuse(packet, refused.rcode, idle_s)
+        except message.QueryRejected as refused:
+            return self.on_rejected(packet, refused.rcode, idle_s)
         if query is None:
             return None
-        answer = self._answer(self._know(query, idle_s))
-        if self.forwards is not None and self.forwards(query, answer):
+        answer = self._resolve(self._annotate(query, idle_s))
+        if self.should_forward is not None and self.should_forward(query, answer):
             return None
         opt = self._opt(query, answer)
-        reply = self._composed(query, answer, opt)
-        if idle_s is None and self.catalogue is not None and is_common(query):
+        reply = self._encode_and_count(query, answer, opt)
+        if idle_s is None and self.catalog is not None and is_cacheable(query):
             if answer.ede is None:
-                self._quick.learn(packet, query, opt, self._bytes_max(query))
-            self._keep(self._tag + packet[2:], answer, reply[2:], len(opt))
+                self._fast_path.add_template(packet, query, opt, self._bytes_max(query))
+            self._store(self._tag + packet[2:], answer, reply[2:], len(opt))
         return reply
 
-    def own(self, query: Query) -> Answer:
+    def resolve_locally(self, query: Query) -> Response:
         """What we say of a question ourselves."""
-        return self._answer(query)
+        return self._resolve(query)
 
-    def finish(self, query: Query, answer: Answer) -> bytes:
+    def encode(self, query: Query, answer: Response) -> bytes:
         """The reply to a question that was sent on."""
-        return self._composed(query, answer, self._opt(query, answer))
+        return self._encode_and_count(query, answer, self._opt(query, answer))
 
-    def ourselves(self, query: Query, idle_s: float | None, spare: int) -> bytes:
+    def respond_locally(self, query: Query, idle_s: float | None, spare: int) -> bytes:
         """What we say of a question of whoever is being answered, whatever others would; ``spare`` bytes are left."""
-        answer = self._answer(self._know(query, idle_s))
+        answer = self._resolve(self._annotate(query, idle_s))
         if idle_s is not None:
-            return self._composed(query, answer, self._opt(query, answer), spare)
-        reply = self.finish(query, answer)
+            return self._encode_and_count(query, answer, self._opt(query, answer), spare)
+        reply = self.encode(query, answer)
         fits = len(reply) + spare <= self._bytes_max(query)
-        return reply if fits else self.finish(query, Answer(rcode=answer.rcode, truncated=True))
+        return reply if fits else self.encode(query, Response(rcode=answer.rcode, truncated=True))
 
-    def _composed(self, query: Query, answer: Answer, opt: bytes, spare: int = 0) -> bytes:
-        reply = message.compose(query, answer, self._bytes_max(query) - spare, opt)
+    def _encode_and_count(self, query: Query, answer: Response, opt: bytes, spare: int = 0) -> bytes:
+        reply = message.encode(query, answer, self._bytes_max(query) - spare, opt)
         self.responses[answer.rcode] += 1
         if reply[2] & message.TC >> 8:
             self.truncated += 1
         return reply
 
-    def _keep(self, key: bytes, answer: Answer, reply: bytes, opt_bytes: int) -> None:
+    def _store(self, key: bytes, answer: Response, reply: bytes, opt_bytes: int) -> None:
         if answer.view is None or answer.rcode != codes.NOERROR:
             return
         if not answer.negative:
             self._cache.put(key, answer.view, set_size(len(answer.answer[0].data), self.settings.max_answers), reply)
-        elif reply[_AUTHORITIES_AT : _AUTHORITIES_AT + 2] == b"\0\1":  # the SOA found room
+        elif reply[_NSCOUNT_AT : _NSCOUNT_AT + 2] == b"\0\1":  # the SOA found room
             self._cache.put_negative(key, answer.view, reply, opt_bytes)
 
     def _bytes_max(self, query: Query) -> int:
@@ -352,7 +352,7 @@ class Responder:
             return edns.SIZE_MIN
         return max(edns.SIZE_MIN, min(query.edns.size, self.settings.udp_max, SLOT_BYTES))
 
-    def _opt(self, query: Query, answer: Answer) -> bytes:
+    def _opt(self, query: Query, answer: Response) -> bytes:
         """An OPT record for clients that sent one, nobody else."""
         asked = query.edns
         if asked is None:
@@ -360,42 +360,42 @@ class Responder:
         ede = answer.ede
         if ede is None and self._stale and query.rclass == codes.IN and query.question and answer.authoritative:
             ede = codes.EDE_STALE
-        options = self.options.of(query, asked) if asked.has_options else b""
+        options = self.options.encode(query, asked) if asked.has_options else b""
         return edns.write(self.settings.udp_max, answer.rcode, asked.dnssec_ok, ede, options)
 
-    def _know(self, query: Query, idle_s: float | None) -> Query:
+    def _annotate(self, query: Query, idle_s: float | None) -> Query:
         """Note who asks and how, as far as an option of his makes it matter: the answer may come later."""
-        query.idle_s, query.offered = idle_s, self.offered
+        query.idle_s, query.ra_flag = idle_s, self.ra_flag
         if query.edns is not None and query.edns.cookie is not None and self.options.cookies is not None:
-            query.client = self._client_of(self._place)
+            query.client = self._address_of(self._sender)
         return query
 
-    def refusal(self, packet: bytes, rcode: int, idle_s: float | None) -> bytes:
+    def error_response(self, packet: bytes, rcode: int, idle_s: float | None) -> bytes:
         """A header alone."""
         self.responses[rcode] += 1
-        query = self._know(Query(0, 0, (), 0, 0, b"", message.find_opt(packet)), idle_s)
-        return message.refusal(packet, rcode, self._opt(query, Answer(rcode=rcode)))
+        query = self._annotate(Query(0, 0, (), 0, 0, b"", message.find_opt(packet)), idle_s)
+        return message.error_response(packet, rcode, self._opt(query, Response(rcode=rcode)))
 
-    def _answer(self, query: Query) -> Answer:
+    def _resolve(self, query: Query) -> Response:
         if query.edns is not None and query.edns.version:
-            return Answer(rcode=codes.BADVERS, authoritative=False, ede=None)
+            return Response(rcode=codes.BADVERS, authoritative=False, ede=None)
         if not query.question:
-            return Answer(authoritative=False)
-        if query.rtype in _TRANSFERS or query.rclass not in (codes.IN, codes.CH):
+            return Response(authoritative=False)
+        if query.rtype in _TRANSFER_TYPES or query.rclass not in (codes.IN, codes.CH):
             return _refused()
         if query.rclass == codes.CH:
-            return self._chaos_answer(query)
-        if self.catalogue is None:
-            return Answer(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_NOT_READY)
-        return answers.resolve(self.catalogue, query.labels, query.rtype)
+            return self._resolve_chaos(query)
+        if self.catalog is None:
+            return Response(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_NOT_READY)
+        return answers.resolve(self.catalog, query.labels, query.rtype)
 
-    def _chaos_answer(self, query: Query) -> Answer:
+    def _resolve_chaos(self, query: Query) -> Response:
         text = self._chaos.get(query.labels, "")
         if not text or query.rtype not in (codes.TXT, codes.ANY):
             return _refused()
         data = text.encode()[:255]
-        return Answer(answer=[RRSet(codes.TXT, 0, [rdata(bytes((len(data),)) + data)], None)])
+        return Response(answer=[RRSet(codes.TXT, 0, [rdata(bytes((len(data),)) + data)], None)])
 
 
-def _refused() -> Answer:
-    return Answer(rcode=codes.REFUSED, authoritative=False)
+def _refused() -> Response:
+    return Response(rcode=codes.REFUSED, authoritative=False)

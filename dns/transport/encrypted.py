@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from discovery.dns.transport.loop import Aside, Loop
+from discovery.dns.transport.loop import NestedLoop, Loop
 from discovery.dns.transport.tcp import TcpServer
-from discovery.dns.transport.tls import Certificate, Tls
+from discovery.dns.transport.tls import Certificate, TlsTransport
 from discovery.dns.zone.settings import Settings
 from discovery.feed import frames
 
 
-class Encrypted:
+class EncryptedListeners:
     """All of it, for one worker.
 
     Args:
@@ -26,36 +26,36 @@ class Encrypted:
     def __init__(
         self, loop: Loop, clock: Callable[[], float], settings: Settings, tls: Sequence[int], https: Sequence[int]
     ) -> None:
-        aside = Aside(loop, clock)
+        aside = NestedLoop(loop, clock)
         self._certificate = Certificate(settings.tls_cert, settings.tls_key)
-        self._tls = Tls(self._certificate, aside)
+        self._tls = TlsTransport(self._certificate, aside)
         self._listeners = [(fd, self._tls) for fd in tls]
         self._refused: Callable[[], int] = lambda: 0
-        self._served = {"tls": self._tls} if tls else {}
+        self._transports = {"tls": self._tls} if tls else {}
         if https:
-            from discovery.dns.transport.https import Https
+            from discovery.dns.transport.https import HttpsTransport
 
-            served = Https(self._certificate, aside)
+            served = HttpsTransport(self._certificate, aside)
             self._listeners += [(fd, served) for fd in https]
             self._refused = lambda: served.refused
-            self._served["https"] = served
+            self._transports["https"] = served
 
-    def join(self, server: TcpServer) -> None:
+    def listen(self, server: TcpServer) -> None:
         """Let connections come. They count as others of TCP."""
         for fd, kind in self._listeners:
             server.listen(fd, kind.connect)
 
     def tick(self) -> None:
         """To be called about once a second: follow the files of the certificate."""
-        self._certificate.look()
+        self._certificate.poll()
 
     def samples(self) -> tuple[frames.Sample, ...]:
         """What ``/metrics`` shows, counted since the start."""
         each = [
             frames.Sample(name, (("transport", transport),), count)
-            for transport, shared in self._served.items()
+            for transport, shared in self._transports.items()
             for name, count in (
-                ("dns_encrypted_queries_total", shared.questions),
+                ("dns_encrypted_queries_total", shared.queries),
                 ("dns_tls_failures_total", shared.failures),
             )
         ]

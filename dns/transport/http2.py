@@ -27,10 +27,10 @@ from h2.settings import SettingCodes, Settings
 
 from discovery import limits
 from discovery.dns.protocol import message
-from discovery.dns.transport.doh import Response
+from discovery.dns.transport.doh import HttpResponse
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-REFUSAL: Final = (
+HTTP1_REJECTION: Final = (
     b"HTTP/1.1 505 HTTP Version Not Supported\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n"
     b"DNS over HTTPS is served by HTTP/2 only.\n"
 )
@@ -43,7 +43,7 @@ _CONFIGURATION: Final = H2Configuration(
 _EVENTLESS_BYTES_MAX: Final = 64 * 1024  # h2 gathers a frame before it looks how long it is
 
 
-class Left(Exception):
+class ConnectionEnded(Exception):
     """The client has left, or does not speak HTTP/2 as it should: the connection is to be closed."""
 
 
@@ -62,13 +62,13 @@ class Request:
         self.body = bytearray()
 
 
-class Http2:
+class Http2Session:
     """One connection, the server's side."""
 
     def __init__(self) -> None:
-        self._opening: bytes | None = b""  # until the client's preface is whole
-        self._eventless = 0
-        self._other = b""  # for who speaks another protocol
+        self._preface: bytes | None = b""  # until the client's preface is whole
+        self._bytes_without_event = 0
+        self._rejection = b""  # for who speaks another protocol
         self._requests: dict[int, Request] = {}
         self._unsent: dict[int, bytes] = {}
         self._h2 = H2Connection(_CONFIGURATION)
@@ -76,7 +76,7 @@ class Http2:
         self._h2.local_settings = Settings(client=False, initial_values=settings)
 
     @property
-    def unfinished(self) -> bool:
+    def has_partial_request(self) -> bool:
         """Whether a request has begun and is not whole."""
         return bool(self._requests)
 
@@ -86,40 +86,40 @@ class Http2:
         Raises:
             Left: there will be no more; :meth:`to_send` has the last words.
         """
-        if self._opening is not None:
-            data = self._begin(self._opening + data)
+        if self._preface is not None:
+            data = self._check_preface(self._preface + data)
         whole: list[Request] = []
         try:
             events = self._h2.receive_data(data) if data else []
             for event in events:
-                self._on(event, whole)
+                self._on_event(event, whole)
         except (H2Error, UnicodeDecodeError) as problem:
-            raise Left(str(problem)) from problem
-        self._eventless = 0 if events else self._eventless + len(data)
-        if self._eventless > _EVENTLESS_BYTES_MAX:
-            raise Left(f"{self._eventless} bytes without a whole frame")
+            raise ConnectionEnded(str(problem)) from problem
+        self._bytes_without_event = 0 if events else self._bytes_without_event + len(data)
+        if self._bytes_without_event > _EVENTLESS_BYTES_MAX:
+            raise ConnectionEnded(f"{self._bytes_without_event} bytes without a whole frame")
         return whole
 
-    def _begin(self, data: bytes) -> bytes:
+    def _check_preface(self, data: bytes) -> bytes:
         """The client's first bytes, once they are HTTP/2's."""
         if data.startswith(PREFACE):
-            self._opening = None
+            self._preface = None
             self._h2.initiate_connection()
             return data
-        self._opening = data
+        self._preface = data
         if not PREFACE.startswith(data):
-            self._other = REFUSAL
-            raise Left("not HTTP/2")
+            self._rejection = HTTP1_REJECTION
+            raise ConnectionEnded("not HTTP/2")
         return b""
 
-    def _on(self, event: Event, whole: list[Request]) -> None:
+    def _on_event(self, event: Event, whole: list[Request]) -> None:
         if isinstance(event, RequestReceived):
             headers = {str(name): str(value) for name, value in event.headers}
             self._requests[event.stream_id] = Request(event.stream_id, headers)
         elif isinstance(event, DataReceived):
             self._receive_body(event)
         elif isinstance(event, StreamEnded):
-            self._end(event.stream_id, whole)
+            self._end_request(event.stream_id, whole)
         elif isinstance(event, StreamReset):
             self._requests.pop(event.stream_id, None)
             self._unsent.pop(event.stream_id, None)
@@ -127,7 +127,7 @@ class Http2:
             for stream in list(self._unsent):
                 self._send(stream)
         elif isinstance(event, ConnectionTerminated):
-            raise Left("the client closes")
+            raise ConnectionEnded("the client closes")
 
     def _receive_body(self, event: DataReceived) -> None:
         """Keep as much as can be a message, and one byte more, by which it is seen to be too long."""
@@ -137,9 +137,9 @@ class Http2:
             return
         request.body += event.data[: message.TCP_BYTES_MAX + 1 - len(request.body)]
         if sum(len(one.body) for one in self._requests.values()) > limits.DNS_TCP_OUTSTANDING_BYTES_MAX:
-            raise Left("too many unfinished requests")
+            raise ConnectionEnded("too many unfinished requests")
 
-    def _end(self, stream: int, whole: list[Request]) -> None:
+    def _end_request(self, stream: int, whole: list[Request]) -> None:
         request = self._requests.pop(stream, None)
         if request is None:
             return
@@ -148,7 +148,7 @@ class Http2:
         else:
             whole.append(request)
 
-    def respond(self, stream: int, response: Response) -> None:
+    def respond(self, stream: int, response: HttpResponse) -> None:
         """Answer a request; one that was given up meanwhile is left alone."""
         with contextlib.suppress(H2Error):
             self._h2.send_headers(stream, response.headers)
@@ -168,11 +168,11 @@ class Http2:
 
     def to_send(self) -> bytes:
         """What is to be sent now."""
-        return self._other or self._h2.data_to_send()
+        return self._rejection or self._h2.data_to_send()
 
-    def farewell(self) -> bytes:
+    def goaway(self) -> bytes:
         """The last words: that there are no more answers, and which questions have had one. Nothing may follow."""
-        if self._opening is None:
+        if self._preface is None:
             with contextlib.suppress(H2Error):  # it is over already
                 self._h2.close_connection()
         words = self.to_send()

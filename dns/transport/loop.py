@@ -26,7 +26,7 @@ class Loop:
         self._epoll.register(fd, events)
         self._handlers[fd] = handler
 
-    def change(self, fd: int, events: int) -> None:
+    def modify(self, fd: int, events: int) -> None:
         """Wait for other events of a descriptor that was added."""
         self._epoll.modify(fd, events)
 
@@ -43,7 +43,7 @@ class Loop:
                 handler(events)
 
 
-class Aside(Loop):
+class NestedLoop(Loop):
     """A loop in a loop: each round of the outer one gives it about a millisecond, and then others have their turn.
 
     For what costs much more than a question by UDP does. Whoever is ready is called one after the other.
@@ -56,9 +56,9 @@ class Aside(Loop):
     def __init__(self, outer: Loop, clock: Callable[[], float]) -> None:
         super().__init__()
         self._clock = clock
-        outer.add(self._epoll.fileno(), READ, self._on_round)
+        outer.add(self._epoll.fileno(), READ, self._run_slice)
 
-    def _on_round(self, events: int) -> None:
+    def _run_slice(self, events: int) -> None:
         end = self._clock() + SLICE_S
         while ready := self._epoll.poll(0, 1):
             fd, found = ready[0]

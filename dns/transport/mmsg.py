@@ -1,7 +1,7 @@
 """Many datagrams a system call: ``recvmmsg`` and ``sendmmsg`` of libc, called by ctypes on buffers laid out by hand.
 
 The layout (a 64-byte ``mmsghdr``, a 16-byte ``iovec``) is that of 64-bit glibc and musl. It is compared with what
-ctypes makes of the C declarations, then proved on a loopback socket; where either fails :func:`works` says so and the
+ctypes makes of the C declarations, then proved on a loopback socket; where either fails :func:`is_supported` says so and the
 caller takes plain sockets.
 
 A reply is written over its question: the id stays where it is, the address and the control message of the question
@@ -120,18 +120,18 @@ class Slots:
         self._address_at, self._address_end = _ADDRESS[socket.AddressFamily(sock.family)]
         self.address_bytes = self._address_end - self._address_at
         words = self._addresses.cast("I") if self.address_bytes == 4 else self._addresses.cast("Q")
-        self._beginnings = words[self._address_at // words.itemsize :: _NAME_STRIDE // words.itemsize]
+        self._prefixes = words[self._address_at // words.itemsize :: _NAME_STRIDE // words.itemsize]
 
     def _lay_out(self, name_bytes: int) -> None:
         """Point two rows of headers, to receive and to send by, at the same slots, addresses and control messages."""
-        self._held: list[ctypes.c_char] = []  # buffers that are held so can be neither closed nor moved
+        self._pinned: list[ctypes.c_char] = []  # buffers that are held so can be neither closed nor moved
         base = self._address(self.memory)
         self._names = ctypes.create_string_buffer(SLOTS * _NAME_STRIDE)
         self._addresses = memoryview(self._names).cast("B")
         self._controls = ctypes.create_string_buffer(SLOTS * CONTROL_BYTES)
         self._received, self._sent = bytearray(SLOTS * 64), bytearray(SLOTS * 64)
-        self._room, self._replies = bytearray(SLOTS * 16), bytearray(SLOTS * 16)
-        for headers, vectors in ((self._received, self._room), (self._sent, self._replies)):
+        self._receive_iovecs, self._send_iovecs = bytearray(SLOTS * 16), bytearray(SLOTS * 16)
+        for headers, vectors in ((self._received, self._receive_iovecs), (self._sent, self._send_iovecs)):
             rows, parts = (_Mmsghdr * SLOTS).from_buffer(headers), (_Iovec * SLOTS).from_buffer(vectors)
             vectors_at = self._address(vectors)
             for slot in range(SLOTS):
@@ -145,13 +145,13 @@ class Slots:
                     row.msg_controllen = CONTROL_BYTES
         self._receive_at, sent_at = self._address(self._received), self._address(self._sent)
         self._send_at = [sent_at + slot * 64 for slot in range(SLOTS)]
-        self._view()
+        self._create_views()
 
     def _address(self, buffer: mmap.mmap | bytearray) -> int:
-        self._held.append(ctypes.c_char.from_buffer(buffer))
-        return ctypes.addressof(self._held[-1])
+        self._pinned.append(ctypes.c_char.from_buffer(buffer))
+        return ctypes.addressof(self._pinned[-1])
 
-    def _view(self) -> None:
+    def _create_views(self) -> None:
         """Strided views of single fields: 2 to 15 ns an access, where a field of ctypes costs 100."""
         words, longs = memoryview(self._received).cast("I"), memoryview(self._received).cast("Q")
         self._msg_lens, self._flags, self._namelens = words[14::16], words[12::16], words[2::16]
@@ -159,7 +159,7 @@ class Slots:
         self._controllens_sent = memoryview(self._sent).cast("Q")[5::8]
         self._namelens_full = memoryview(self._namelens.tobytes()).cast("I")
         self._controllens_full = memoryview(self._controllens.tobytes()).cast("Q")
-        self.lengths = memoryview(self._replies).cast("Q")[1::2]
+        self.lengths = memoryview(self._send_iovecs).cast("Q")[1::2]
 
     def receive(self) -> int:
         """Take what has arrived, at most :data:`SLOTS` datagrams; how many. Never raises, never waits."""
@@ -172,12 +172,12 @@ class Slots:
         self.sizes = self._msg_lens[:count].tolist()
         return count
 
-    def beginnings(self, count: int) -> list[int]:
+    def address_prefixes(self, count: int) -> list[int]:
         """The first 4 bytes (IPv4) or 8 of the addresses that the first ``count`` datagrams came from.
 
         As numbers in the machine's byte order: 15 ns each, where :meth:`client` takes 200.
         """
-        found: list[int] = self._beginnings[:count].tolist()
+        found: list[int] = self._prefixes[:count].tolist()
         return found
 
     def client(self, slot: int) -> bytes:
@@ -185,7 +185,7 @@ class Slots:
         at = slot * _NAME_STRIDE
         return bytes(self._addresses[at + self._address_at : at + self._address_end])
 
-    def is_cut(self, slot: int) -> bool:
+    def is_truncated(self, slot: int) -> bool:
         """Whether the datagram was longer than a slot: what is there looks valid and is not the message."""
         return bool(self._flags[slot] & socket.MSG_TRUNC)
 
@@ -220,14 +220,14 @@ class Slots:
 
 
 @functools.cache
-def works() -> bool:
+def is_supported() -> bool:
     """Whether a batch arrives and leaves on this machine as it should: tried once, on a loopback socket."""
     with contextlib.suppress(OSError):
-        return _prove()
+        return _self_test()
     return False
 
 
-def _prove() -> bool:
+def _self_test() -> bool:
     """Two datagrams and one too long come in; the two go back, the second shortened."""
     with (
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as near,
@@ -243,7 +243,7 @@ def _prove() -> bool:
         poll.poll(_PROBE_WAIT_MS)
         if slots.receive() != 3 or slots.sizes != [5, SLOT_BYTES, 6]:
             return False
-        if [slots.is_cut(slot) for slot in range(3)] != [False, True, False]:
+        if [slots.is_truncated(slot) for slot in range(3)] != [False, True, False]:
             return False
         for slot, length in enumerate((5, 0, 3)):
             slots.lengths[slot] = length

@@ -15,7 +15,7 @@ _CONTROL: Final = struct.Struct("@Nii")  # struct cmsghdr: length, level, type; 
 _PORT: Final = struct.Struct("!H")
 
 
-def sender(address: bytes, control: bytes) -> Any:
+def decode_sender(address: bytes, control: bytes) -> Any:
     """A socket address and control messages as Python's sockets take them.
 
     Args:
@@ -32,11 +32,11 @@ def sender(address: bytes, control: bytes) -> Any:
     else:
         scope = int.from_bytes(address[24:28], sys.byteorder)
         place = (socket.inet_ntop(socket.AF_INET6, address[8:24]), port, 0, scope)
-    messages = list(_controls(control))
+    messages = list(_control_messages(control))
     return (messages, place) if messages else place
 
 
-def _controls(control: bytes) -> Iterator[tuple[int, int, bytes]]:
+def _control_messages(control: bytes) -> Iterator[tuple[int, int, bytes]]:
     at = 0
     while at + _CONTROL.size <= len(control):
         length, level, kind = _CONTROL.unpack_from(control, at)

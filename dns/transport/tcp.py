@@ -20,16 +20,16 @@ log: Final = logging.getLogger(__name__)
 
 _LENGTH_BYTES: Final = 2
 _READ_BYTES: Final = 64 * 1024
-_ACCEPTS: Final = 32  # in one go
-_GONE: Final = select.EPOLLERR | select.EPOLLHUP  # told whatever is waited for, again and again
+_ACCEPTS_PER_EVENT: Final = 32  # in one go
+_HANGUP_EVENTS: Final = select.EPOLLERR | select.EPOLLHUP  # told whatever is waited for, again and again
 _NO_FILES_LEFT: Final = frozenset({errno.EMFILE, errno.ENFILE})
 
-_CROWDED: Final = 3 / 4  # of all places: from there on clients that ask are told to close when they are done
+_HIGH_WATERMARK: Final = 3 / 4  # of all places: from there on clients that ask are told to close when they are done
 
-Answer = Callable[[bytes, str, float | None], bytes | None]
+MessageHandler = Callable[[bytes, str, float | None], bytes | None]
 
 
-class Asker(Protocol):
+class ReplyChannel(Protocol):
     """Whom an answer that comes later goes to."""
 
     client: str
@@ -38,10 +38,10 @@ class Asker(Protocol):
     def idle_s(self) -> float:
         """How long the connection may be idle."""
 
-    def give(self, message: bytes) -> None:
+    def queue_deferred(self, message: bytes) -> None:
         """Put an answer that was owed behind the others."""
 
-    def reply(self, message: bytes) -> None:
+    def send_deferred(self, message: bytes) -> None:
         """Send an answer that was owed. Never raises; a connection that is gone takes none."""
 
 
@@ -55,15 +55,15 @@ class TcpServer:
         clock: monotonic seconds.
 
     Attributes:
-        later: takes a message without an answer, the answer to which comes through :meth:`Asker.reply`; false:
+        later: takes a message without an answer, the answer to which comes through :meth:`ReplyChannel.send_deferred`; false:
             there will be none.
         errors: connections that met a defect of ours and were closed.
     """
 
-    def __init__(self, loop: Loop, answer: Answer, clock: Callable[[], float]) -> None:
-        self.later: Callable[[bytes, Asker], bool] | None = None
+    def __init__(self, loop: Loop, answer: MessageHandler, clock: Callable[[], float]) -> None:
+        self.defer: Callable[[bytes, ReplyChannel], bool] | None = None
         self.loop = loop
-        self.answer = answer
+        self.handler = answer
         self.clock = clock
         self.refused = 0
         self.errors = 0
@@ -76,7 +76,7 @@ class TcpServer:
 
     def idle_s(self) -> float:
         """How long a connection may be idle, as clients are told (RFC 7828); 0: it had better close."""
-        crowded = len(self._connections) > _CROWDED * limits.DNS_TCP_CONNECTIONS_MAX
+        crowded = len(self._connections) > _HIGH_WATERMARK * limits.DNS_TCP_CONNECTIONS_MAX
         return 0.0 if crowded else limits.DNS_TCP_IDLE_S_MAX
 
     def listen(self, fd: int, kind: Callable[[TcpServer, socket.socket, str], Connection] | None = None) -> None:
@@ -91,34 +91,34 @@ class TcpServer:
         self.loop.add(fd, READ | EXCLUSIVE, lambda events: self._accept(listener, kind or Connection))
 
     def _accept(self, listener: socket.socket, kind: Callable[[TcpServer, socket.socket, str], Connection]) -> None:
-        for _ in range(_ACCEPTS):
+        for _ in range(_ACCEPTS_PER_EVENT):
             try:
                 sock, address = listener.accept()
             except OSError as problem:  # EAGAIN, nearly always: none left, or another worker was quicker
                 if problem.errno in _NO_FILES_LEFT:
-                    self._give_way()
+                    self._evict_idlest()
                 return
             if self._clients.get(address[0], 0) >= limits.DNS_TCP_CONNECTIONS_PER_CLIENT_MAX:
                 self.refused += 1
                 sock.close()
                 continue
             if len(self._connections) >= limits.DNS_TCP_CONNECTIONS_MAX:
-                self._give_way()
+                self._evict_idlest()
             try:
                 self._connections[sock.fileno()] = kind(self, sock, address[0])
             except Exception:
-                self.blame(address[0])
+                self.log_internal_error(address[0])
                 sock.close()
                 continue
             self._clients[address[0]] = self._clients.get(address[0], 0) + 1
 
-    def blame(self, client: str) -> None:
+    def log_internal_error(self, client: str) -> None:
         """Say that a connection ends by the exception that is being handled: no connection may end the worker."""
         self.errors += 1
         if self.errors & (self.errors - 1) == 0:  # the 1st, 2nd, 4th, 8th…: a flood must not fill the disk
             log.exception("a connection had to be closed: a defect, report it", extra={"client": client})
 
-    def _give_way(self) -> None:
+    def _evict_idlest(self) -> None:
         """Close the connection that was quiet for longest."""
         self.refused += 1
         if self._connections:
@@ -175,8 +175,8 @@ class Connection:
         self.deadline = server.clock() + limits.DNS_TCP_IDLE_S_MAX
         self._in = bytearray()
         self._out = bytearray()
-        self._ended = False  # the client sends nothing more, but may still read
-        self.owed = 0  # answers that come later
+        self._eof = False  # the client sends nothing more, but may still read
+        self.deferred = 0  # answers that come later
         self._events = READ
         self._loop.add(sock.fileno(), READ, self._on_event)
 
@@ -189,33 +189,33 @@ class Connection:
         self.sock.close()
 
     def _on_event(self, events: int) -> None:
-        if self._ended and events & _GONE:  # reset behind its end: nothing will be read that would say so
+        if self._eof and events & _HANGUP_EVENTS:  # reset behind its end: nothing will be read that would say so
             self.close()
             return
-        self.attempt(lambda: self._go_on(events))
+        self.run_guarded(lambda: self._handle_events(events))
 
-    def attempt(self, step: Callable[[], None]) -> None:
+    def run_guarded(self, step: Callable[[], None]) -> None:
         """Do something for this client. Never raises: what goes wrong ends his connection and nothing else."""
         try:
             step()
         except (OSError, ValueError):  # reset by the client, or bytes that are no DNS
             self.close()
         except Exception:
-            self._server.blame(self.client)
+            self._server.log_internal_error(self.client)
             self.close()
 
-    def _go_on(self, events: int) -> None:
-        if events & ~WRITE and not self._ended:
+    def _handle_events(self, events: int) -> None:
+        if events & ~WRITE and not self._eof:
             self._receive()
-        self._work()
-        self._wait()
+        self._process()
+        self._update_events()
 
-    def _work(self) -> None:
+    def _process(self) -> None:
         """Answer what was read, as far as there is room, and send what the client takes."""
-        self._answer_all()
+        self._handle_queries()
         self._send()
-        while not self._out and self.takes_more() and self._holds_question():  # held back while answers piled up
-            self._answer_all()
+        while not self._out and self.has_capacity() and self._has_complete_query():  # held back while answers piled up
+            self._handle_queries()
             self._send()
 
     @property
@@ -223,25 +223,25 @@ class Connection:
         """How long it may be idle."""
         return self._server.idle_s()
 
-    def give(self, message: bytes) -> None:
+    def queue_deferred(self, message: bytes) -> None:
         """Put an answer that was owed behind the others."""
-        self.owed -= 1
-        self._put(message)
+        self.deferred -= 1
+        self._queue(message)
 
     def push(self, message: bytes) -> None:
-        """Send one of several messages that answer a question, whose end :meth:`done` says. Never raises."""
-        self.owed += 1
-        self.reply(message)
+        """Send one of several messages that answer a question, whose end :meth:`end_push` says. Never raises."""
+        self.deferred += 1
+        self.send_deferred(message)
 
-    def done(self) -> None:
+    def end_push(self) -> None:
         """Nothing more is owed for a question that was answered by :meth:`push`. Never raises."""
-        self.owed -= 1
+        self.deferred -= 1
         self.wake()
 
-    def reply(self, message: bytes) -> None:
+    def send_deferred(self, message: bytes) -> None:
         """Send an answer that was owed. Never raises; a connection that is gone takes none."""
         if self.sock.fileno() >= 0:
-            self.attempt(lambda: self.give(message))
+            self.run_guarded(lambda: self.queue_deferred(message))
             self.wake()
 
     def wake(self) -> None:
@@ -251,16 +251,16 @@ class Connection:
 
     def _receive(self) -> None:
         """Read once: what is more comes with the next event, after other clients had their turn."""
-        had_begun = self._has_begun()
+        had_begun = self._has_partial_query()
         self._in += self._read()
-        if self._has_begun() and not had_begun:
-            self._hurry()
+        if self._has_partial_query() and not had_begun:
+            self._start_query_timeout()
 
-    def _has_begun(self) -> bool:
+    def _has_partial_query(self) -> bool:
         """Whether a question has, and is not answered."""
         return bool(self._in)
 
-    def _hurry(self) -> None:
+    def _start_query_timeout(self) -> None:
         """A question that has begun must be whole in its time."""
         self.deadline = min(self.deadline, self._server.clock() + limits.DNS_TCP_QUERY_S_MAX)
 
@@ -270,47 +270,47 @@ class Connection:
             data = self.sock.recv(_READ_BYTES)
         except BlockingIOError:
             return b""
-        self._ended = not data
+        self._eof = not data
         return data
 
-    def _put(self, message: bytes) -> None:
+    def _queue(self, message: bytes) -> None:
         """Put an answer behind the others."""
         self._out += len(message).to_bytes(_LENGTH_BYTES, "big") + message
 
-    def _ask(self, message: bytes) -> bytes | None:
+    def _handle(self, message: bytes) -> bytes | None:
         """The answer to a question; ``None``: there is none now."""
-        return self._server.answer(message, self.client, self._server.idle_s())
+        return self._server.handler(message, self.client, self._server.idle_s())
 
-    def _answer_all(self) -> None:
+    def _handle_queries(self) -> None:
         """Answer whole questions while their answers may still pile up. Raises ``ValueError`` on what is no DNS."""
         answered = False
         for message in self._messages():
-            reply = self._ask(message)
+            reply = self._handle(message)
             answered = True
             if reply is None:
-                self._owe(message)
+                self._defer(message)
             else:
-                self._put(reply)
+                self._queue(reply)
         if answered:
-            self._progress()
+            self._reset_deadline()
 
-    def _owe(self, message: bytes) -> None:
+    def _defer(self, message: bytes) -> None:
         """The answer comes later, or is in ``_out`` already. Raises ``ValueError`` when there is none."""
-        self.owed += 1
-        if self._server.later is None or not self._server.later(message, self):
+        self.deferred += 1
+        if self._server.defer is None or not self._server.defer(message, self):
             raise ValueError("not a question")
 
-    def takes_more(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether answers, given and owed, do not pile up yet."""
-        return len(self._out) < limits.DNS_TCP_OUTSTANDING_BYTES_MAX and self.owed < limits.DNS_TCP_OWED_MAX
+        return len(self._out) < limits.DNS_TCP_OUTSTANDING_BYTES_MAX and self.deferred < limits.DNS_TCP_OWED_MAX
 
-    def _holds_question(self) -> bool:
+    def _has_complete_query(self) -> bool:
         whole = _LENGTH_BYTES + int.from_bytes(self._in[:_LENGTH_BYTES], "big")
         return len(self._in) >= max(whole, _LENGTH_BYTES)
 
     def _messages(self) -> Iterator[bytes]:
         at = 0
-        while len(self._in) >= at + _LENGTH_BYTES and self.takes_more():
+        while len(self._in) >= at + _LENGTH_BYTES and self.has_capacity():
             end = at + _LENGTH_BYTES + int.from_bytes(self._in[at : at + _LENGTH_BYTES], "big")
             if len(self._in) < end:
                 break
@@ -326,24 +326,24 @@ class Connection:
         except BlockingIOError:
             return
         del self._out[:sent]
-        self._progress()
+        self._reset_deadline()
 
-    def _progress(self) -> None:
-        patience_s = limits.DNS_TCP_QUERY_S_MAX if self._has_begun() else limits.DNS_TCP_IDLE_S_MAX
+    def _reset_deadline(self) -> None:
+        patience_s = limits.DNS_TCP_QUERY_S_MAX if self._has_partial_query() else limits.DNS_TCP_IDLE_S_MAX
         self.deadline = self._server.clock() + patience_s
         self._server.touch(self)
 
-    def _wait(self) -> None:
+    def _update_events(self) -> None:
         """Wait for room to send while something is unsent, for questions while answers do not pile up.
 
         A client that sends no more and is owed nothing has all that it came for.
         """
-        takes_more = self.takes_more()
-        busy = bool(self._out) or (takes_more and self._holds_question())  # the latter where it is worked off in parts
-        if self._ended and not busy and not self.owed:
+        takes_more = self.has_capacity()
+        busy = bool(self._out) or (takes_more and self._has_complete_query())  # the latter where it is worked off in parts
+        if self._eof and not busy and not self.deferred:
             self.close()
             return
-        events = (READ if takes_more and not self._ended else 0) | (WRITE if busy else 0)
+        events = (READ if takes_more and not self._eof else 0) | (WRITE if busy else 0)
         if events != self._events:
             self._events = events
-            self._loop.change(self.sock.fileno(), events)
+            self._loop.modify(self.sock.fileno(), events)

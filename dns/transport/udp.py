@@ -16,8 +16,8 @@ from discovery.dns.transport.mmsg import Slots
 log: Final = logging.getLogger(__name__)
 
 BATCH: Final = mmsg.SLOTS
-_ROUNDS: Final = 4  # full batches in a row (about a millisecond) before the feed, TCP and the clock have their turn
-LAST_BATCHES_MAX: Final = 256
+_BATCHES_PER_EVENT: Final = 4  # full batches in a row (about a millisecond) before the feed, TCP and the clock have their turn
+DRAIN_BATCHES_MAX: Final = 256
 RECEIVE_BUFFER_BYTES: Final = 4 * 1024 * 1024  # the default holds 256 questions
 _IP_PKTINFO: Final = 8  # linux/in.h; not in Python's socket module before 3.14
 _SO_RCVBUFFORCE: Final = 33  # asm-generic/socket.h
@@ -42,7 +42,7 @@ class Exchange(Protocol):
     def lost(self) -> int:
         """Replies that the kernel did not take."""
 
-    def turn(self) -> int:
+    def run_batch(self) -> int:
         """Read, answer and send one batch; how many datagrams were read. Never raises."""
 
 
@@ -50,7 +50,7 @@ class BatchedExchange:
     """By ``recvmmsg`` and ``sendmmsg``. Raises :class:`discovery.dns.transport.mmsg.Unsupported`."""
 
     def __init__(self, sock: socket.socket, server: Server, *, wildcard: bool) -> None:
-        if not mmsg.works():
+        if not mmsg.is_supported():
             raise mmsg.Unsupported("recvmmsg and sendmmsg do not do here what they should")
         self._slots = Slots(sock, control=wildcard)
         self._serve = server.serve_slots
@@ -60,7 +60,7 @@ class BatchedExchange:
         """Replies that the kernel did not take."""
         return self._slots.lost
 
-    def turn(self) -> int:
+    def run_batch(self) -> int:
         """Read, answer and send one batch."""
         slots = self._slots
         count = slots.receive()
@@ -76,13 +76,13 @@ class PlainExchange:
         self.lost: int = 0
         self._sock = sock
         self._serve = server.serve
-        self._turn = self._wildcard_turn if wildcard else self._address_turn
+        self._run = self._run_wildcard if wildcard else self._run_bound
 
-    def turn(self) -> int:
+    def run_batch(self) -> int:
         """Read, answer and send one batch."""
-        return self._turn()
+        return self._run()
 
-    def _address_turn(self) -> int:
+    def _run_bound(self) -> int:
         """A longer datagram than we take is dropped, not cut."""
         size = limits.DNS_UDP_BYTES_MAX + 1
         batch = []
@@ -100,7 +100,7 @@ class PlainExchange:
                 self.lost += 1
         return len(batch)
 
-    def _wildcard_turn(self) -> int:
+    def _run_wildcard(self) -> int:
         size = limits.DNS_UDP_BYTES_MAX + 1
         batch = []
         try:
@@ -117,7 +117,7 @@ class PlainExchange:
         return len(batch)
 
 
-def exchange(sock: socket.socket, server: Server, *, wildcard: bool, batched: bool) -> Exchange:
+def make_exchange(sock: socket.socket, server: Server, *, wildcard: bool, batched: bool) -> Exchange:
     """The fastest way that works here, or the plain one when it is asked for."""
     if batched:
         with contextlib.suppress(mmsg.Unsupported):
@@ -153,7 +153,7 @@ class UdpSocket:
             self.sock.close()
             raise
         self.errors = 0
-        self.exchange = exchange(self.sock, server, wildcard=wildcard, batched=batched)
+        self.exchange = make_exchange(self.sock, server, wildcard=wildcard, batched=batched)
         loop.add(self.sock.fileno(), READ, self._on_event)
 
     @property
@@ -173,10 +173,10 @@ class UdpSocket:
         elif wildcard:
             self.sock.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
 
-    def _turn(self) -> int:
+    def _run_batch(self) -> int:
         """Read, answer and send one batch. Never raises: a defect costs datagrams, not the worker."""
         try:
-            return self.exchange.turn()
+            return self.exchange.run_batch()
         except Exception:
             self.errors += 1
             if self.errors & (self.errors - 1) == 0:  # the 1st, 2nd, 4th, 8th…: a flood must not fill the disk
@@ -184,8 +184,8 @@ class UdpSocket:
             return 0
 
     def _on_event(self, events: int) -> None:
-        for _ in range(_ROUNDS):
-            if self._turn() < BATCH:
+        for _ in range(_BATCHES_PER_EVENT):
+            if self._run_batch() < BATCH:
                 break
 
     def close(self) -> None:
@@ -195,7 +195,7 @@ class UdpSocket:
         self._loop.remove(self.sock.fileno())
         with contextlib.suppress(OSError):  # a connected socket keeps what waits; new questions go to the others
             self.sock.connect(self.sock.getsockname())
-        for _ in range(LAST_BATCHES_MAX):
-            if not self._turn():
+        for _ in range(DRAIN_BATCHES_MAX):
+            if not self._run_batch():
                 break
         self.sock.close()

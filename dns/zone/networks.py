@@ -11,8 +11,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from discovery.dns.zone.catalog import Origin, Zone
-from discovery.dns.zone.reverse import Pointers, Prefix
-from discovery.dns.zone.service import ServiceView, Type
+from discovery.dns.zone.reverse import PtrNames, Prefix
+from discovery.dns.zone.service import ServiceView, ServiceType
 
 _MAPPED: Final = bytes(10) + b"\xff\xff"  # IPv4 addresses as IPv6 (RFC 4291 section 2.5.5.2)
 _Table = list[tuple[int, dict[int, str]]]  # bits behind the prefix, networks by prefix; the longest prefix first
@@ -36,7 +36,7 @@ class Networks:
                 values[int(part.network_address) >> behind] = network
         self._tables: dict[int, _Table] = {size: sorted(tables.items()) for size, tables in found.items()}
 
-    def of(self, client: bytes) -> str | None:
+    def match(self, client: bytes) -> str | None:
         """The network of a client by the longest prefix, ``None``: none that we know.
 
         Args:
@@ -52,8 +52,8 @@ class Networks:
         return None
 
 
-class Seen:
-    """A :class:`discovery.dns.zone.catalog.Catalogue`: a zone as clients on ``network`` see it.
+class NetworkCatalog:
+    """A :class:`discovery.dns.zone.catalog.Catalog`: a zone as clients on ``network`` see it.
 
     What has no addresses, or the same for everybody, is the zone's own; so are reverse names: an address has its name
     wherever one asks.
@@ -72,23 +72,23 @@ class Seen:
     def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
         """The service, when its name exists in DNS."""
         view = self._zone.find(namespace, service)
-        return view if view is None or not view.apart else view.apart.get(self._network, view)
+        return view if view is None or not view.network_views else view.network_views.get(self._network, view)
 
     def has_namespace(self, namespace: bytes) -> bool:
         """Whether any name exists below ``<namespace>.svc``."""
         return self._zone.has_namespace(namespace)
 
-    def types(self, namespace: bytes) -> Iterable[Type]:
+    def types(self, namespace: bytes) -> Iterable[ServiceType]:
         """The types of services in a namespace."""
         return self._zone.types(namespace)
 
-    def offering(self, namespace: bytes, key: Type, count_max: int) -> Sequence[ServiceView]:
+    def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceView]:
         """Services of a type, at most ``count_max``."""
-        return [view.apart.get(self._network, view) for view in self._zone.offering(namespace, key, count_max)]
+        return [view.network_views.get(self._network, view) for view in self._zone.services_of_type(namespace, key, count_max)]
 
-    def pointers(self, address: bytes) -> Pointers | None:
+    def ptr_names(self, address: bytes) -> PtrNames | None:
         """The names of an address."""
-        return self._zone.pointers(address)
+        return self._zone.ptr_names(address)
 
     def has_address_below(self, prefix: Prefix) -> bool:
         """Whether any address below ``prefix`` has a name."""

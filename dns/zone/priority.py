@@ -6,28 +6,28 @@ from bisect import bisect_left
 from operator import itemgetter
 from typing import Final
 
-from discovery.dns.zone.rotation import Rotor, T
+from discovery.dns.zone.rotation import RoundRobin, T
 
 _PRIORITY: Final = itemgetter(0)
 
 
-class PriorityRotor(Rotor[T]):
-    """A :class:`Rotor` with an additional rotor, or tier, for each priority.
+class PriorityRoundRobin(RoundRobin[T]):
+    """A :class:`RoundRobin` with an additional rotor, or tier, for each priority.
 
     Most sets have a single priority and need no tiers. They are built when a second priority first appears, and kept.
     An element that was added with several priorities ranks by the best one.
     """
 
-    __slots__ = ("_first_priority", "_tiers", "_tiers_dealt")
+    __slots__ = ("_first_priority", "_tiers", "_tiers_rotated")
 
     def __init__(self) -> None:
         super().__init__()
         self._first_priority = 0
-        self._tiers: list[tuple[int, Rotor[T]]] | None = None  # sorted by priority
-        self._tiers_dealt = 0
+        self._tiers: list[tuple[int, RoundRobin[T]]] | None = None  # sorted by priority
+        self._tiers_rotated = 0
 
     @property
-    def mixed(self) -> bool:
+    def has_mixed_priorities(self) -> bool:
         """Whether the elements differ in priority."""
         return self._tiers is not None and len(self._tiers) > 1
 
@@ -37,16 +37,16 @@ class PriorityRotor(Rotor[T]):
             self._first_priority, self._tiers = priority, None
         elif self._tiers is None and priority != self._first_priority:
             self._tiers = [(self._first_priority, self.copy_elements())]
-        Rotor.add(self, item, ttl)
+        RoundRobin.add(self, item, ttl)
         if (tiers := self._tiers) is not None:
             at = bisect_left(tiers, priority, key=_PRIORITY)
             if at == len(tiers) or tiers[at][0] != priority:
-                tiers.insert(at, (priority, Rotor()))
+                tiers.insert(at, (priority, RoundRobin()))
             tiers[at][1].add(item, None)
 
     def remove(self, item: T, ttl: int | None, priority: int = 0) -> None:
         """Remove one occurrence of ``item`` that was added with this TTL and priority."""
-        Rotor.remove(self, item, ttl)
+        RoundRobin.remove(self, item, ttl)
         if (tiers := self._tiers) is not None:
             at = bisect_left(tiers, priority, key=_PRIORITY)
             tiers[at][1].remove(item, None)
@@ -55,34 +55,34 @@ class PriorityRotor(Rotor[T]):
 
     def replace(self, old: T, new: T, old_ttl: int | None, new_ttl: int | None, priority: int = 0) -> None:
         """Replace one occurrence of ``old`` with ``new``. Both have the same priority."""
-        Rotor.replace(self, old, new, old_ttl, new_ttl)
+        RoundRobin.replace(self, old, new, old_ttl, new_ttl)
         if (tiers := self._tiers) is not None:
             tiers[bisect_left(tiers, priority, key=_PRIORITY)][1].replace(old, new, None, None)
 
-    def deal(self, count_max: int) -> list[T]:
+    def select(self, count_max: int) -> list[T]:
         """Return all elements in plain rotation if they fit, and otherwise the best ``count_max``."""
         if len(self._items) > count_max:
-            return self.deal_best(count_max)
-        self._tiers_dealt = 0
-        return Rotor.deal(self, count_max)
+            return self.select_by_priority(count_max)
+        self._tiers_rotated = 0
+        return RoundRobin.select(self, count_max)
 
-    def deal_best(self, count_max: int) -> list[T]:
+    def select_by_priority(self, count_max: int) -> list[T]:
         """Return at most ``count_max`` elements, best priority first, rotating within each priority."""
-        self._tiers_dealt = 0
+        self._tiers_rotated = 0
         if self._tiers is None:
-            return Rotor.deal(self, count_max)
+            return RoundRobin.select(self, count_max)
         chosen: dict[T, None] = {}
         for _, tier in self._tiers:
-            chosen.update(dict.fromkeys(tier.deal(count_max)))
-            self._tiers_dealt += 1
+            chosen.update(dict.fromkeys(tier.select(count_max)))
+            self._tiers_rotated += 1
             if len(chosen) >= count_max:
                 break
         return list(chosen)[:count_max]
 
-    def take_back(self) -> None:
+    def undo_select(self) -> None:
         """Undo the rotation of the last deal."""
-        if self._tiers and self._tiers_dealt:
-            for _, tier in self._tiers[: self._tiers_dealt]:
-                tier.take_back()
+        if self._tiers and self._tiers_rotated:
+            for _, tier in self._tiers[: self._tiers_rotated]:
+                tier.undo_select()
         else:
-            Rotor.take_back(self)
+            RoundRobin.undo_select(self)

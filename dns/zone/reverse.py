@@ -13,26 +13,26 @@ from typing import Final
 import msgspec
 
 from discovery.dns.protocol.name import Labels
-from discovery.dns.zone.rotation import Ttls
+from discovery.dns.zone.rotation import TtlSet
 
 V4: Final[Labels] = (b"in-addr", b"arpa")
 V6: Final[Labels] = (b"ip6", b"arpa")
 _OCTETS: Final = {str(value).encode(): value for value in range(256)}  # no leading zero, no sign
 _NIBBLES: Final = {f"{value:x}".encode(): value for value in range(16)}
 _FAMILIES: Final[dict[Labels, tuple[int, int, dict[bytes, int]]]] = {V4: (8, 4, _OCTETS), V6: (4, 32, _NIBBLES)}
-_BUCKET: Final = 512
+_BUCKET_SIZE: Final = 512
 
 
 class Prefix(msgspec.Struct, frozen=True, gc=False):
     """The addresses below a reverse name: ``value`` of the first ``bits`` of ``bits_all`` (32 or 128)."""
 
-    bits_all: int
+    address_bits: int
     bits: int
     value: int
 
     def address(self) -> bytes | None:
         """The one address, when the name is a whole one."""
-        return self.value.to_bytes(self.bits_all // 8, "big") if self.bits == self.bits_all else None
+        return self.value.to_bytes(self.address_bits // 8, "big") if self.bits == self.address_bits else None
 
 
 def parse(labels: Labels) -> Prefix | None:
@@ -79,17 +79,17 @@ def _zone(network: ipaddress.IPv4Network | ipaddress.IPv6Network, count: int, fa
     return (*labels[len(labels) - count :], *family)
 
 
-class Pointers:
+class PtrNames:
     """The names of one address, each as text without the zone: ``web-0.web.default``."""
 
     __slots__ = ("_names", "ttls")
 
     def __init__(self) -> None:
         self._names: list[bytes] = []  # sorted, one for each instance: two may share a hostname and an address
-        self.ttls = Ttls()
+        self.ttls = TtlSet()
 
     @classmethod
-    def of(cls, *texts: bytes | None) -> Pointers:
+    def of(cls, *texts: bytes | None) -> PtrNames:
         """Of these names, as far as they are any, without a TTL."""
         found = cls()
         for text in texts:
@@ -128,27 +128,27 @@ class AddressSet:
     serves as it is, and takes no memory of its own here.
     """
 
-    __slots__ = ("_buckets", "_firsts")
+    __slots__ = ("_buckets", "_lower_bounds")
 
     def __init__(self) -> None:
         self._buckets: list[list[bytes]] = []
-        self._firsts: list[bytes] = []  # of each bucket the least it ever had: a lower bound, in order
+        self._lower_bounds: list[bytes] = []  # of each bucket the least it ever had: a lower bound, in order
 
     def add(self, value: bytes) -> None:
         """Put in an address that is not in."""
         if not self._buckets:
             self._buckets.append([value])
-            self._firsts.append(value)
+            self._lower_bounds.append(value)
             return
         at = self._bucket(value)
         bucket = self._buckets[at]
         insort(bucket, value)
-        self._firsts[at] = min(self._firsts[at], value)  # below the first bucket: its halves must stay in order
-        if len(bucket) > _BUCKET:
-            half = bucket[_BUCKET // 2 :]
-            del bucket[_BUCKET // 2 :]
+        self._lower_bounds[at] = min(self._lower_bounds[at], value)  # below the first bucket: its halves must stay in order
+        if len(bucket) > _BUCKET_SIZE:
+            half = bucket[_BUCKET_SIZE // 2 :]
+            del bucket[_BUCKET_SIZE // 2 :]
             self._buckets.insert(at + 1, half)
-            self._firsts.insert(at + 1, half[0])
+            self._lower_bounds.insert(at + 1, half[0])
 
     def remove(self, value: bytes) -> None:
         """Take out an address that is in."""
@@ -156,7 +156,7 @@ class AddressSet:
         bucket = self._buckets[at]
         del bucket[bisect_left(bucket, value)]
         if not bucket:
-            del self._buckets[at], self._firsts[at]
+            del self._buckets[at], self._lower_bounds[at]
 
     def any_between(self, first: bytes, last: bytes) -> bool:
         """Whether an address lies in ``first <= address <= last``."""
@@ -170,7 +170,7 @@ class AddressSet:
         return False
 
     def _bucket(self, value: bytes) -> int:
-        at = bisect_left(self._firsts, value)
-        if at < len(self._firsts) and self._firsts[at] == value:
+        at = bisect_left(self._lower_bounds, value)
+        if at < len(self._lower_bounds) and self._lower_bounds[at] == value:
             return at
         return max(0, at - 1)

@@ -8,87 +8,87 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery.dns.zone.instance import Addresses, Member
-from discovery.dns.zone.priority import PriorityRotor
+from discovery.dns.zone.instance import Addresses, PublishedInstance
+from discovery.dns.zone.priority import PriorityRoundRobin
 
 CRITERIA_MAX: Final = 64  # different ones of queries for a service; beyond they are looked for anew
 Criteria = tuple[tuple[str, str], ...]
 
 
-class Group:
+class InstanceGroup:
     """Instances that have something in common."""
 
-    __slots__ = ("addresses", "members")
+    __slots__ = ("addresses", "instances")
 
     def __init__(self) -> None:
         self.addresses = Addresses()
-        self.members: PriorityRotor[Member] = PriorityRotor()
+        self.instances: PriorityRoundRobin[PublishedInstance] = PriorityRoundRobin()
 
-    def add(self, member: Member) -> None:
+    def add(self, member: PublishedInstance) -> None:
         """Count an instance in."""
         ttl = member.spec.dns_ttl
-        self.members.add(member, ttl, member.spec.priority)
+        self.instances.add(member, ttl, member.spec.priority)
         for data in member.addresses:
             self.addresses.add(data, ttl, member.spec.priority)
 
-    def remove(self, member: Member) -> None:
+    def remove(self, member: PublishedInstance) -> None:
         """Count an instance out."""
         ttl = member.spec.dns_ttl
-        self.members.remove(member, ttl, member.spec.priority)
+        self.instances.remove(member, ttl, member.spec.priority)
         for data in member.addresses:
             self.addresses.remove(data, ttl, member.spec.priority)
 
 
-class Tagged:
+class TagIndex:
     """Instances by tag in lower case, as DNS compares them; all of them by ``b""``."""
 
-    __slots__ = ("_chosen", "_groups")
+    __slots__ = ("_by_criteria", "_groups")
 
     def __init__(self) -> None:
-        self._groups: dict[bytes, Group] = {}
-        self._chosen: dict[Criteria, Group] | None = None
+        self._groups: dict[bytes, InstanceGroup] = {}
+        self._by_criteria: dict[Criteria, InstanceGroup] | None = None
 
-    def of(self, tag: bytes) -> Group | None:
+    def with_tag(self, tag: bytes) -> InstanceGroup | None:
         """Those that have a tag; ``None``: nobody has it."""
         return self._groups.get(tag)
 
-    def chosen(self, criteria: Criteria) -> Group:
-        """Those that meet all criteria, see :func:`discovery.core.consul_names.shown`."""
-        if self._chosen is None or len(self._chosen) >= CRITERIA_MAX:
-            self._chosen = {}
-        known = self._chosen.get(criteria)
+    def matching(self, criteria: Criteria) -> InstanceGroup:
+        """Those that meet all criteria, see :func:`discovery.core.consul_names.dns_instance`."""
+        if self._by_criteria is None or len(self._by_criteria) >= CRITERIA_MAX:
+            self._by_criteria = {}
+        known = self._by_criteria.get(criteria)
         if known is not None:
             return known
-        found = self._chosen[criteria] = Group()
+        found = self._by_criteria[criteria] = InstanceGroup()
         everybody = self._groups.get(b"")
-        for member in everybody.members if everybody is not None else ():
-            if meets(member, criteria):
+        for member in everybody.instances if everybody is not None else ():
+            if matches(member, criteria):
                 found.add(member)
         return found
 
-    def add(self, member: Member) -> None:
+    def add(self, member: PublishedInstance) -> None:
         """An instance was published."""
-        for criteria, group in (self._chosen or {}).items():
-            if meets(member, criteria):
+        for criteria, group in (self._by_criteria or {}).items():
+            if matches(member, criteria):
                 group.add(member)
         for tag in _tags(member):
             if tag not in self._groups:
-                self._groups[tag] = Group()
+                self._groups[tag] = InstanceGroup()
             self._groups[tag].add(member)
 
-    def remove(self, member: Member) -> None:
+    def remove(self, member: PublishedInstance) -> None:
         """It is published no longer."""
-        for criteria, group in (self._chosen or {}).items():
-            if meets(member, criteria):
+        for criteria, group in (self._by_criteria or {}).items():
+            if matches(member, criteria):
                 group.remove(member)
         for tag in _tags(member):
             group = self._groups[tag]
             group.remove(member)
-            if not group.members:
+            if not group.instances:
                 del self._groups[tag]
 
 
-def meets(member: Member, criteria: Criteria) -> bool:
+def matches(member: PublishedInstance, criteria: Criteria) -> bool:
     """Whether an instance has all tags, but none with a ``!``, and all metadata."""
     tags = {tag.lower() for tag in member.spec.tags}
     meta = {f"{name}={value}" for name, value in member.spec.meta}
@@ -98,5 +98,5 @@ def meets(member: Member, criteria: Criteria) -> bool:
     )
 
 
-def _tags(member: Member) -> frozenset[bytes]:
+def _tags(member: PublishedInstance) -> frozenset[bytes]:
     return frozenset([b"", *(tag.encode().lower() for tag in member.spec.tags)])

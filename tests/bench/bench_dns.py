@@ -28,13 +28,13 @@ from typing import NamedTuple
 
 from discovery.feed import frames
 from harness.bench import http_load
-from harness.bench.dns_load import Generator, latencies, on_cpu_s, pin, quantile, rss_mib, split_s
-from harness.bench.dns_ours import BARE, Changes, check, ours
-from harness.bench.dns_parts import parts
-from harness.bench.dns_peers import PEERS, Server, running
-from harness.bench.dns_sample import loads, zone_file
+from harness.bench.dns_load import Generator, measure_latencies, on_cpu_s, pin, quantile, rss_mib, user_system_s
+from harness.bench.dns_ours import MINIMAL, ChangeGenerator, check_zone, running_workers
+from harness.bench.dns_parts import response_costs
+from harness.bench.dns_peers import REFERENCE_SERVERS, Server, running
+from harness.bench.dns_sample import query_mixes, zone_file
 from harness.bench.report import Range, Report
-from harness.bench.runner import published, wanted
+from harness.bench.runner import publishing, parse_options
 from harness.cluster.nodes import Node
 
 MANY_SERVICES = 20_000  # of 5: 100,000 instances
@@ -118,9 +118,9 @@ def measure(contender: Contender, packets: Sequence[bytes], result: Result, seco
     start = random.randrange(len(packets))
     generator = Generator(contender.server.port, packets, start, **flow._asdict(), networks=True)
     try:
-        before, split, began = on_cpu_s(pids), split_s(pids), time.monotonic()
+        before, split, began = on_cpu_s(pids), user_system_s(pids), time.monotonic()
         answers = generator.run(seconds, contender.meanwhile)
-        used, took, after = on_cpu_s(pids) - before, time.monotonic() - began, split_s(pids)
+        used, took, after = on_cpu_s(pids) - before, time.monotonic() - began, user_system_s(pids)
     finally:
         generator.close()
     if not answers:
@@ -153,17 +153,17 @@ class Bench:
 
     def __init__(self, stack: ExitStack, folder: Path, report: Report) -> None:
         self.stack, self.folder, self.report = stack, folder, report
-        self.server, self.feed = stack.enter_context(ours(folder))
-        bare, _ = stack.enter_context(ours(folder, settings=BARE))
-        found = [stack.enter_context(running(peer, folder / peer.name, zone_file(), check)) for peer in PEERS]
+        self.server, self.feed = stack.enter_context(running_workers(folder))
+        bare, _ = stack.enter_context(running_workers(folder, settings=MINIMAL))
+        found = [stack.enter_context(running(peer, folder / peer.name, zone_file(), check_zone)) for peer in REFERENCE_SERVERS]
         self.peers = [Contender(server.name, server) for server in found if server is not None]
         self.bare = Contender("clients not counted, no forwarding", bare)
         self.all = [Contender("ours", self.server), *self.peers]
         for contender in (*self.all, self.bare):
-            check(contender.server)
+            check_zone(contender.server)
             pin(contender.server.pids, SERVER_CPU)
-        self.loads = loads()
-        names = [peer.name for peer in PEERS]
+        self.loads = query_mixes()
+        names = [peer.name for peer in REFERENCE_SERVERS]
         heads = [f"by {name} (range)" if name == "NSD" else f"by {name}" for name in names]
         report.table(QUESTIONS, "questions", "ours", *heads)
         report.table(LATENCY, "case", "p50", "p99", "p99.9", "lost")
@@ -181,25 +181,25 @@ class Bench:
         refused = self._refused()
         for peer, most in goals.items():
             if peer in results:
-                self.report.judge(f"CPU time by {peer}'s: {what}", first.by(results[peer]), most, void=refused)
+                self.report.check_goal(f"CPU time by {peer}'s: {what}", first.by(results[peer]), most, invalid=refused)
 
     def _row(self, what: str, first: Result, results: dict[str, Result]) -> None:
         cells = []
-        for name in (peer.name for peer in PEERS):
+        for name in (peer.name for peer in REFERENCE_SERVERS):
             ratio = first.by(results[name]) if name in results else None
-            cells.append(NONE if ratio is None else str(ratio) if name == "NSD" else f"{ratio.figure:.2f}")
+            cells.append(NONE if ratio is None else str(ratio) if name == "NSD" else f"{ratio.median:.2f}")
         self.report.row(QUESTIONS, what, f"{first.median_us:.2f} us", *cells)
 
     def _refused(self) -> str:
         """Rate limiting is to count here, not to refuse: what is not answered costs less."""
-        self.feed.forget()
-        counts = {sample.name: sample.value for sample in self.feed.take(frames.Stats).samples}
+        self.feed.discard_frames()
+        counts = {sample.name: sample.value for sample in self.feed.receive(frames.Stats).samples}
         refused = counts["dns_rate_dropped_total"] + counts["dns_rate_slipped_total"]
         return f"{refused:.0f} questions were refused" if refused else ""
 
     def changes(self, title: str) -> None:
         """Beside itself without changes, in the same rounds; the others' zones stand still."""
-        changes = Changes(self.feed, CHANGES_PER_S)
+        changes = ChangeGenerator(self.feed, CHANGES_PER_S)
         contenders = [Contender("changing", self.server, changes), Contender("quiet", self.server)]
         results = compare(title, self.loads["mixed"], contenders, rounds=ROUNDS_OF_OURS)
         reached = changes.sent / (WARM_S + ROUNDS_OF_OURS * ROUND_S)
@@ -208,15 +208,15 @@ class Bench:
         ratio = results["changing"].by(results["quiet"])
         rate = statistics.median(results["quiet"].rates[1:]) / 1000
         promise = f"CPU time with {CHANGES_PER_S} changes a second by that without, at {rate:.0f}k questions/s"
-        self.report.judge(promise, ratio, CHANGES_MOST, void=void)
+        self.report.check_goal(promise, ratio, CHANGES_MOST, invalid=void)
 
     def two_workers(self, title: str) -> None:
         """Both on the server's core, beside one."""
-        with ours(self.folder, workers=2) as (both, _):
+        with running_workers(self.folder, workers=2) as (both, _):
             pin(both.pids, SERVER_CPU)
             contenders = [Contender("two", both), Contender("one", self.server)]
             results = compare(title, self.loads["A"], contenders, MANY_OPEN, ROUNDS_OF_OURS)
-        self.report.judge("CPU time of two workers by that of one", results["two"].by(results["one"]), WORKERS_MOST)
+        self.report.check_goal("CPU time of two workers by that of one", results["two"].by(results["one"]), WORKERS_MOST)
 
     def latency(self, title: str) -> None:
         """At half of the rate that we reach, or what the generator can pace."""
@@ -233,7 +233,7 @@ class Bench:
         calm, crowded = self._latencies(title, [Case("no TCP connection", port), crowd], self.loads["mixed"], 10_000)
         most = max(TCP_MOST, 1 + TCP_MORE_US / statistics.median(calm))
         promise = f"UDP p99 with {TCP_CONNECTIONS:,} idle and slow TCP connections by that without"
-        self.report.judge(promise, _ratio(crowded, calm), round(most, 1))
+        self.report.check_goal(promise, _ratio(crowded, calm), round(most, 1))
 
     def http(self, title: str) -> None:
         """A node of its own: its worker on the server's core, node process and HTTP clients on the other."""
@@ -243,12 +243,12 @@ class Bench:
         asyncio.run(http_load.register(node.url))
         pin([node.node_process()], GENERATOR_CPU)
         pin(tuple(node.worker_processes()), SERVER_CPU)
-        packets = loads(http_load.SERVICES)["mixed"]
+        packets = query_mixes(http_load.SERVICES)["mixed"]
         os.sched_setaffinity(0, {SERVER_CPU})  # the probe; the kernel's clock stamps what it receives
         loaded = Case("HTTP under full load", node.dns_port, lambda: http_load.http_load(node.url, GENERATOR_CPU))
         quiet_us, loaded_us = self._latencies(title, [Case("HTTP quiet", node.dns_port), loaded], packets, 5_000)
         os.sched_setaffinity(0, {GENERATOR_CPU})
-        self.report.judge("DNS p99 with HTTP under full load by that without", _ratio(loaded_us, quiet_us), HTTP_MOST)
+        self.report.check_goal("DNS p99 with HTTP under full load by that without", _ratio(loaded_us, quiet_us), HTTP_MOST)
 
     def _latencies(self, title: str, cases: Sequence[Case], packets: Sequence[bytes], rate: int) -> list[list[float]]:
         """The cases take turns; of each the p99 of every round, microseconds."""
@@ -257,7 +257,7 @@ class Bench:
         for _ in range(LATENCY_ROUNDS):
             for at, case in enumerate(cases):
                 with case.circumstances():
-                    took, missing = latencies(
+                    took, missing = measure_latencies(
                         case.port, packets, LATENCY_S, background_per_s=rate - PROBES_PER_S, probes_per_s=PROBES_PER_S
                     )
                 times[at].append(took)
@@ -272,20 +272,20 @@ class Bench:
     def memory(self, title: str) -> None:
         """Resident memory of each alone with 100,000 instances, 300,000 records, before any question but a few."""
         found = {}
-        with ours(self.folder, MANY_SERVICES) as (server, _):
+        with running_workers(self.folder, MANY_SERVICES) as (server, _):
             found["ours"] = rss_mib(server.pids)
         zone = zone_file(MANY_SERVICES)
-        for peer in PEERS:
-            with running(peer, self.folder / f"{peer.name}-many", zone, check) as other:
+        for peer in REFERENCE_SERVERS:
+            with running(peer, self.folder / f"{peer.name}-many", zone, check_zone) as other:
                 if other is not None:
                     found[peer.name] = rss_mib(other.pids)
         for name, mib in found.items():
             self.report.row(MEMORY, name, f"{mib:.0f}")
         say(title, " | ".join(f"{name} {mib:.0f} MiB" for name, mib in found.items()))
-        self.report.judge("a worker's memory at 100,000 instances", Range.of([found["ours"]]), MEMORY_MOST_MIB, " MiB")
+        self.report.check_goal("a worker's memory at 100,000 instances", Range.of([found["ours"]]), MEMORY_MOST_MIB, " MiB")
 
     def parts(self, title: str) -> None:
-        for kind, us in parts():
+        for kind, us in response_costs():
             self.report.row(PARTS, kind, f"{us:.2f}")
             say(title, f"{us:6.2f} us {kind}")
 
@@ -335,13 +335,13 @@ ROWS: dict[str, Callable[[Bench, str], None]] = {
 
 
 def main() -> None:
-    asked, report = wanted("The DNS benchmark.", ROWS), Report()
+    asked, report = parse_options("The DNS benchmark.", ROWS), Report()
     os.sched_setaffinity(0, {GENERATOR_CPU})
-    programs = [peer.version() for peer in PEERS]
-    with published(report, asked.page, *programs), tempfile.TemporaryDirectory() as text, ExitStack() as stack:
+    programs = [peer.version() for peer in REFERENCE_SERVERS]
+    with publishing(report, asked.page, *programs), tempfile.TemporaryDirectory() as text, ExitStack() as stack:
         bench = Bench(stack, Path(text), report)
         for title, row in ROWS.items():
-            if asked.has(title):
+            if asked.selects(title):
                 row(bench, title)
 
 

@@ -29,12 +29,12 @@ from dataclasses import dataclass, field
 import uvloop
 
 from harness.bench.dns_load import on_cpu_s, quantile
-from harness.bench.http_clients import Connection, load
-from harness.bench.http_peers import PER_NAMESPACE, PER_SERVICE, Ask, Contender, Ours, etcd, ours
-from harness.bench.http_pool import Client, Pace, crew, send_all
+from harness.bench.http_clients import Connection, run_wrk
+from harness.bench.http_peers import PER_NAMESPACE, PER_SERVICE, Request, ClusterUnderTest, DiscoveryCluster, running_etcd, running_discovery
+from harness.bench.http_pool import Client, PacedSender, connect_clients, send_all
 from harness.bench.report import Range, Report
-from harness.bench.runner import published, wanted
-from harness.checkers.single_request import Once
+from harness.bench.runner import publishing, parse_options
+from harness.checkers.single_request import SingleRequestClient
 from harness.cluster.nodes import HOST
 
 ROUNDS = 7
@@ -49,7 +49,7 @@ QUIET_S = 0.2
 KILLS, WRITE_EVERY_S, WRITE_S_MAX = 5, 0.01, 10.0
 LIVING_TTL_S, LIVING_PERIOD_S, LIVING_S, LIVING_STEP = 10, 9.0, 60.0, 5000
 LIVING_CLIENTS = 600  # as many heartbeats are due in 54 ms: with fewer, they wait for a connection and not for a node
-PROBE, PROBES_PER_S = Ask("GET", "/healthz"), 100
+PROBE, PROBES_PER_S = Request("GET", "/healthz"), 100
 IDLE_S = 5.0
 
 RATES = "As many requests as it takes, at the leader"
@@ -99,9 +99,9 @@ class Bench:
     def __init__(self, stack: ExitStack, report: Report) -> None:
         self.report = report
         self._stack = stack
-        self.ours = stack.enter_context(ours())
-        other = stack.enter_context(etcd())
-        self.all: list[Contender] = [self.ours, *([other] if other else [])]
+        self.ours = stack.enter_context(running_discovery())
+        other = stack.enter_context(running_etcd())
+        self.all: list[ClusterUnderTest] = [self.ours, *([other] if other else [])]
         self.numbers = itertools.count(KNOWN * 10)
         report.table(
             RATES, "what", "contender", "rate", "CPU, three members", "p50", "p99", "rate by etcd's", "CPU by etcd's"
@@ -120,9 +120,9 @@ class Bench:
         self,
         title: str,
         clients: int,
-        asks: Callable[[Contender], Sequence[Ask]],
+        asks: Callable[[ClusterUnderTest], Sequence[Request]],
         once: bool = False,
-        each: Callable[[Contender], int] = lambda _: 1,
+        each: Callable[[ClusterUnderTest], int] = lambda _: 1,
     ) -> Range:
         """All by turns; the ratio of our rate to the other's.
 
@@ -135,7 +135,7 @@ class Bench:
             for one in self.all:
                 ready, leader, pids = asks(one), one.leader(), one.pids()
                 before = on_cpu_s(pids)
-                found = load(leader, ready, clients, once=once)
+                found = run_wrk(leader, ready, clients, once=once)
                 result, count = results[one.name], found.requests / each(one)
                 result.cpu_us.append(1e6 * (on_cpu_s(pids) - before) / count)
                 result.rates.append(count / found.seconds)
@@ -166,10 +166,10 @@ class Bench:
         for clients in REGISTER_LEAST:
             self._compare(f"keys, {clients} clients", clients, lambda one: self._fresh(one.key), once=True)
 
-    def _fresh(self, ask: Callable[[int], Ask]) -> Sequence[Ask]:
+    def _fresh(self, ask: Callable[[int], Request]) -> Sequence[Request]:
         return [ask(number) for number in itertools.islice(self.numbers, RATE_MAX)]
 
-    def _leased(self, one: Contender) -> Sequence[Ask]:
+    def _leased(self, one: ClusterUnderTest) -> Sequence[Request]:
         """Leases and keys by turns; one request each where that is enough."""
         first, *more = zip(*map(one.leased, itertools.islice(self.numbers, RATE_MAX)), strict=True)
         if not more:
@@ -188,7 +188,7 @@ class Bench:
         self._compare(f"batches of {BATCH} heartbeats", 16, lambda _: batches)
         self.all = both
         found = Range(*(BATCH * one for one in self.rate))
-        self.report.judge(f"heartbeats in batches of {BATCH}", found, BATCHED_LEAST_PER_S, "/s", least=True)
+        self.report.check_goal(f"heartbeats in batches of {BATCH}", found, BATCHED_LEAST_PER_S, "/s", at_least=True)
 
     def lists(self) -> None:
         """Of five instances."""
@@ -200,7 +200,7 @@ class Bench:
 
     def _judge(self, promise: str, ratio: Range, least: float) -> None:
         void = "" if len(self.all) > 1 else "no etcd"
-        self.report.judge(promise, ratio, least, void=void, least=True)
+        self.report.check_goal(promise, ratio, least, invalid=void, at_least=True)
 
     # One at a time
 
@@ -238,22 +238,22 @@ class Bench:
     def memory(self) -> None:
         """Each alone with 100,000 instances; ours goes on to live with them. The last row: it ends both clusters."""
         self._stack.close()
-        self.report.judge("a node process's memory, empty", Range.of([self.empty_mib]), EMPTY_MOST_MIB, " MiB")
-        with etcd() as other:
+        self.report.check_goal("a node process's memory, empty", Range.of([self.empty_mib]), EMPTY_MOST_MIB, " MiB")
+        with running_etcd() as other:
             if other is not None:
                 uvloop.run(fill(other, range(MANY)))
                 self._remember(other)
         gc.disable()  # a collection stops this client for up to 50 ms, which would count against the nodes
-        with ours() as cluster:
+        with running_discovery() as cluster:
             uvloop.run(self._living(cluster))
 
-    def _remember(self, one: Contender) -> float:
+    def _remember(self, one: ClusterUnderTest) -> float:
         mib = one.memory_mib()
         self.report.row(MEMORY, f"{MANY:,} instances with a lease each", one.name, f"{mib:.0f}")
         say("memory", f"{one.name} {mib:.0f} MiB")
         return mib
 
-    async def _living(self, cluster: Ours) -> None:
+    async def _living(self, cluster: DiscoveryCluster) -> None:
         """Every instance beats before its TTL is over, one request each."""
         life = await Life(cluster).begin()
         first = await life.run(LIVING_TTL_S + 1)  # until their deadlines are spread as their heartbeats are
@@ -269,11 +269,11 @@ class Bench:
         self._times(f"meanwhile {PROBE.path}, which waits for the loop alone", {"ours": stalls})
         void = f"{life.late} heartbeats came after their TTL, the machine is too busy" if life.late else ""
         say("living", f"{life.evicted} evicted, busiest node {busiest:.0f} % of a core; {void}")
-        report.judge("a node process's memory, 100,000 instances", Range.of([mib]), MEMORY_MOST_MIB, " MiB")
-        report.judge("evictions of the living", Range.of([float(life.evicted)]), 0, void=void)
-        report.judge("busiest node meanwhile, of a core", Range.of([busiest]), CORE_MOST, " %", void=void)
+        report.check_goal("a node process's memory, 100,000 instances", Range.of([mib]), MEMORY_MOST_MIB, " MiB")
+        report.check_goal("evictions of the living", Range.of([float(life.evicted)]), 0, invalid=void)
+        report.check_goal("busiest node meanwhile, of a core", Range.of([busiest]), CORE_MOST, " %", invalid=void)
         for what, seconds in (("wait for a node's loop", stalls), ("wait of a heartbeat", waits)):
-            report.judge(f"longest {what} meanwhile", Range.of([1000 * max(seconds)]), STALL_MOST_MS, " ms", void=void)
+            report.check_goal(f"longest {what} meanwhile", Range.of([1000 * max(seconds)]), STALL_MOST_MS, " ms", invalid=void)
 
     def idle(self) -> None:
         """What it costs to do nothing."""
@@ -284,9 +284,9 @@ class Bench:
             say("idle", f"{one.name} {100 * share:.1f} % of a core")
 
 
-async def fill(one: Contender, numbers: Sequence[int]) -> None:
+async def fill(one: ClusterUnderTest, numbers: Sequence[int]) -> None:
     """Register these, each with a lease. A lease comes before its key, on another connection perhaps: in two turns."""
-    clients = await crew([one.leader()], 32)
+    clients = await connect_clients([one.leader()], 32)
     for turn in range(len(one.leased(0))):
         await send_all(clients, (one.leased(number)[turn] for number in numbers))
     for client in clients:
@@ -295,34 +295,34 @@ async def fill(one: Contender, numbers: Sequence[int]) -> None:
 
 async def probed(port: int, seconds: float) -> list[float]:
     """How long questions took that cost a node nothing: the stalls of its loop, and those of ours on top."""
-    [client] = await crew([port], 1)
+    [client] = await connect_clients([port], 1)
     took: list[float] = []
     probes = itertools.repeat(PROBE.raw())
-    await Pace([client], PROBES_PER_S).run(seconds, probes, lambda _, sent, __: took.append(time.monotonic() - sent))
+    await PacedSender([client], PROBES_PER_S).run(seconds, probes, lambda _, sent, __: took.append(time.monotonic() - sent))
     client.close()
     return took
 
 
-def followers(one: Contender) -> list[int]:
+def followers(one: ClusterUnderTest) -> list[int]:
     leader = one.leader()
     return [port for port in one.ports if port != leader]
 
 
-def watched(one: Contender, turn: int, count: int) -> list[float]:
+def watched(one: ClusterUnderTest, turn: int, count: int) -> list[float]:
     """Seconds from a write at one follower to its event at the other."""
     there, here = followers(one)
     times = []
     with Connection(here) as stream, Connection(there) as writer:
         stream.send(one.watch(WATCHED_FROM))
-        stream.quiet(QUIET_S)
+        stream.drain(QUIET_S)
         for number in range(WATCHED_FROM + turn * count, WATCHED_FROM + (turn + 1) * count):
             sent = writer.send(one.put(number))
-            times.append(stream.until(one.mark(number)) - sent)
-            writer.answered()
+            times.append(stream.wait_for_marker(one.marker(number)) - sent)
+            writer.read_response()
     return times
 
 
-def expired(one: Contender) -> list[float]:
+def expired(one: ClusterUnderTest) -> list[float]:
     """Seconds after its TTL until each of some that were registered and never heard of again is gone at a follower.
 
     Raises:
@@ -334,27 +334,27 @@ def expired(one: Contender) -> list[float]:
         for number in range(DYING_FROM, DYING_FROM + DYING):
             signs = one.leased(number, DYING_TTL_S)
             sent, answered = time.monotonic(), writer.call(signs[0])
-            due[one.mark(number)] = (sent + DYING_TTL_S, answered + DYING_TTL_S)
+            due[one.marker(number)] = (sent + DYING_TTL_S, answered + DYING_TTL_S)
             for more in signs[1:]:
                 writer.call(more)
             time.sleep(max(0.0, sent + DYING_STEP_S - time.monotonic()))
-        stream.quiet(QUIET_S)
-        gone = dict(stream.find(due))
+        stream.drain(QUIET_S)
+        gone = dict(stream.find_markers(due))
     early = [mark for mark, (earliest, _) in due.items() if gone[mark] < earliest]
     if early:
         raise RuntimeError(f"{one.name}: {early} went before their TTL was over")
     return [gone[mark] - latest for mark, (_, latest) in due.items()]
 
 
-async def write_gap(one: Contender, numbers: Iterator[int]) -> float:
+async def write_gap(one: ClusterUnderTest, numbers: Iterator[int]) -> float:
     """Kill the leader; seconds until a write is acknowledged that was sent afterwards. Every one is sent just once."""
     leader = await asyncio.to_thread(one.leader)
     survivors = [port for port in one.ports if port != leader]
     first: asyncio.Future[float] = asyncio.get_running_loop().create_future()
 
-    async def write(ask: Ask, port: int) -> None:
+    async def write(ask: Request, port: int) -> None:
         try:
-            answer = await Once(f"http://{HOST}:{port}").send(*ask, timeout_s=WRITE_S_MAX)
+            answer = await SingleRequestClient(f"http://{HOST}:{port}").send(*ask, timeout_s=WRITE_S_MAX)
         except (OSError, TimeoutError):
             return
         if 200 <= answer.status < 300 and not first.done():
@@ -381,7 +381,7 @@ class Life:
         late: how many were gone because this process was slow.
     """
 
-    def __init__(self, cluster: Ours) -> None:
+    def __init__(self, cluster: DiscoveryCluster) -> None:
         self._cluster = cluster
         self._raws = itertools.cycle([cluster.heartbeat(number).raw() for number in range(MANY)])
         self._sent = array("d", bytes(8 * MANY))
@@ -389,7 +389,7 @@ class Life:
 
     async def begin(self) -> Life:
         """Register all, keeping those alive that are."""
-        clients = self._clients = await crew(self._cluster.ports, LIVING_CLIENTS)
+        clients = self._clients = await connect_clients(self._cluster.ports, LIVING_CLIENTS)
         for start in range(0, MANY, LIVING_STEP):
             asks = (self._cluster.leased(number, LIVING_TTL_S)[0] for number in range(start, start + LIVING_STEP))
             began = time.monotonic()
@@ -408,10 +408,10 @@ class Life:
 
     async def run(self, seconds: float) -> list[float]:
         """One heartbeat after the other, from where the last run ended; how long each waited, seconds."""
-        pace = Pace(self._clients, MANY / LIVING_PERIOD_S)
+        pace = PacedSender(self._clients, MANY / LIVING_PERIOD_S)
         await pace.run(seconds, self._raws, self._told)
-        self._before += len(pace.waits)
-        return pace.waits
+        self._before += len(pace.latencies_s)
+        return pace.latencies_s
 
     def _told(self, number: int, sent: float, status: int) -> None:
         place = (self._before + number) % MANY
@@ -446,11 +446,11 @@ ROWS: dict[str, Callable[[Bench], None]] = {
 
 
 def main() -> None:
-    asked, report = wanted("The HTTP benchmark.", ROWS), Report()
-    with published(report, asked.page, version("etcd", "--version"), version("wrk", "-v")), ExitStack() as stack:
+    asked, report = parse_options("The HTTP benchmark.", ROWS), Report()
+    with publishing(report, asked.page, version("etcd", "--version"), version("wrk", "-v")), ExitStack() as stack:
         bench = Bench(stack, report)
         for title, row in ROWS.items():
-            if asked.has(title):
+            if asked.selects(title):
                 row(bench)
 
 

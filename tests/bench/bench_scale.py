@@ -23,13 +23,13 @@ import aiohttp
 import uvloop
 
 from discovery.drill.workload import session
-from harness.bench.dataset import address_of, in_a_process, service_of
+from harness.bench.dataset import address_of, populate_in_subprocess, service_of
 from harness.bench.dns_load import on_cpu_s, quantile, rss_mib
 from harness.bench.http_clients import Connection
-from harness.bench.http_peers import Ask
-from harness.bench.http_pool import crew, send_all
+from harness.bench.http_peers import Request
+from harness.bench.http_pool import connect_clients, send_all
 from harness.bench.report import Report
-from harness.bench.runner import published, wanted
+from harness.bench.runner import publishing, parse_options
 from harness.cluster.edges import Edge
 from harness.cluster.nodes import Node, eventually
 
@@ -68,10 +68,10 @@ def path(number: int) -> str:
     return f"/api/v1/namespaces/default/services/{service_of(number)}/instances/i{number}"
 
 
-def moved(number: int, port: int) -> Ask:
+def moved(number: int, port: int) -> Request:
     """Register an instance anew, with another port."""
     body = {"address": address_of(number), "ports": {"http": port}, "ttl": 3600}
-    return Ask("PUT", path(number), json.dumps(body).encode())
+    return Request("PUT", path(number), json.dumps(body).encode())
 
 
 class Measured:
@@ -88,7 +88,7 @@ class Measured:
 
         def answers() -> bool:
             with suppress(OSError):
-                return address_of(number) in self.node.ask(f"{service_of(number)}.default", timeout_s=0.2).addresses
+                return address_of(number) in self.node.query(f"{service_of(number)}.default", timeout_s=0.2).addresses
             return False
 
         self.node.start()
@@ -98,13 +98,13 @@ class Measured:
         self.node.wait_ready(600)
         return took, cpu
 
-    def ask_all(self, asks: list[Ask]) -> tuple[float, float]:
+    def ask_all(self, asks: list[Request]) -> tuple[float, float]:
         """CPU of node process and DNS worker for one of these requests, microseconds."""
         node, workers = [self.node.node_process()], self.node.worker_processes()
         before = on_cpu_s(node), on_cpu_s(workers)
 
         async def send() -> None:
-            clients = await crew([self.node.http_port], CLIENTS)
+            clients = await connect_clients([self.node.http_port], CLIENTS)
             await send_all(clients, asks)
             for client in clients:
                 client.close()
@@ -114,7 +114,7 @@ class Measured:
 
     def beats(self) -> float:
         """Microseconds of CPU for a heartbeat."""
-        return self.ask_all([Ask("PUT", f"{path(self._any())}/heartbeat") for _ in range(BEATS)])[0]
+        return self.ask_all([Request("PUT", f"{path(self._any())}/heartbeat") for _ in range(BEATS)])[0]
 
     def changes(self) -> tuple[float, float]:
         """Microseconds of CPU for a change: of the node process, and of the DNS worker."""
@@ -153,7 +153,7 @@ def waits(node: Node) -> Iterator[list[float]]:
         with Connection(node.http_port) as connection:
             while not ending.is_set():
                 began = time.monotonic()
-                found.append(connection.call(Ask("GET", "/healthz")) - began)
+                found.append(connection.call(Request("GET", "/healthz")) - began)
                 ending.wait(0.002)
 
     asking = threading.Thread(target=ask)
@@ -169,7 +169,7 @@ def held(report: Report, count: int) -> None:
     """All about one number of instances."""
     with tempfile.TemporaryDirectory() as folder:
         say(f"{count:,}: registering")
-        in_a_process(Path(folder) / "n1", count)
+        populate_in_subprocess(Path(folder) / "n1", count)
         one = Measured(Path(folder), count)
         try:
             wall_s, cpu_s = one.start()
@@ -191,7 +191,7 @@ def held(report: Report, count: int) -> None:
 def followed(report: Report, count: int) -> None:
     """A node with so many edges, all of them whole: processes and DNS workers of their own."""
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        in_a_process(Path(folder) / "n1", EDGES_HOLD)
+        populate_in_subprocess(Path(folder) / "n1", EDGES_HOLD)
         node = Node("n1", Path(folder))
         stack.callback(node.close)
         node.start().wait_ready()
@@ -258,13 +258,13 @@ ROWS: dict[str, Callable[[Report], None]] = {
 
 
 def main() -> None:
-    asked, report = wanted("What more instances and more edges cost.", ROWS), Report()
+    asked, report = parse_options("What more instances and more edges cost.", ROWS), Report()
     report.table(HOLDS, "instances", "node process", "DNS worker", "disk", "backup", "edge's first state", "restart")
     report.table(COSTS, "instances", *COST_COLUMNS)
     report.table(FOLLOWED, "edges", *FOLLOWED_COLUMNS)
-    with published(report, asked.page):
+    with publishing(report, asked.page):
         for title, row in ROWS.items():
-            if asked.has(title):
+            if asked.selects(title):
                 row(report)
 
 

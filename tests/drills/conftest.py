@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.nodes import Cluster, running_cluster
-from harness.containers.agents import Scene
+from harness.containers.agents import ContainerEnv
 
 
 @pytest.fixture
@@ -36,8 +36,8 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def scene(watching: Scene) -> Iterator[Scene]:
+def scene(watching: ContainerEnv) -> Iterator[ContainerEnv]:
     """What the module watches, and afterwards no container and no name is left of the test."""
-    watching.begin()
+    watching.start_test()
     yield watching
     watching.clear()

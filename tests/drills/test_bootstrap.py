@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.command import Found, Meta, Put, Register, encode
+from discovery.command import StartHistory, Meta, Put, Register, encode
 from discovery.model import Instance
 from discovery.store import Store
 from discovery.store.snapshot import backup
@@ -20,7 +20,7 @@ from harness.cluster.site import probing
 def write_backup(file: Path, keys: int) -> str:
     """Write a backup with the service ``db`` and 100 kB per key. Return its path."""
     store = Store()
-    commands = [Found("lost"), Register(Instance("default", "db", "0", ("10.0.0.8",)), True, None, True, 0, 0, 1)]
+    commands = [StartHistory("lost"), Register(Instance("default", "db", "0", ("10.0.0.8",)), True, None, True, 0, 0, 1)]
     for command in (*commands, *(Put(f"k{number}", bytes(100_000)) for number in range(keys))):
         store.apply(encode(command), Meta(1, 1, 1))
     header = backup.header(store.snapshot(), version="0.1.0", node="n1", zone="cluster.local", time_ms=1)
@@ -29,7 +29,7 @@ def write_backup(file: Path, keys: int) -> str:
 
 
 def assert_dns_not_empty(node: Node) -> None:
-    answer = node.ask("db.default")
+    answer = node.query("db.default")
     assert answer.rcode == "SERVFAIL" or answer.addresses == ["10.0.0.8"]
 
 
@@ -41,7 +41,7 @@ def assert_http_not_empty(node: Node, method: str, path: str) -> None:
 def wait_restored(cluster: Cluster, keys: int) -> None:
     for node in cluster:
         node.wait_ready()
-        assert node.ask("db.default").addresses == ["10.0.0.8"]
+        assert node.query("db.default").addresses == ["10.0.0.8"]
         assert node.request("GET", f"kv/k{keys - 1}").status == 200
 
 

@@ -125,7 +125,7 @@ def tried(node: Node) -> float:
 
 def test_a_flood_of_checks_leaves_the_node_time_for_heartbeats(tmp_path: Path, say: Callable[[str], None]) -> None:
     """They were begun one after the other while any was due: with 2,400 a second a heartbeat took 0.1 s."""
-    most = runner.STARTS / runner.BREATH_S
+    most = runner.PROBES_PER_ROUND / runner.ROUND_INTERVAL_S
     with running_cluster(tmp_path, size=1) as cluster, socket.create_server(("127.0.0.1", 0), backlog=4096) as server:
         threading.Thread(target=accept, args=(server,), daemon=True).start()
         [node] = cluster.nodes

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.checkers.guarantees import Doomed, Promises
-from harness.cluster.clocks import Dial, build
+from harness.checkers.guarantees import ExpiringInstance, GuaranteeChecker
+from harness.cluster.clocks import ClockOffset, build
 from harness.cluster.nodes import Cluster, Node, eventually
 from harness.cluster.processes import children
 
@@ -63,11 +63,11 @@ def cluster_of(kind: type[Node], folder: Path) -> Cluster:
 
 
 @pytest.fixture
-def wound(require_tool: Need, tmp_path: Path) -> Iterator[tuple[Cluster, dict[str, Dial]]]:
+def wound(require_tool: Need, tmp_path: Path) -> Iterator[tuple[Cluster, dict[str, ClockOffset]]]:
     """A cluster, and the dial of each node's wall clock."""
     library = build(require_tool("gcc", "gcc"), tmp_path)
     cluster = cluster_of(Node, tmp_path)
-    dials = {node.id: Dial(tmp_path / f"{node.id}.dial", library) for node in cluster}
+    dials = {node.id: ClockOffset(tmp_path / f"{node.id}.dial", library) for node in cluster}
     for node in cluster:
         node.prefix = dials[node.id].prefix
     try:
@@ -84,23 +84,23 @@ def log_times(node: Node) -> list[datetime]:
 
 @pytest.mark.timeout(120)
 async def test_a_wall_clock_that_jumps_evicts_nobody_early_and_keeps_nobody_for_ever(
-    wound: tuple[Cluster, dict[str, Dial]], say: Say
+    wound: tuple[Cluster, dict[str, ClockOffset]], say: Say
 ) -> None:
     cluster, dials = wound
     leader = await asyncio.to_thread(cluster.leader)
     late = []
     began = time.monotonic()
-    promises = Promises(cluster, 2.0)
-    async with promises.made():
+    promises = GuaranteeChecker(cluster, 2.0)
+    async with promises.checking():
         for ahead in (DAY_S, -DAY_S):
-            victim = Doomed(1.0)
+            victim = ExpiringInstance(1.0)
             await victim.register(leader)
-            dials[leader.id].turn(ahead)
-            late.append(await victim.gone(leader))
+            dials[leader.id].set(ahead)
+            late.append(await victim.wait_for_removal(leader))
         for dial in dials.values():
-            dial.turn(DAY_S)
-        await promises.more(20)
-        await asyncio.sleep(promises.living.ttl_s)
+            dial.set(DAY_S)
+        await promises.wait_for_writes(20)
+        await asyncio.sleep(promises.live_instances.ttl_s)
     times = log_times(leader)
     say(f"the leader's wall clock jumped a day ahead and back: dead ones gone {late[0]:.2f} and {late[1]:.2f} s late")
     assert min(late) > 0, "nothing dies before its TTL"
@@ -124,11 +124,11 @@ async def test_a_monotonic_clock_that_leaps_is_a_stall_that_is_counted_against_n
         await asyncio.to_thread(cluster.start)
         leader = await asyncio.to_thread(cluster.leader)
         assert isinstance(leader, Leaping)
-        victim = Doomed(2.0)
-        async with Promises(cluster, 2.0).made():
+        victim = ExpiringInstance(2.0)
+        async with GuaranteeChecker(cluster, 2.0).checking():
             await victim.register(leader)
             leader.turn(3600)
-            late = await victim.gone(next(node for node in cluster if node is not leader))
+            late = await victim.wait_for_removal(next(node for node in cluster if node is not leader))
         say(f"the leader's monotonic clock leapt an hour: the dead one gone {late:.2f} s late")
         assert 0 < late < LATE_S_MAX
     finally:
@@ -157,17 +157,17 @@ async def test_hosts_whose_monotonic_clocks_differ_take_leases_over_from_each_ot
     elsewhere: Cluster, say: Say
 ) -> None:
     late = []
-    async with Promises(elsewhere, 3.0).made():
+    async with GuaranteeChecker(elsewhere, 3.0).checking():
         for _ in range(2):
             leader = await asyncio.to_thread(elsewhere.leader)
             survivor = next(node for node in elsewhere if node is not leader)
-            victim = Doomed(1.0)
+            victim = ExpiringInstance(1.0)
             await victim.register(survivor)
-            await asyncio.to_thread(leader.stop_processes, signal.SIGSTOP)
+            await asyncio.to_thread(leader.signal_processes, signal.SIGSTOP)
             try:
-                late.append(await victim.gone(survivor))
+                late.append(await victim.wait_for_removal(survivor))
             finally:
-                await asyncio.to_thread(leader.stop_processes, signal.SIGCONT)
+                await asyncio.to_thread(leader.signal_processes, signal.SIGCONT)
             await asyncio.to_thread(leader.request, "GET", "namespaces?consistency=strong")
     say(f"leadership went to hosts up for days more or less: dead ones gone {late[0]:.2f} and {late[1]:.2f} s late")
     assert min(late) > 0

@@ -15,7 +15,7 @@ import pytest
 
 from discovery.drill.report.observations import distribution
 from harness.cluster.nodes import Cluster, eventually
-from harness.containers.agents import Scene, watched
+from harness.containers.agents import ContainerEnv, running_agent
 from harness.containers.engine_api import EngineError
 from harness.containers.engine_base import Container
 from harness.containers.engines import docker, podman
@@ -32,117 +32,117 @@ pytestmark = pytest.mark.timeout(300)
 @pytest.fixture(scope="module", params=[docker, podman])
 def watching(
     request: pytest.FixtureRequest, nodes: Cluster, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Scene]:
-    with request.param() as engine, watched(nodes, engine, tmp_path_factory.mktemp("agent")) as scene:
+) -> Iterator[ContainerEnv]:
+    with request.param() as engine, running_agent(nodes, engine, tmp_path_factory.mktemp("agent")) as scene:
         yield scene
 
 
-def test_a_container_is_resolvable_when_it_is_up_and_gone_when_it_is_killed(scene: Scene) -> None:
+def test_a_container_is_resolvable_when_it_is_up_and_gone_when_it_is_killed(scene: ContainerEnv) -> None:
     starts, deaths = [], []
     with scene.engine.api.listening() as listener:
         for name in ("web0", "web1", "web2"):
             web = scene.run(name)
-            starts.append(scene.shown(name, [web.address()]) - listener.wait("start", name).happened)
+            starts.append(scene.wait_for_addresses(name, [web.address()]) - listener.wait("start", name).emitted_at)
             pid, killed = web.pid, time.time()
             os.kill(pid, signal.SIGKILL)
-            deaths.append(scene.gone(name) - killed)
-            told = scene.event(name, "container_died")["detail"]
+            deaths.append(scene.wait_gone(name) - killed)
+            told = scene.wait_for_event(name, "container_died")["detail"]
             assert "137" in told
             assert name in told
     assert statistics.median(starts) <= STARTED_S_MAX
     assert statistics.median(deaths) <= KILLED_S_MAX
 
 
-def test_a_container_that_ends_by_itself_tells_its_exit_code(scene: Scene) -> None:
+def test_a_container_that_ends_by_itself_tells_its_exit_code(scene: ContainerEnv) -> None:
     web = scene.run("web", "sh", "-c", "while test ! -e /tmp/go; do sleep 0.1; done; exit 7")
-    scene.up(web)
+    scene.wait_resolvable(web)
     web.execute("touch", "/tmp/go")
-    scene.gone("web")
-    assert "exit 7" in scene.event("web", "container_died")["detail"]
+    scene.wait_gone("web")
+    assert "exit 7" in scene.wait_for_event("web", "container_died")["detail"]
 
 
-def test_a_container_that_is_removed_by_force_is_gone(scene: Scene) -> None:
+def test_a_container_that_is_removed_by_force_is_gone(scene: ContainerEnv) -> None:
     web, other = scene.run("web"), scene.run("other")
-    scene.up(web, other)
+    scene.wait_resolvable(web, other)
     web.remove()
-    scene.gone("web")
-    scene.up(other)
+    scene.wait_gone("web")
+    scene.wait_resolvable(other)
 
 
-def test_a_container_that_is_frozen_or_renamed_is_answered_as_it_is(scene: Scene) -> None:
+def test_a_container_that_is_frozen_or_renamed_is_answered_as_it_is(scene: ContainerEnv) -> None:
     web = scene.run("web")
     address = web.address()
-    scene.shown("web", [address])
+    scene.wait_for_addresses("web", [address])
     web.pause()
-    scene.gone("web")
+    scene.wait_gone("web")
     web.unpause()
-    scene.shown("web", [address])
+    scene.wait_for_addresses("web", [address])
     web.rename("weaver")
     eventually(lambda: "weaver" in str(instances(scene, "web")), 60, "the new name")
-    scene.shown("web", [address])
+    scene.wait_for_addresses("web", [address])
 
 
-def instances(scene: Scene, service: str) -> list[dict[str, object]]:
+def instances(scene: ContainerEnv, service: str) -> list[dict[str, object]]:
     path = f"namespaces/default/services/{service}/instances"
     found = scene.cluster.running[0].request("GET", path).json()["instances"]
     assert isinstance(found, list)
     return found
 
 
-def test_a_container_that_starts_again_has_the_address_of_now(scene: Scene) -> None:
+def test_a_container_that_starts_again_has_the_address_of_now(scene: ContainerEnv) -> None:
     web = scene.run("web")
-    scene.up(web)
+    scene.wait_resolvable(web)
     web.stop()
-    scene.gone("web")
+    scene.wait_gone("web")
     between = scene.run("between")  # takes the address
     web.start()
-    scene.up(web, between)
+    scene.wait_resolvable(web, between)
     web.restart()
-    scene.up(web, between)
+    scene.wait_resolvable(web, between)
 
 
 @pytest.mark.parametrize(("label", "value"), NONSENSE)
-def test_a_label_that_makes_no_sense_is_told_and_the_container_runs_on(scene: Scene, label: str, value: str) -> None:
+def test_a_label_that_makes_no_sense_is_told_and_the_container_runs_on(scene: ContainerEnv, label: str, value: str) -> None:
     bad, good = scene.run("bad", labels={label: value}), scene.run("good")
-    scene.up(good)
-    eventually(lambda: scene.agent.says("bad", label, value), 60, "a word about the label")
+    scene.wait_resolvable(good)
+    eventually(lambda: scene.agent.has_logged("bad", label, value), 60, "a word about the label")
     assert bad.running
     assert instances(scene, "bad") == []
 
 
-def test_of_two_containers_with_one_id_the_second_is_refused_until_the_first_is_dead(scene: Scene) -> None:
+def test_of_two_containers_with_one_id_the_second_is_refused_until_the_first_is_dead(scene: ContainerEnv) -> None:
     first = scene.run("first", service="web", labels={"discovery.id": "one"})
-    scene.shown("web", [first.address()])
+    scene.wait_for_addresses("web", [first.address()])
     second = scene.run("second", service="web", labels={"discovery.id": "one"})
-    eventually(lambda: scene.agent.says("second", "first", "one"), 60, "a word about the second")
-    scene.shown("web", [first.address()])
+    eventually(lambda: scene.agent.has_logged("second", "first", "one"), 60, "a word about the second")
+    scene.wait_for_addresses("web", [first.address()])
     assert second.running
     first.kill()
-    scene.shown("web", [second.address()])
+    scene.wait_for_addresses("web", [second.address()])
 
 
-def test_networks_that_come_and_go_change_the_answers(scene: Scene) -> None:
+def test_networks_that_come_and_go_change_the_answers(scene: ContainerEnv) -> None:
     front = f"front-{scene.engine.kind}"
     scene.engine.make_network(front, "10.99.7.0/24")
     web = scene.run("web", labels={"discovery.network": front})
-    scene.gone("web")
+    scene.wait_gone("web")
     scene.engine.connect(front, web)
-    scene.shown("web", [web.address(front)])
+    scene.wait_for_addresses("web", [web.address(front)])
     scene.engine.disconnect(front, web)
-    scene.gone("web")
+    scene.wait_gone("web")
 
 
-def test_a_container_that_is_ill_leaves_and_comes_back_when_it_is_well(scene: Scene) -> None:
+def test_a_container_that_is_ill_leaves_and_comes_back_when_it_is_well(scene: ContainerEnv) -> None:
     """One check is enough, also where it takes its time: Podman before 4.7 says all it says of it before its result."""
     slowly = {"Interval": 300_000_000, "Retries": 1, "Timeout": 10**10}
     web = scene.run("web", Healthcheck={"Test": ["CMD-SHELL", "sleep 0.3; test -e /tmp/well"], **slowly})
-    scene.gone("web")
+    scene.wait_gone("web")
     web.execute("touch", "/tmp/well")
     check_health(web)
-    scene.up(web)
+    scene.wait_resolvable(web)
     web.execute("rm", "/tmp/well")
     check_health(web)
-    scene.gone("web")
+    scene.wait_gone("web")
     assert web.running
 
 
@@ -152,65 +152,65 @@ def check_health(web: Container) -> None:
         web.engine.check_health(web)  # type: ignore[attr-defined]
 
 
-def test_a_container_dies_while_its_engine_hangs_and_the_next_is_found_when_it_answers(scene: Scene) -> None:
+def test_a_container_dies_while_its_engine_hangs_and_the_next_is_found_when_it_answers(scene: ContainerEnv) -> None:
     web, other = scene.run("web"), scene.run("other")
-    scene.up(web, other)
+    scene.wait_resolvable(web, other)
     pid = web.pid
     with scene.engine.paused():
         os.kill(pid, signal.SIGKILL)
-        scene.gone("web")
-    scene.up(other, scene.run("later"))
+        scene.wait_gone("web")
+    scene.wait_resolvable(other, scene.run("later"))
 
 
-def test_a_container_dies_while_its_engine_is_dead(scene: Scene) -> None:
+def test_a_container_dies_while_its_engine_is_dead(scene: ContainerEnv) -> None:
     web, other = scene.run("web"), scene.run("other")
-    scene.up(web, other)
+    scene.wait_resolvable(web, other)
     pid = web.pid
     scene.engine.kill()
     os.kill(pid, signal.SIGKILL)
-    scene.gone("web")
+    scene.wait_gone("web")
     scene.engine.start()
-    scene.up(scene.run("later"))
+    scene.wait_resolvable(scene.run("later"))
     assert len(scene.events("web", "registered")) == 1, "not for a moment is it back"
 
 
-def test_what_an_agent_missed_is_right_when_it_goes_on(scene: Scene) -> None:
+def test_what_an_agent_missed_is_right_when_it_goes_on(scene: ContainerEnv) -> None:
     dies, stays = scene.run("dies"), scene.run("stays")
-    scene.up(dies, stays)
+    scene.wait_resolvable(dies, stays)
     with scene.agent.paused():
         dies.kill()
         later = scene.run("later")
-    scene.gone("dies")
-    scene.up(stays, later)
+    scene.wait_gone("dies")
+    scene.wait_resolvable(stays, later)
 
 
-def test_an_agent_that_was_killed_finds_again_what_lives_and_removes_what_does_not(scene: Scene) -> None:
+def test_an_agent_that_was_killed_finds_again_what_lives_and_removes_what_does_not(scene: ContainerEnv) -> None:
     dies, stays = scene.run("dies"), scene.run("stays")
-    scene.up(dies, stays)
+    scene.wait_resolvable(dies, stays)
     before = instances(scene, "stays")[0]
     scene.agent.kill()
     dies.kill()
     later = scene.run("later")
     scene.agent.start()
-    scene.gone("dies")
-    scene.up(stays, later)
+    scene.wait_gone("dies")
+    scene.wait_resolvable(stays, later)
     assert instances(scene, "stays")[0]["created_revision"] == before["created_revision"], "it was away meanwhile"
 
 
-def test_without_an_agent_leases_run_out(scene: Scene) -> None:
+def test_without_an_agent_leases_run_out(scene: ContainerEnv) -> None:
     web = scene.run("web", labels={"discovery.ttl": "1s"})
-    scene.up(web)
+    scene.wait_resolvable(web)
     scene.agent.kill()
-    scene.gone("web")
-    assert scene.event("web", "expired")
+    scene.wait_gone("web")
+    assert scene.wait_for_event("web", "expired")
     scene.agent.start()
-    scene.up(web)
+    scene.wait_resolvable(web)
 
 
 class Chance:
     """Random operations on the engine, replayable by their seed."""
 
-    def __init__(self, scene: Scene, seed: int) -> None:
+    def __init__(self, scene: ContainerEnv, seed: int) -> None:
         self.scene = scene
         self.random = random.Random(seed)
         self.made = 0
@@ -279,7 +279,7 @@ class Chance:
 
     def orphan(self, one: Container, state: State) -> None:
         if state["Running"] and not state["Paused"]:
-            os.kill(self.scene.engine.keeper(one), signal.SIGKILL)
+            os.kill(self.scene.engine.shim_pid(one), signal.SIGKILL)
             one.kill()
 
 
@@ -287,31 +287,31 @@ class Chance:
 @pytest.mark.parametrize(
     ("count", "seed"), [(40, 1), *(pytest.param(200, seed, marks=pytest.mark.long) for seed in (2, 3))]
 )
-def test_after_random_operations_there_is_no_ghost_and_nobody_is_missing(scene: Scene, count: int, seed: int) -> None:
+def test_after_random_operations_there_is_no_ghost_and_nobody_is_missing(scene: ContainerEnv, count: int, seed: int) -> None:
     chance = Chance(scene, seed)
     for number in range(1, count + 1):
         chance.step()
         if number % 10 == 0:
             try:
-                scene.settled(*SERVICES)
+                scene.wait_converged(*SERVICES)
             except TimeoutError as error:
                 raise AssertionError(f"seed {seed}: {', '.join(chance.log)}\n{error}") from error
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_how_soon_containers_are_in_dns_and_out_of_it(scene: Scene, say: Say) -> None:
+def test_how_soon_containers_are_in_dns_and_out_of_it(scene: ContainerEnv, say: Say) -> None:
     starts, told, deaths = [], [], []
     with scene.engine.api.listening() as listener:
         for number in range(25):
             name = f"t{number}"
             web = scene.run(name)
-            shown, event = scene.shown(name, [web.address()]), listener.wait("start", name)
-            starts.append(shown - event.happened)
-            told.append(max(0.0, shown - event.came))
+            shown, event = scene.wait_for_addresses(name, [web.address()]), listener.wait("start", name)
+            starts.append(shown - event.emitted_at)
+            told.append(max(0.0, shown - event.received_at))
             pid, killed = web.pid, time.time()
             os.kill(pid, signal.SIGKILL)
-            deaths.append(scene.gone(name) - killed)
+            deaths.append(scene.wait_gone(name) - killed)
     kind = scene.engine.kind
     say(f"{kind}: start, as the engine dates it, to the answers of three nodes: {distribution(starts)}")
     say(f"{kind}: start, as the engine delivers it, to the answers of three nodes: {distribution(told)}")
@@ -322,13 +322,13 @@ def test_how_soon_containers_are_in_dns_and_out_of_it(scene: Scene, say: Say) ->
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_how_soon_many_that_die_at_once_are_gone(scene: Scene, say: Say) -> None:
+def test_how_soon_many_that_die_at_once_are_gone(scene: ContainerEnv, say: Say) -> None:
     crowd = [scene.run(f"m{number}", service="crowd") for number in range(24)]  # as many as an answer holds
-    scene.shown("crowd", [one.address() for one in crowd])
+    scene.wait_for_addresses("crowd", [one.address() for one in crowd])
     pids = [one.pid for one in crowd]
     killed = time.time()
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
-    gone = scene.gone("crowd") - killed
+    gone = scene.wait_gone("crowd") - killed
     say(f"{scene.engine.kind}: {len(pids)} killed at once: gone from three nodes after {gone:.3f} s")
     assert gone <= 10 * KILLED_S_MAX

@@ -8,8 +8,8 @@ import pytest
 
 from harness.cluster.hosts import Hosts, cluster_on, hosts
 from harness.cluster.nodes import Cluster, eventually
-from harness.containers.agents import Scene, watched
-from harness.containers.busybox import serving
+from harness.containers.agents import ContainerEnv, running_agent
+from harness.containers.busybox import httpd_command
 from harness.containers.engines import docker, podman
 
 NOBODY: frozenset[str] = frozenset()
@@ -38,16 +38,16 @@ def nodes(network: Hosts, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 @pytest.fixture(scope="module", params=[docker, podman])
 def watching(
     request: pytest.FixtureRequest, network: Hosts, nodes: Cluster, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Scene]:
+) -> Iterator[ContainerEnv]:
     """An engine and an agent on the first host."""
     folder = tmp_path_factory.mktemp("agent")
-    with request.param(network.names[0]) as engine, watched(nodes, engine, folder, prefix=network.prefix(0)) as scene:
+    with request.param(network.names[0]) as engine, running_agent(nodes, engine, folder, prefix=network.prefix(0)) as scene:
         yield scene
 
 
-def test_a_container_fetches_from_another_by_its_name(scene: Scene, network: Hosts) -> None:
-    web = scene.run("web", *serving(8080))
-    scene.up(web)
+def test_a_container_fetches_from_another_by_its_name(scene: ContainerEnv, network: Hosts) -> None:
+    web = scene.run("web", *httpd_command(8080))
+    scene.wait_resolvable(web)
     eventually(lambda: web.execute("wget", "-qO-", "http://127.0.0.1:8080/passwd"), 60, "a server that serves")
     resolver = {"Dns": [network.address(0)], "DnsSearch": SEARCH, "DnsOptions": ["ndots:5"]}
     client = scene.engine.run("client", "wget", "-qO-", "http://web:8080/passwd", host=resolver)
@@ -56,29 +56,29 @@ def test_a_container_fetches_from_another_by_its_name(scene: Scene, network: Hos
     assert "root:x:0:0" in client.logs()
 
 
-def test_an_agent_goes_on_with_another_node_when_its_own_dies(scene: Scene) -> None:
+def test_an_agent_goes_on_with_another_node_when_its_own_dies(scene: ContainerEnv) -> None:
     before = scene.run("before")
-    scene.up(before)
+    scene.wait_resolvable(before)
     scene.cluster["n1"].kill()
     before.kill()
-    scene.gone("before")
+    scene.wait_gone("before")
     after = scene.run("after")
-    scene.up(after)
+    scene.wait_resolvable(after)
     scene.cluster["n1"].restart()
-    scene.up(after)
+    scene.wait_resolvable(after)
 
 
-def test_a_host_that_was_cut_off_is_right_again_when_it_is_back(scene: Scene, network: Hosts) -> None:
+def test_a_host_that_was_cut_off_is_right_again_when_it_is_back(scene: ContainerEnv, network: Hosts) -> None:
     ttl = {"discovery.ttl": "2s"}
     dies, stays = scene.run("dies", labels=ttl), scene.run("stays", labels=ttl)
-    scene.up(dies, stays)
+    scene.wait_resolvable(dies, stays)
     network.isolate(0)
     try:
         dies.kill()
         later = scene.run("later", labels=ttl)
         others = [node for node in scene.cluster if node.id != "n1"]
-        eventually(lambda: {scene.said(node, name) for node in others for name in ("dies", "stays")} == {NOBODY}, 60)
+        eventually(lambda: {scene.resolve(node, name) for node in others for name in ("dies", "stays")} == {NOBODY}, 60)
     finally:
         network.heal()
-    scene.gone("dies")
-    scene.up(stays, later)
+    scene.wait_gone("dies")
+    scene.wait_resolvable(stays, later)

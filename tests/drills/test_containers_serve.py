@@ -44,7 +44,7 @@ def agent(node: Node) -> int:
 
 
 def shown(node: Node, service: str) -> list[str]:
-    return node.ask(f"{service}.default").addresses
+    return node.query(f"{service}.default").addresses
 
 
 def test_one_option_of_a_node_registers_the_containers_of_its_host(node: Node, engine: Engine) -> None:

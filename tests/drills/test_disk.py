@@ -115,9 +115,9 @@ def test_a_leader_with_a_full_disk_hands_over_and_the_cluster_goes_on(cluster: C
         eventually(lambda what=what: ready(leader, what) == 200, 30, f"a node that is ready for {what} all the same")
     assert metric(leader, "discovery_disk_full") == 1
     assert metric(leader, "discovery_disk_full_batches_total") > 0
-    assert leader.ask("web.default").addresses == ["10.0.0.1"]
+    assert leader.query("web.default").addresses == ["10.0.0.1"]
     assert other.register("web", "two", "10.0.0.2").status == 201
-    eventually(lambda: sorted(leader.ask("web.default").addresses) == ["10.0.0.1", "10.0.0.2"], what="DNS that follows")
+    eventually(lambda: sorted(leader.query("web.default").addresses) == ["10.0.0.1", "10.0.0.2"], what="DNS that follows")
     assert leader.request("GET", "kv/elsewhere?consistency=strong").status == 200
     beat = "namespaces/default/services/web/instances/one/heartbeat"
     assert leader.request("PUT", beat).status == 200, "heartbeats need no room"
@@ -150,7 +150,7 @@ def test_when_every_disk_is_full_all_refuse_go_on_answering_and_recover(cluster:
     took = time.monotonic() - began
     for node in cluster:
         assert ready(node, "writes") == 503
-        assert node.ask("web.default").addresses == ["10.0.0.1"]
+        assert node.query("web.default").addresses == ["10.0.0.1"]
         assert node.request("GET", "kv/k0").status == 200
     for filler in fillers:
         filler.unlink()
@@ -256,7 +256,7 @@ def test_slow_syncs_cost_time_and_nothing_else(
                 began = time.monotonic()
                 assert written(cluster.nodes[number % 3], f"k{number}")
                 times.append(time.monotonic() - began)
-                assert leader.ask("web.default").addresses == ["10.0.0.1"]
+                assert leader.query("web.default").addresses == ["10.0.0.1"]
         say(f"a leader whose syncs take 0.3 s: a write takes {max(times):.2f} s at most")
         assert max(times) < 5
         assert leader.request("GET", "cluster").json()["term"] <= term + 1, "leadership must not go to and fro"
@@ -304,7 +304,7 @@ def _assert_told(node: Node) -> None:
     assert (ready(node, "reads"), ready(node, "dns")) == (503, 200)
     assert metric(node, "discovery_disk_write_waiting_seconds") >= 2
     assert node.request("GET", "cluster").json()["leader"] is None, "it cannot know who leads"
-    assert node.ask("web.default").addresses == ["10.0.0.1"]
+    assert node.query("web.default").addresses == ["10.0.0.1"]
 
 
 def problems(node: Node) -> dict[str, str]:

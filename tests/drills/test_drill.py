@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.drill.local_injector import Processes
-from harness.checkers.guarantees import left_behind
+from discovery.drill.local_injector import ProcessTable
+from harness.checkers.guarantees import drill_leftovers
 from harness.cluster.nodes import Cluster, eventually
 
 Say = Callable[[str], None]
@@ -50,7 +50,7 @@ class Run:
         )
 
     def supervisors(self) -> set[int]:
-        return {Processes().supervisor(node.id, node.url).pid for node in self.cluster}
+        return {ProcessTable().supervisor(node.id, node.url).pid for node in self.cluster}
 
     def healthy(self) -> bool:
         """Each node is ready, hears from all, and names the same leader."""
@@ -99,7 +99,7 @@ def test_all_that_is_possible_is_rehearsed_reported_and_removed(run: Run, tmp_pa
     assert re.findall(r'<section id="([a-z-]+)"', page) == [*SCENARIOS, "partition"]
     assert page.count('role="img"') == len(SCENARIOS)
     assert run.healthy()
-    assert left_behind(run.cluster.nodes[0]) == ([], [])
+    assert drill_leftovers(run.cluster.nodes[0]) == ([], [])
     assert not before & run.supervisors(), "each node was started anew by the runner"
 
 
@@ -120,14 +120,14 @@ def test_ctrl_c_brings_back_what_was_frozen_and_reports_what_was_measured(run: R
     assert result["failure"] == "called off before its end"
     assert {measure["key"]: measure["value"] for measure in result["measures"]}["lost_writes"] == 0
     eventually(run.healthy, 30, "a healthy cluster")
-    eventually(lambda: left_behind(run.cluster.nodes[0]) == ([], []), 30, "a clean cluster")
+    eventually(lambda: drill_leftovers(run.cluster.nodes[0]) == ([], []), 30, "a clean cluster")
 
 
 def test_read_storm_removes_its_service_when_interrupted(run: Run) -> None:
     drill = run.drill("read-storm", "--yes", "--readers", "2")
     assert drill.stderr is not None
     assert any("2 clients list 1,000 instances" in line for line in drill.stderr)
-    processes = Processes()
+    processes = ProcessTable()
     (generator,) = [process for process in processes.all() if process.parent == drill.pid]
     drill.send_signal(signal.SIGINT)
     out, _ = drill.communicate(timeout=30)
@@ -159,7 +159,7 @@ def test_two_drills_do_not_run_on_one_cluster(run: Run) -> None:
 
 def test_a_cluster_that_is_not_healthy_is_left_alone(run: Run) -> None:
     victim = run.cluster.nodes[2]
-    os.kill(Processes().supervisor(victim.id, victim.url).pid, signal.SIGKILL)
+    os.kill(ProcessTable().supervisor(victim.id, victim.url).pid, signal.SIGKILL)
     drill = run.drill("all", "--short", "--yes")
     out, err = drill.communicate(timeout=30)
     assert (drill.returncode, out) == (1, "")

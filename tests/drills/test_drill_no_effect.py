@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from discovery.drill.context import SHORT
-from discovery.drill.plan import ACTS, parse
+from discovery.drill.plan import ACTIONS, parse
 from discovery.drill.report.model import Result
-from discovery.drill.runner import Order, rehearse
+from discovery.drill.runner import DrillOptions, run_drill
 from harness.cluster.nodes import Cluster, eventually, running_cluster
 
-NO_EFFECT = "[commands]\n" + "".join(f'{act} = "true"\n' for act in ACTS)
+NO_EFFECT = "[commands]\n" + "".join(f'{act} = "true"\n' for act in ACTIONS)
 
 
 @pytest.fixture(scope="module")
@@ -30,8 +30,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 async def play(cluster: Cluster, scenario: str, plan: str) -> Result:
-    order = Order([scenario], cluster.urls, plan=parse(plan), scale=replace(SHORT, confirm_s=1.0))
-    (result,) = (await rehearse(order, lambda _: None, print, asyncio.Event())).results
+    order = DrillOptions([scenario], cluster.urls, plan=parse(plan), scale=replace(SHORT, confirm_s=1.0))
+    (result,) = (await run_drill(order, lambda _: None, print, asyncio.Event())).results
     return result
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from harness.checkers.guarantees import left_behind
+from harness.checkers.guarantees import drill_leftovers
 from harness.cluster.hosts import RAFT_PORT, Hosts, cluster_on, hosts
 from harness.cluster.nodes import Cluster, eventually
 from harness.cluster.requirements import require_root, require_tool
@@ -97,7 +97,7 @@ def test_a_leader_that_is_truly_cut_off_is_replaced_and_comes_back(scene: Scene,
     assert measures[f"dns_gap.{victim}"] < 10
     assert 'role="img"' in (tmp_path / "r.html").read_text()
     assert scene.cut_off() == []
-    assert left_behind(scene.cluster.nodes[0]) == ([], [])
+    assert drill_leftovers(scene.cluster.nodes[0]) == ([], [])
 
 
 @pytest.mark.timeout(120)
@@ -122,5 +122,5 @@ def test_sigterm_heals_what_is_cut_removes_what_was_made_and_reports_what_was_me
     assert measures["lost_writes"] == 0, "what was acknowledged until then was looked for"
     assert "write_gap" in measures
     assert "Called off" in (tmp_path / "r.html").read_text()
-    assert left_behind(scene.cluster.nodes[0]) == ([], [])
+    assert drill_leftovers(scene.cluster.nodes[0]) == ([], [])
     eventually(lambda: all(node.request("GET", "/readyz").status == 200 for node in scene.cluster), 30, "all ready")

@@ -13,7 +13,7 @@ import pytest
 from discovery.drill.context import SHORT
 from discovery.drill.plan import Plan
 from discovery.drill.report.model import Result
-from discovery.drill.runner import Order, rehearse
+from discovery.drill.runner import DrillOptions, run_drill
 from harness.cluster.nodes import Node, eventually, running_cluster
 
 SCALE = replace(SHORT, ttl_s=10.0, mass=30, writes_per_second=10.0)
@@ -29,9 +29,9 @@ def single_node(folder: Path, *options: str) -> Iterator[Node]:
 
 
 def drill(node: Node, scenario: str, token: str = "") -> dict[str, Result]:
-    order = Order([scenario], [node.url], token, Plan(), scale=SCALE)
+    order = DrillOptions([scenario], [node.url], token, Plan(), scale=SCALE)
     return {
-        result.name: result for result in asyncio.run(rehearse(order, lambda _: None, print, asyncio.Event())).results
+        result.name: result for result in asyncio.run(run_drill(order, lambda _: None, print, asyncio.Event())).results
     }
 
 

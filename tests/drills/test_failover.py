@@ -88,11 +88,11 @@ async def test_killed_leaders_cost_no_write_no_instance_and_no_dns_answer(
                 await until(lambda killed=killed: writers.acknowledged_since(killed) > 20, "writes after the kill")
                 await asyncio.sleep(1.0)  # the survivors' DNS is watched for this long
                 ended = time.monotonic()
-                gaps.append(writers.gap(moment, ended - 0.2))
+                gaps.append(writers.longest_gap(moment, ended - 0.2))
                 for name, probe in probes.items():
                     if name != leader.id:
-                        silences.append(probe.silence(moment, ended - 0.2))
-                        assert not probe.refused(moment, ended), f"{name} refused while {leader.id} was dead"
+                        silences.append(probe.longest_gap(moment, ended - 0.2))
+                        assert not probe.servfail_replies(moment, ended), f"{name} refused while {leader.id} was dead"
                 await asyncio.to_thread(leader.restart)
             ended = time.monotonic()
         await applied_everywhere(http, cluster)
@@ -106,7 +106,7 @@ async def test_killed_leaders_cost_no_write_no_instance_and_no_dns_answer(
     for name, probe in probes.items():
         for number in range(instances.services):
             service = f"svc{number}"
-            wrong = probe.wrong(f"{service}.default.svc.cluster.local", instances.expected(service), began, ended)
+            wrong = probe.wrong_replies(f"{service}.default.svc.cluster.local", instances.expected(service), began, ended)
             assert not wrong, f"{name} left living instances out: {wrong[:2]}"
     assert not instances.re_registered, "a living instance was evicted"
     assert max(gaps) < KILL_GAP_S_MAX
@@ -129,11 +129,11 @@ async def test_a_killed_node_process_costs_no_dns_answer_on_its_node(cluster: Cl
                 probe, moment = probes[node.id], time.monotonic()
                 await asyncio.to_thread(_kill_node_process, node)
                 ended = time.monotonic()
-                silences.append(probe.silence(moment, ended))
+                silences.append(probe.longest_gap(moment, ended))
                 unanswered += len(probe.unanswered(moment, ended))
-                assert not probe.refused(moment, ended), f"{node.id} refused while its node process was dead"
+                assert not probe.servfail_replies(moment, ended), f"{node.id} refused while its node process was dead"
                 for name, expected in instances.names().items():
-                    assert not probe.wrong(name, set(expected), moment, ended)
+                    assert not probe.wrong_replies(name, set(expected), moment, ended)
     say(f"node process killed: {unanswered} questions without an answer on its node")
     say(f"longest DNS silence of that node, asked every 20 ms: {distribution(silences)}")
     assert not instances.re_registered, "a living instance was evicted"
@@ -162,7 +162,7 @@ async def test_planned_handovers_hardly_hold_up_a_write(cluster: Cluster, say: S
                 assert response.status == 200, await response.text()
             handed = time.monotonic()
             await until(lambda handed=handed: writers.acknowledged_since(handed) > 50, "writes under the new leader")
-            gaps.append(writers.gap(moment, time.monotonic()))
+            gaps.append(writers.longest_gap(moment, time.monotonic()))
     async with session() as http:
         await applied_everywhere(http, cluster)
         for node in cluster:
@@ -234,18 +234,18 @@ async def _pause(http: aiohttp.ClientSession, cluster: Cluster, writers: Writers
     async with http.put(ghost, json={"address": "10.9.8.7", "ttl": 2}) as response:
         assert response.status == 201
     moment = time.monotonic()
-    leader.stop_processes(signal.SIGSTOP)
+    leader.signal_processes(signal.SIGSTOP)
     try:
         beats = [asyncio.ensure_future(_beat(http, ghost)) for _ in range(20)]  # wait in the paused leader's socket
         await asyncio.sleep(5.0)
         other = next(node for node in cluster if node is not leader)
         await until(lambda: _expired(other, f"g{number}"), "the eviction of the ghost by the new leader")
     finally:
-        leader.stop_processes(signal.SIGCONT)
+        leader.signal_processes(signal.SIGCONT)
     resumed = time.monotonic()
     statuses = await asyncio.gather(*beats)
     assert 200 not in statuses, f"a deposed leader acknowledged heartbeats of an evicted instance: {statuses}"
-    return writers.gap(moment, resumed)
+    return writers.longest_gap(moment, resumed)
 
 
 def _expired(node: Node, ghost: str) -> bool:
@@ -288,4 +288,4 @@ def test_who_comes_back_is_not_ready_before_it_has_what_it_missed(cluster: Clust
     for _ in range(60):  # a log that takes many messages
         eventually(lambda: leader.request("PUT", "kv/ballast", bytes(400_000)).status == 200, what="a write")
     eventually(lambda: leader.register("web", "new", "10.0.0.1", ttl=None).status in (200, 201), what="a write")
-    assert away.restart().ask("web.default").addresses == ["10.0.0.1"]
+    assert away.restart().query("web.default").addresses == ["10.0.0.1"]

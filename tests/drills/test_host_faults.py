@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.checkers.guarantees import Promises, until
+from harness.checkers.guarantees import GuaranteeChecker, wait_until
 from harness.cluster.nodes import Cluster, Node, eventually
 from harness.cluster.processes import alive, children
 
@@ -66,29 +66,29 @@ async def test_a_leader_with_a_fiftieth_of_a_core_keeps_its_promises_or_is_repla
     root: None, cluster: Cluster, say: Say
 ) -> None:
     leader = await asyncio.to_thread(cluster.leader)
-    async with Promises(cluster).made() as promises:
+    async with GuaranteeChecker(cluster).checking() as promises:
         with group("cpu", family(leader)) as place:
             (place / "cpu.cfs_quota_us").write_text("2000")
-            slow = await promises.more(30)
+            slow = await promises.wait_for_writes(30)
             stat = place / "cpu.stat"
-            await until(lambda: "nr_throttled 0\n" not in stat.read_text(), "a process that has to wait for the core")
-            await promises.more(30)
+            await wait_until(lambda: "nr_throttled 0\n" not in stat.read_text(), "a process that has to wait for the core")
+            await promises.wait_for_writes(30)
             now = await asyncio.to_thread(cluster.leader, 30)
-        fast = await promises.more(30)
+        fast = await promises.wait_for_writes(30)
     say(f"a fiftieth of a core: a write after {slow:.2f} s, led by {now.id} (before: {leader.id}); freed: {fast:.2f} s")
 
 
 @pytest.mark.timeout(120)
 async def test_a_leader_frozen_by_the_kernel_is_replaced_and_comes_back(root: None, cluster: Cluster, say: Say) -> None:
     leader = await asyncio.to_thread(cluster.leader)
-    promises = Promises(cluster, 2.0)
-    async with promises.made():
+    promises = GuaranteeChecker(cluster, 2.0)
+    async with promises.checking():
         with group("freezer", family(leader)) as place:
             (place / "freezer.state").write_text("FROZEN")
-            await until(lambda: (place / "freezer.state").read_text() == "FROZEN\n", "the frost")
-            gap = await promises.more(30)
-            await asyncio.sleep(promises.living.ttl_s)  # longer than a TTL: nobody's time ran out meanwhile
-        await until(lambda: leader.request("GET", "/readyz").status == 200, "a thawed node that is ready")
+            await wait_until(lambda: (place / "freezer.state").read_text() == "FROZEN\n", "the frost")
+            gap = await promises.wait_for_writes(30)
+            await asyncio.sleep(promises.live_instances.ttl_s)  # longer than a TTL: nobody's time ran out meanwhile
+        await wait_until(lambda: leader.request("GET", "/readyz").status == 200, "a thawed node that is ready")
     say(f"frozen by the kernel: a write elsewhere after {gap:.2f} s")
 
 
@@ -99,16 +99,16 @@ async def test_a_node_process_that_is_killed_for_want_of_memory_is_started_again
     leader = await asyncio.to_thread(cluster.leader)
     other = next(node for node in cluster if node is not leader)
     process = leader.node_process()
-    async with Promises(cluster).made() as promises:
+    async with GuaranteeChecker(cluster).checking() as promises:
         with group("memory", [process]) as place:
             (place / "memory.limit_in_bytes").write_text(str(8 * 2**20))
             for number in range(100):
                 await asyncio.to_thread(other.request, "PUT", f"kv/large{number}", os.urandom(300_000), timeout_s=15)
                 if not alive(process):
                     break
-            await until(lambda: not alive(process), "a process killed for want of memory")
-        gap = await promises.more(30)
-        await until(lambda: leader.request("GET", "/readyz").status == 200, "the node that is ready again")
+            await wait_until(lambda: not alive(process), "a process killed for want of memory")
+        gap = await promises.wait_for_writes(30)
+        await wait_until(lambda: leader.request("GET", "/readyz").status == 200, "the node that is ready again")
     assert leader.node_process() != process
     say(f"the leader's node process killed for want of memory at write {number}: writes after {gap:.2f} s")
 
@@ -129,12 +129,12 @@ async def test_a_leader_whose_disk_does_twenty_operations_a_second_keeps_its_pro
         await asyncio.to_thread(cluster.start)
         leader = await asyncio.to_thread(cluster.leader)
         device = disk.stat().st_dev
-        async with Promises(cluster).made() as promises:
+        async with GuaranteeChecker(cluster).checking() as promises:
             with group("blkio", family(leader)) as place:
                 limit = f"{os.major(device)}:{os.minor(device)} 20"
                 (place / "blkio.throttle.write_iops_device").write_text(limit)
-                slow = await promises.more(60)
-            fast = await promises.more(30)
+                slow = await promises.wait_for_writes(60)
+            fast = await promises.wait_for_writes(30)
         say(f"twenty operations a second: a write after {slow:.2f} s; freed: {fast:.2f} s")
     finally:
         cluster.close()

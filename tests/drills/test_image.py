@@ -17,13 +17,13 @@ from typing import Any
 
 import pytest
 
-from harness.cluster.dns_query import ask
-from harness.cluster.hosts import standing_in
+from harness.cluster.dns_query import query_dns
+from harness.cluster.hosts import in_namespace
 from harness.cluster.nodes import eventually, request
 from harness.cluster.requirements import require_tool
 from harness.containers import image
 from harness.containers.engines import Docker, podman, require_docker
-from harness.containers.sandbox import room
+from harness.containers.sandbox import open_sandbox
 
 PAGE = image.ROOT / "docs/deploy/docker.md"
 NODES = ("n1", "n2", "n3")
@@ -69,7 +69,7 @@ class Deployment:
         here = command.replace("docker compose", self.compose).replace(
             "docker build", f"docker build --network=none --build-arg BASE={image.BASE}"
         )
-        line = [*self.engine.room.prefix, "sh", "-c", f"cd {self.folder} && {here}"]
+        line = [*self.engine.sandbox.prefix, "sh", "-c", f"cd {self.folder} && {here}"]
         done = subprocess.run(line, env=self.environment, capture_output=True, text=True, timeout=300, check=False)
         if done.returncode:
             raise OSError(f"{command}:\n{done.stdout}{done.stderr}")
@@ -86,7 +86,7 @@ class Deployment:
     def in_step(self, node: str) -> bool:
         """Whether a node of compose.yaml is ready and hears from all."""
         url = f"http://172.28.53.1{node[1]}:8500"
-        with standing_in(f"/proc/{self.engine.room.holder}/ns/net"):
+        with in_namespace(f"/proc/{self.engine.sandbox.holder_pid}/ns/net"):
             members = request(url, "GET", "/api/v1/cluster").json()["members"]
             ready = request(url, "GET", "/readyz").status == 200
         return ready and len(members) == len(NODES) and all(member["alive"] for member in members)
@@ -103,12 +103,12 @@ def deployed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
     image.require_wheels()
     folder = tmp_path_factory.mktemp("image") / "discovery"
     sdist(folder)
-    with room() as place:
+    with open_sandbox() as place:
         (place.folder / "data").mkdir()
         place.run("mount", "-t", "tmpfs", "tmpfs", f"{place.folder}/data")  # thousands of small files come and go
         engine = Docker(place, ["--cgroup-parent", f"/{place.name}"])
         engine.start()
-        engine.import_image(image.BASE, image.base())
+        engine.import_image(image.BASE, image.base_image())
         deployment = Deployment(engine, folder)
         for command, _ in typed():
             if command.startswith("docker exec"):  # who has just started may be waiting for the others
@@ -191,18 +191,18 @@ def test_the_line_for_three_hosts_founds_a_cluster_whose_nodes_advertise_their_h
     line = re.search(r"^docker run --detach (?:.*\\\n)+.*$", PAGE.read_text().partition("## Three hosts")[2], re.M)
     assert line
     for node, address in hosts.items():
-        deployed.engine.room.run("ip", "address", "add", f"{address}/32", "dev", "lo")
+        deployed.engine.sandbox.run("ip", "address", "add", f"{address}/32", "dev", "lo")
         told = re.sub(r"(?<!n1=)(?<!n2=)(?<!n3=)10\.0\.0\.1:", f"{address}:", line[0])
         told = told.replace("--dns-advertise 10.0.0.1", f"--dns-advertise {address}").replace("--id n1", f"--id {node}")
         told = told.replace("--name discovery", f"--name host-{node}").replace(
             "--volume discovery:", f"--volume host-{node}:"
         )
         deployed.type(told.replace("/etc/discovery/secret:", f"{deployed.folder}/cluster-secret:"))
-    with standing_in(f"/proc/{deployed.engine.room.holder}/ns/net"):
+    with in_namespace(f"/proc/{deployed.engine.sandbox.holder_pid}/ns/net"):
         for address in hosts.values():
             url = f"http://{address}:8500"
             eventually(lambda u=url: request(u, "GET", "/readyz").status == 200, PATIENCE_S, url)  # type: ignore[misc]
-            eventually(lambda a=address: ask((a, 53), SYSTEM).addresses == sorted(hosts.values()), PATIENCE_S, SYSTEM)  # type: ignore[misc]
+            eventually(lambda a=address: query_dns((a, 53), SYSTEM).addresses == sorted(hosts.values()), PATIENCE_S, SYSTEM)  # type: ignore[misc]
 
 
 @pytest.mark.timeout(400)
@@ -223,7 +223,7 @@ def test_the_health_check_tells_a_node_that_lives_from_none(deployed: Deployment
 def test_podman_builds_and_runs_the_same_image() -> None:
     image.require_wheels()
     with podman() as engine:
-        engine.import_image(image.BASE, image.base())
+        engine.import_image(image.BASE, image.base_image())
         build = ["build", "--network=none", "--format", "docker", "--build-arg", f"BASE={image.BASE}"]
         engine.command(*build, "--tag", "discovery", str(image.ROOT))
         run = ["run", "--detach", "--name", "node", "--read-only", "--cap-drop", "ALL"]

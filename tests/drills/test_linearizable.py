@@ -17,9 +17,9 @@ import pytest
 
 from harness.checkers.history import save
 from harness.checkers.linearizability import check
-from harness.checkers.models import Decided, Found, Get, Operation, Put, Refused, Txn, Wrote
-from harness.checkers.operations import INSTANCES
-from harness.checkers.workload import Contenders
+from harness.checkers.models import TxnResult, GetResult, Get, Operation, Put, ConditionFailed, Txn, PutResult
+from harness.checkers.operations import INSTANCE_PREFIX
+from harness.checkers.workload import Workload
 from harness.cluster.hosts import Hosts, cluster_on, hosts
 from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
 
@@ -69,11 +69,11 @@ async def kill(scene: Scene, turn: int) -> None:
 async def pause(scene: Scene, turn: int) -> None:
     """SIGSTOP of a node long enough for another leader; then it goes on, with what waited in its sockets."""
     victim = await scene.anyone(turn)
-    victim.stop_processes(signal.SIGSTOP)
+    victim.signal_processes(signal.SIGSTOP)
     try:
         await scene.a_while(1.2, 3.0)
     finally:
-        victim.stop_processes(signal.SIGCONT)
+        victim.signal_processes(signal.SIGCONT)
     await scene.a_while(0.5, 1.0)
 
 
@@ -85,7 +85,7 @@ async def partition(scene: Scene, turn: int) -> None:
     if way == 4:
         scene.network.cut([(one, other) for one in range(3) for other in range(3) if one != other])
     else:
-        scene.network.isolate(number, hears=way == 1, speaks=way == 2)
+        scene.network.isolate(number, receives=way == 1, sends=way == 2)
     await scene.a_while(1.5, 3.0)
     scene.network.heal()
     await scene.a_while(0.5, 1.5)
@@ -111,7 +111,7 @@ def apart(network: Hosts, tmp_path: Path) -> Iterator[Cluster]:
 
 
 @contextlib.asynccontextmanager
-async def contending(contenders: Contenders) -> AsyncIterator[None]:
+async def contending(contenders: Workload) -> AsyncIterator[None]:
     """Clients at work meanwhile; what they find amiss ends the test."""
     async with asyncio.TaskGroup() as tasks:
         task = tasks.create_task(contenders.run())
@@ -126,7 +126,7 @@ async def until(condition: Callable[[], bool], what: str, timeout_s: float = 30.
         await asyncio.sleep(0.02)
 
 
-async def contend(scene: Scene, fault: Fault, contenders: Contenders, operations: int) -> int:
+async def contend(scene: Scene, fault: Fault, contenders: Workload, operations: int) -> int:
     """Let the clients contend and faults strike until the history is long enough; the number of faults."""
     history, turn = contenders.history, 0
     deadline = time.monotonic() + SECONDS_MAX
@@ -146,15 +146,15 @@ def assert_telling(operations: list[Operation]) -> None:
     kinds: Counter[str] = Counter()
     for one in operations:
         match one.call, one.output:
-            case Put(if_revision=int()), Wrote():
+            case Put(if_revision=int()), PutResult():
                 kinds["swapped"] += 1
-            case Put(if_revision=int()), Refused():
+            case Put(if_revision=int()), ConditionFailed():
                 kinds["refused"] += 1
-            case Get(), Found(value=str()):
+            case Get(), GetResult(value=str()):
                 kinds["read"] += 1
-            case Txn(), Decided(succeeded=succeeded):
+            case Txn(), TxnResult(succeeded=succeeded):
                 kinds[f"transaction {succeeded}"] += 1
-            case Put(key=key), Wrote() if key.startswith(INSTANCES):
+            case Put(key=key), PutResult() if key.startswith(INSTANCE_PREFIX):
                 kinds["registered"] += 1
     wanted = ("swapped", "refused", "read", "transaction True", "transaction False", "registered")
     assert not [kind for kind in wanted if kinds[kind] < 3], f"this history tells little: {kinds}"
@@ -163,7 +163,7 @@ def assert_telling(operations: list[Operation]) -> None:
 async def judge(scene: Scene, fault: Fault, folder: Path, say: Say, histories: int, operations: int, seed: int) -> None:
     for number in range(histories):
         name = f"{fault.__name__}{number}"
-        contenders = Contenders(scene.cluster.urls, name, seed + number)
+        contenders = Workload(scene.cluster.urls, name, seed + number)
         faults = await contend(scene, fault, contenders, operations)
         recorded = contenders.history.operations()
         began = time.monotonic()
@@ -249,7 +249,7 @@ async def test_an_isolated_leader_acknowledges_nothing_and_comes_back_by_itself(
     others = [node for node in apart if node is not leader]
     assert leader.request("PUT", "kv/before", b"before").status == 200
     assert leader.register("living", "one", "10.2.2.2", ttl=60).status == 201
-    network.isolate(apart.nodes.index(leader), hears=way == "mute", speaks=way == "deaf")
+    network.isolate(apart.nodes.index(leader), receives=way == "mute", sends=way == "deaf")
     cut = time.monotonic()
     at_once = asyncio.create_task(attempts(leader, 2.5))
     elected = asyncio.create_task(asyncio.to_thread(_write_elsewhere, others[0]))
@@ -257,7 +257,7 @@ async def test_an_isolated_leader_acknowledges_nothing_and_comes_back_by_itself(
     after = await attempts(leader, 0.5)
     gap = await elected - cut
     assert leader.request("GET", "kv/before").body == b"before"
-    assert leader.ask("living.default").addresses == ["10.2.2.2"]
+    assert leader.query("living.default").addresses == ["10.2.2.2"]
     network.heal()
     healed = time.monotonic()
     eventually(lambda: leader.request("GET", "kv/elsewhere?consistency=strong").body == b"elsewhere", 30, "the healing")

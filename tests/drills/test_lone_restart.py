@@ -19,14 +19,14 @@ def commit_index_is_stored(node: Node) -> bool:
 
 def first_answer(node: Node) -> list[str]:
     node.start()
-    addresses = eventually(lambda: node.ask("db.default").addresses, 60, "an answer")
+    addresses = eventually(lambda: node.query("db.default").addresses, 60, "an answer")
     node.kill()
     return addresses
 
 
 def test_node_restarted_alone_serves_the_last_acknowledged_write(cluster: Cluster) -> None:
     leader, follower = cluster.leader(), cluster.followers()[0]
-    eventually(lambda: len(leader.ask("_http._tcp.discovery.system", "SRV").answers) == 3, what="an idle log")
+    eventually(lambda: len(leader.query("_http._tcp.discovery.system", "SRV").answers) == 3, what="an idle log")
     for address in ("10.0.0.1", "10.0.0.2"):
         assert leader.request("PUT", INSTANCE, {"address": address, "ttl": None}).status in (200, 201)
     eventually(lambda: all(map(commit_index_is_stored, cluster)), what="the commit index on disk")

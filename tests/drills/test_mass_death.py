@@ -12,10 +12,10 @@ from datetime import datetime
 import dnslib
 import pytest
 
-from discovery.drill.expiry_workload import Fleet
+from discovery.drill.expiry_workload import ExpiringGroup
 from discovery.drill.report.observations import distribution
 from discovery.drill.workload import session
-from harness.bench.cpu import Usage
+from harness.bench.cpu import CpuUsage
 from harness.cluster.nodes import Cluster, Node
 
 Say = Callable[[str], None]
@@ -29,7 +29,7 @@ PAUSE_S = 0.004
 class Asker:
     """Asks one node for all services of a fleet until none is left, by a plain socket: thousands in a moment."""
 
-    def __init__(self, node: Node, fleet: Fleet) -> None:
+    def __init__(self, node: Node, fleet: ExpiringGroup) -> None:
         self.left = dict(enumerate(fleet.names().values()))
         self.shrunk: dict[int, float] = {}
         self.gone: dict[int, float] = {}
@@ -62,11 +62,11 @@ class Asker:
         self._sock.close()
 
 
-def watch(cluster: Cluster, fleet: Fleet, timeout_s: float = 60.0) -> list[Asker]:
+def watch(cluster: Cluster, fleet: ExpiringGroup, timeout_s: float = 60.0) -> list[Asker]:
     """Ask all nodes until every service is gone everywhere; a few names only until the first one goes."""
     askers = [Asker(node, fleet) for node in cluster]
     while any(asker.left for asker in askers):
-        assert time.monotonic() < fleet.due + timeout_s, "some never left"
+        assert time.monotonic() < fleet.expires_at + timeout_s, "some never left"
         quiet = not any(asker.shrunk for asker in askers)
         for asker in askers:
             asker.sweep(FEW if quiet else len(asker.left))
@@ -83,7 +83,7 @@ def last_heard(node: Node) -> float:
     return datetime.fromisoformat(heard).timestamp() - time.time() + time.monotonic()
 
 
-def cpu_shares(cluster: Cluster, usage: Usage, count: int) -> str:
+def cpu_shares(cluster: Cluster, usage: CpuUsage, count: int) -> str:
     """CPU of node process + DNS worker of each node, an eviction."""
     shares = ((node.id, usage.node_s(node.id), usage.workers_s(node.id)) for node in cluster)
     return ", ".join(f"{id} {1e6 * node / count:.0f} + {1e6 * workers / count:.0f}" for id, node, workers in shares)
@@ -94,16 +94,16 @@ def cpu_shares(cluster: Cluster, usage: Usage, count: int) -> str:
 async def test_those_that_die_at_once_leave_the_dns_of_all_nodes_together(
     cluster: Cluster, count: int, say: Say
 ) -> None:
-    fleet = Fleet(cluster.urls, count, TTLS_S[count], "default", "mass", "cluster.local")
+    fleet = ExpiringGroup(cluster.urls, count, TTLS_S[count], "default", "mass", "cluster.local")
     leader = await asyncio.to_thread(cluster.leader)
     async with session() as http:
         await fleet.register(http)
-        await fleet.beat(http)
-    usage = Usage(cluster)
+        await fleet.heartbeat(http)
+    usage = CpuUsage(cluster)
     askers = await asyncio.to_thread(watch, cluster, fleet)
     due = await asyncio.to_thread(last_heard, leader) + fleet.ttl_s
     late = [at - due for asker in askers for at in asker.gone.values()]
     say(f"{count} died at once; their services left three nodes' DNS after last heartbeat + TTL: {distribution(late)}")
     say(f"CPU of node process + DNS worker, the watching included: {cpu_shares(cluster, usage, count)} us an eviction")
-    assert min(at for asker in askers for at in asker.shrunk.values()) >= fleet.due, f"evicted early; {leader.id} led"
+    assert min(at for asker in askers for at in asker.shrunk.values()) >= fleet.expires_at, f"evicted early; {leader.id} led"
     assert max(late) <= 10 * GOALS_S[count]

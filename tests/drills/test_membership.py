@@ -66,7 +66,7 @@ async def under_load(cluster: Cluster, survivors: list[str], act: Callable[[], A
             for key, value in acknowledged.items():
                 async with http.get(f"{node.url}/api/v1/kv/{key}") as response:
                     assert (response.status, await response.read()) == (200, value), f"{key} is lost at {id}"
-        return writers.gap(begin, end)
+        return writers.longest_gap(begin, end)
 
 
 async def test_a_fourth_node_is_added_to_a_loaded_cluster(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
@@ -84,7 +84,7 @@ async def test_a_fourth_node_is_added_to_a_loaded_cluster(cluster: Cluster, caps
     assert gap < GAP_S_MAX
     fourth.wait_ready()
     assert fourth.register("web", "a", "10.0.0.1", ttl=None).status == 201
-    eventually(lambda: all(node.ask("web.default").addresses == ["10.0.0.1"] for node in cluster), what="DNS of all")
+    eventually(lambda: all(node.query("web.default").addresses == ["10.0.0.1"] for node in cluster), what="DNS of all")
     cluster.leader().kill()
     eventually(lambda: fourth.request("PUT", "kv/after", b"1").status == 200, what="a write with three of four")
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from harness.checkers.guarantees import Promises
+from harness.checkers.guarantees import GuaranteeChecker
 from harness.cluster.hosts import RAFT_PORT, Hosts, cluster_on, hosts
 from harness.cluster.nodes import Cluster, Node, eventually
 from harness.cluster.requirements import require_root, require_tool
@@ -24,7 +24,7 @@ Fault = Callable[[Hosts, int], AbstractContextManager[None]]
 @contextmanager
 def loss(network: Hosts, leader: int) -> Iterator[None]:
     """A tenth of all packets between hosts."""
-    network.lose(10)
+    network.drop_packets(10)
     try:
         yield
     finally:
@@ -44,33 +44,33 @@ def no_cable(network: Hosts, leader: int) -> Iterator[None]:
 @contextmanager
 def resets(network: Hosts, leader: int) -> Iterator[None]:
     """A firewall answers for the leader."""
-    network.reset(leader, RAFT_PORT)
+    network.reset_connections(leader, RAFT_PORT)
     try:
         yield
     finally:
-        network.calm(leader)
+        network.stop_resets(leader)
 
 
 @contextmanager
 def narrow_link(network: Hosts, leader: int) -> Iterator[None]:
     """A follower at the end of a thin line."""
     follower = (leader + 1) % network.count
-    network.narrow(follower, "512kbit")
+    network.limit_bandwidth(follower, "512kbit")
     try:
         yield
     finally:
-        network.narrow(follower, "")
+        network.limit_bandwidth(follower, "")
 
 
 @contextmanager
 def small_packets(network: Hosts, leader: int) -> Iterator[None]:
     """Large packets to a follower vanish, on connections that began when they did not."""
     follower = (leader + 1) % network.count
-    network.shrink(follower, 600)
+    network.set_mtu(follower, 600)
     try:
         yield
     finally:
-        network.shrink(follower, 1500)
+        network.set_mtu(follower, 1500)
 
 
 @pytest.fixture(scope="module")
@@ -95,17 +95,17 @@ def long(fault: Fault) -> Any:
 async def test_promises_are_kept_over(fault: Fault, scene: tuple[Hosts, Cluster], say: Say) -> None:
     network, cluster = scene
     leader = await asyncio.to_thread(cluster.leader, 30)
-    promises = Promises(cluster)
+    promises = GuaranteeChecker(cluster)
     large = random.randbytes(40_000)
-    async with promises.made():
+    async with promises.checking():
         with fault(network, cluster.nodes.index(leader)):
-            meanwhile = await promises.more(20)
+            meanwhile = await promises.wait_for_writes(20)
             put = await asyncio.to_thread(_put_elsewhere, cluster, leader.id, large)
-            await promises.more(20)
+            await promises.wait_for_writes(20)
             follows = [] if fault in (no_cable, resets) else cluster.nodes
             for node in follows:
                 await asyncio.to_thread(_wait_for, node, large)
-        afterwards = await promises.more(20)
+        afterwards = await promises.wait_for_writes(20)
     for node in cluster:
         await asyncio.to_thread(_wait_for, node, large)
     say(f"{fault.__name__}: a write after {meanwhile:.2f} s, a large one {put}, after its end {afterwards:.2f} s")
@@ -132,7 +132,7 @@ def far_apart(tmp_path: Path) -> Iterator[Cluster]:
     network = SwitchedHosts(3, ["--delay", "0.01", "--jitter", "0.008", "--loss", "0.02", "--doubled", "0.05"])
     try:
         try:
-            network.make()
+            network.create()
         except OSError as problem:
             pytest.skip(f"this kernel cannot do it: {problem}")
         with network.inside():
@@ -147,10 +147,10 @@ def far_apart(tmp_path: Path) -> Iterator[Cluster]:
 
 @pytest.mark.timeout(180)
 async def test_promises_are_kept_where_frames_are_late_lost_doubled_and_overtake(far_apart: Cluster, say: Say) -> None:
-    promises = Promises(far_apart)
-    async with promises.made():
-        first = await promises.more(40)
+    promises = GuaranteeChecker(far_apart)
+    async with promises.checking():
+        first = await promises.wait_for_writes(40)
         victim = await asyncio.to_thread(far_apart.leader, 30)
         await asyncio.to_thread(victim.kill_node_process)
-        gap = await promises.more(40)
+        gap = await promises.wait_for_writes(40)
     say(f"2 to 18 ms, 2 % lost, 5 % doubled: a write after {first:.2f} s, with the leader killed after {gap:.2f} s")

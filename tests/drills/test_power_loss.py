@@ -73,7 +73,7 @@ async def _lose_power(memory: Path, folder: Path) -> int:
                     assert asyncio.get_running_loop().time() < deadline, "the cluster acknowledges too little"
                     await asyncio.sleep(0.05)
                 for node in cluster:
-                    node.stop_processes(signal.SIGSTOP)
+                    node.signal_processes(signal.SIGSTOP)
                 await asyncio.to_thread(shutil.copyfile, before, after)
                 for node in cluster:
                     node.kill()

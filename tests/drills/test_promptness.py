@@ -84,9 +84,9 @@ async def _die(cluster: Cluster, service: str, ttl: float = 2.0) -> float:
         async with contextlib.AsyncExitStack() as stack:
             clients = [await stack.enter_async_context(dns_client(*node.dns)) for node in cluster]
             for client in clients:
-                while not (await client.ask(name)).addresses:
+                while not (await client.query(name)).addresses:
                     await asyncio.sleep(0.02)
-                assert (await client.ask(f"_http._tcp.{name}", "SRV")).rcode == 0
+                assert (await client.query(f"_http._tcp.{name}", "SRV")).rcode == 0
             await asyncio.sleep(1.0)  # some heartbeats
             os.killpg(wrapper.pid, signal.SIGKILL)
             gone = await asyncio.gather(*(_gone(client, name) for client in clients))

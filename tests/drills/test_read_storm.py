@@ -26,7 +26,7 @@ from h2.settings import SettingCodes
 from discovery.api.xds import grpc, protobuf
 from discovery.api.xds.messages import ENDPOINTS
 from discovery.api.xds.server import AGGREGATED
-from discovery.drill.readers import reading
+from discovery.drill.readers import run_readers
 from discovery.drill.report.observations import ReadCounts
 from discovery.drill.workload import running
 from discovery.system.process import raise_file_limit
@@ -118,7 +118,7 @@ async def subscribe_xds(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
     http.increment_flow_control_window(2**28)
     target = [(":method", "POST"), (":path", AGGREGATED), (":scheme", "http"), (":authority", "discovery")]
     http.send_headers(1, [*target, ("content-type", grpc.CONTENT_TYPE)])
-    request = protobuf.text(3)("big.default") + protobuf.text(4)(ENDPOINTS)
+    request = protobuf.string(3)("big.default") + protobuf.string(4)(ENDPOINTS)
     http.send_data(1, grpc.prefix(len(request)) + request)
     data = b""
     while len(data) < 5 + int.from_bytes(data[1:5]):
@@ -169,7 +169,7 @@ def keep_alive(node: Node, id: str, end: float) -> float:
 def let_expire(node: Node, end: float) -> float:
     """Register instances that send no heartbeat. Return the longest that one stayed in the node's DNS."""
     id, longest_s = f"dead-{node.id}", 0.0
-    lookup = functools.partial(node.ask, f"{id}.big.default")
+    lookup = functools.partial(node.query, f"{id}.big.default")
     while time.monotonic() + TTL_S < end:
         assert node.register("big", id, "10.2.0.2", ttl=TTL_S, hostname=id, ports={"http": 80}).status == 201
         registered = time.monotonic()
@@ -182,7 +182,7 @@ def let_expire(node: Node, end: float) -> float:
 async def storm(nodes: list[Node], api: str) -> list[list[ReadCounts]]:
     async with contextlib.AsyncExitStack() as stack:
         loads = [
-            reading([node.url + path for path in PATHS[api]], CLIENTS) if api in PATHS else reconnecting(node, api)
+            run_readers([node.url + path for path in PATHS[api]], CLIENTS) if api in PATHS else reconnecting(node, api)
             for node in nodes
         ]
         counts = await asyncio.gather(*map(stack.enter_async_context, loads))

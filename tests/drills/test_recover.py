@@ -37,7 +37,7 @@ def register(node: Node, service: str, address: str) -> None:
 
 
 def wait_for_name(node: Node, service: str, address: str) -> None:
-    eventually(lambda: node.ask(f"{service}.default").addresses == [address], 60, f"{service} at {node.id}")
+    eventually(lambda: node.query(f"{service}.default").addresses == [address], 60, f"{service} at {node.id}")
 
 
 def wait_until_fenced(node: Node) -> None:
@@ -82,11 +82,11 @@ def test_recover_resynchronizes_an_edge_a_watcher_and_a_client_that_were_ahead(c
         register(survivor.restart(), "new", "10.0.0.3")
 
         def edge_follows() -> bool:
-            assert edge.ask("db.default").addresses == ["10.0.0.1"]
-            return edge.ask("new.default").addresses == ["10.0.0.3"]
+            assert edge.query("db.default").addresses == ["10.0.0.1"]
+            return edge.query("new.default").addresses == ["10.0.0.3"]
 
         eventually(edge_follows, 60)
-        assert edge.ask("lost.default").addresses == []
+        assert edge.query("lost.default").addresses == []
         wait_for_name(edge, "web", "10.0.0.7")
         assert 0 < (survivor.serial() - serial) % 2**32 < 2**31
         for history in ("", f"&history={ahead['history']}"):
@@ -123,7 +123,7 @@ def test_recover_fences_off_the_old_quorum_and_the_cluster_grows_again(cluster: 
     survivor.kill()
     register(n1, "last", "10.0.0.4")
     wait_for_name(n3, "last", "10.0.0.4")
-    assert n3.ask("db.default").addresses == ["10.0.0.1"]
+    assert n3.query("db.default").addresses == ["10.0.0.1"]
 
 
 def recovered_copy(node: Node, folder: Path) -> Node:
@@ -178,7 +178,7 @@ def test_undo_returns_nodes_edge_and_client_to_the_old_cluster(cluster: Cluster,
         history = view(survivor)["history"]
 
         def never_denied() -> None:
-            assert edge.ask("db.default").rcode != "NXDOMAIN"
+            assert edge.query("db.default").rcode != "NXDOMAIN"
 
         with probing(never_denied):
             survivor.kill()
@@ -203,7 +203,7 @@ def test_undo_returns_nodes_edge_and_client_to_the_old_cluster(cluster: Cluster,
             edge.terminate()
             edge.options = ["--accept-history", history]
             wait_for_name(edge.restart(), "kept", "10.0.0.2")
-            assert edge.ask("discarded.default").addresses == []
+            assert edge.query("discarded.default").addresses == []
             wait_for_name(edge, "web", "10.0.0.7")
 
 
@@ -233,5 +233,5 @@ def test_recover_opens_a_directory_of_the_oldest_format(tmp_path: Path):
         node.restart()
         assert node.request("GET", "kv/config/a").body == b"two"
         assert node.request("GET", "kv/config/k9").status == 404  # deleted by the last entry
-        assert len(node.ask("web.default").addresses) == 6
+        assert len(node.query("web.default").addresses) == 6
         register(node, "new", "10.0.0.3")

@@ -61,9 +61,9 @@ def assert_filled(node: Node) -> None:
     """What :func:`fill` wrote is there, over HTTP and DNS."""
     items = node.request("GET", "kv/k?prefix=true&consistency=strong").json()["items"]
     assert len(items) == KEYS
-    eventually(lambda: node.ask("web.default").addresses == ["10.0.0.7"], what="web-0 in DNS")
-    assert node.ask("db.default").addresses == ["10.0.0.8"]
-    assert "8080" in node.ask("_http._tcp.web.default", "SRV").answers[0]
+    eventually(lambda: node.query("web.default").addresses == ["10.0.0.7"], what="web-0 in DNS")
+    assert node.query("db.default").addresses == ["10.0.0.8"]
+    assert "8080" in node.query("_http._tcp.web.default", "SRV").answers[0]
 
 
 def history(node: Node) -> tuple[str, int]:
@@ -148,7 +148,7 @@ def test_a_majority_lost_leaves_the_survivors_state_for_a_new_cluster(cluster: C
         node.kill()
         wipe(node)
     assert survivor.request("PUT", "kv/late", b"1").status in (503, 504)
-    assert survivor.ask("web.default").addresses == ["10.0.0.7"]
+    assert survivor.query("web.default").addresses == ["10.0.0.7"]
     file = tmp_path / "last.snapshot"
     assert "503" in discovery("snapshot", "save", str(file), server=survivor.url, code=1)
     discovery("snapshot", "save", str(file), "--stale", server=survivor.url)
@@ -161,7 +161,7 @@ def test_a_majority_lost_leaves_the_survivors_state_for_a_new_cluster(cluster: C
         assert history(node)[1] >= old_revision + STEP
         assert_filled(node)
     assert len({history(node)[0] for node in cluster} | {old_history}) == 2
-    eventually(lambda: set(survivor.ask("discovery.system").addresses) == {"127.0.0.1"}, what="the nodes in DNS")
+    eventually(lambda: set(survivor.query("discovery.system").addresses) == {"127.0.0.1"}, what="the nodes in DNS")
 
 
 def test_majority_lost_recovers_from_the_survivor(cluster: Cluster) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.bench.cpu import whole_node_s
+from harness.bench.cpu import node_cpu_s
 from harness.bench.dataset import address_of, populate, service_of
 from harness.cluster.nodes import Node, eventually
 
@@ -45,12 +45,12 @@ def _until_answered(node: Node) -> tuple[float, float]:
     try:
         eventually(lambda: _answers(node, number), 60, "a DNS answer")
         took = time.monotonic() - began
-        return took, whole_node_s(node)
+        return took, node_cpu_s(node)
     finally:
         node.close()
 
 
 def _answers(node: Node, number: int) -> bool:
     with contextlib.suppress(OSError):
-        return address_of(number) in node.ask(f"{service_of(number)}.default", timeout_s=0.1).addresses
+        return address_of(number) in node.query(f"{service_of(number)}.default", timeout_s=0.1).addresses
     return False

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from discovery.core.feature_levels import BASE, LEVEL, MEMBERS, NETWORKS
-from harness.cluster.nodes import Answer, Cluster, Node, eventually
+from harness.cluster.nodes import HttpResponse, Cluster, Node, eventually
 
 OLDER = ("env", f"DISCOVERY_TESTING_LEVEL={BASE}")
 N4 = {"id": "n4", "raft": "127.0.0.1:1", "http": "http://127.0.0.1:1"}
@@ -71,7 +71,7 @@ class Writes:
 
 
 def asks(node: Node, _: int) -> None:
-    answer = node.ask("web.default", timeout_s=10)
+    answer = node.query("web.default", timeout_s=10)
     if answer.addresses != ["10.1.2.3"]:
         raise ValueError(str(answer))
 
@@ -112,7 +112,7 @@ def refused(node: Node, older: list[Node]) -> bool:
     return named and f"needs feature level {MEMBERS}, the cluster is at {BASE}" in told
 
 
-def on_a_network(node: Node) -> Answer:
+def on_a_network(node: Node) -> HttpResponse:
     """Register what older versions would take without its networks."""
     body = {"addresses": ["10.1.2.4", {"address": "10.9.2.4", "network": "blue"}], "ttl": None}
     return node.request("PUT", "namespaces/default/services/db/instances/a", body, timeout_s=30)

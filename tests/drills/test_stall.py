@@ -9,10 +9,10 @@ from collections.abc import Callable
 import aiohttp
 import pytest
 
-from discovery.drill.expiry_workload import Fleet
+from discovery.drill.expiry_workload import ExpiringGroup
 from discovery.drill.report.observations import distribution
 from discovery.drill.workload import session
-from harness.bench.cpu import Usage
+from harness.bench.cpu import CpuUsage
 from harness.cluster.nodes import Cluster
 
 Say = Callable[[str], None]
@@ -27,7 +27,7 @@ WAIT_S_MAX = 0.5  # ten times the goal
 class Beats:
     """Heartbeats of a fleet in batches at a steady rate over all nodes, and how long each took to be answered."""
 
-    def __init__(self, http: aiohttp.ClientSession, urls: list[str], fleet: Fleet) -> None:
+    def __init__(self, http: aiohttp.ClientSession, urls: list[str], fleet: ExpiringGroup) -> None:
         self.waits: list[float] = []
         self.missing = 0
         self._http, self._urls, self._fleet = http, urls, fleet
@@ -41,7 +41,7 @@ class Beats:
 
     async def _beat(self, number: int) -> None:
         first = number * BATCH % COUNT
-        names = [["default", *self._fleet.place(one)[:2]] for one in range(first, first + BATCH)]
+        names = [["default", *self._fleet.instance(one)[:2]] for one in range(first, first + BATCH)]
         sent = time.monotonic()
         url = f"{self._urls[number % len(self._urls)]}/api/v1/heartbeats"
         async with self._http.post(url, json={"instances": names}) as response:
@@ -50,11 +50,11 @@ class Beats:
         self.missing += len(answer["missing"])
 
 
-async def change(http: aiohttp.ClientSession, url: str, fleet: Fleet) -> None:
+async def change(http: aiohttp.ClientSession, url: str, fleet: ExpiringGroup) -> None:
     """Instances get other tags, again and again, until cancelled."""
     number = 0
     while True:
-        service, instance, address = fleet.place(number % COUNT)
+        service, instance, address = fleet.instance(number % COUNT)
         body = {"address": address, "ttl": TTL_S, "tags": [f"v{number}"]}
         path = f"{url}/api/v1/namespaces/default/services/{service}/instances/{instance}"
         async with http.put(path, json=body) as response:
@@ -74,13 +74,13 @@ async def own_stalls(longest: list[float]) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(900)
 async def test_no_heartbeat_waits_long_at_100_000_instances(cluster: Cluster, say: Say) -> None:
-    fleet = Fleet(cluster.urls, COUNT, TTL_S, "default", "many", "cluster.local")
+    fleet = ExpiringGroup(cluster.urls, COUNT, TTL_S, "default", "many", "cluster.local")
     leader = await asyncio.to_thread(cluster.leader)
     own: list[float] = []
     async with session() as http:
         await fleet.register(http)
-        await fleet.beat(http)
-        beats, usage, began = Beats(http, cluster.urls, fleet), Usage(cluster), time.monotonic()
+        await fleet.heartbeat(http)
+        beats, usage, began = Beats(http, cluster.urls, fleet), CpuUsage(cluster), time.monotonic()
         others = [asyncio.create_task(change(http, leader.url, fleet)), asyncio.create_task(own_stalls(own))]
         await beats.run(SPAN_S)
         took = time.monotonic() - began

@@ -59,7 +59,7 @@ def test_a_planned_transfer_keeps_the_remaining_ttls(cluster: Cluster, transfer:
 @pytest.mark.timeout(900)
 def test_a_stopping_leader_carries_100_000_leases_over(cluster: Cluster, tmp_path: Path) -> None:
     count, backup, source = 100_000, str(tmp_path / "backup"), Node("source", tmp_path)
-    dataset.in_a_process(source.data, count)
+    dataset.populate_in_subprocess(source.data, count)
     try:
         cli("snapshot", "save", backup, "--server", source.start().wait_ready(300).url)
     finally:
@@ -81,6 +81,6 @@ def test_repeated_transfers_evict_only_the_dead_instance(cluster: Cluster) -> No
         answer = node.request("POST", "heartbeats", {"instances": [["default", "web", "live"]]})
         assert answer.json()["missing"] == []
         command(node, cluster.followers()[0])
-        return eventually(lambda: node.ask("web.default").addresses == ["10.0.0.2"], 1)  # a timeout is retried
+        return eventually(lambda: node.query("web.default").addresses == ["10.0.0.2"], 1)  # a timeout is retried
 
     eventually(transfer_and_resolve, 45, "the eviction of the dead instance")

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from discovery import limits
-from harness.checkers.watch_client import WatchClient, what_there_is
+from harness.checkers.watch_client import WatchClient, read_current_state
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Cluster, Node, eventually
 
@@ -112,16 +112,16 @@ def settle(cluster: Cluster, clients: list[tuple[WatchClient, dict[str, str]]]) 
     eventually(lambda: node.request("PUT", "kv/k/last", b"last").status == 200, 60, "a last key")
     for client, query in clients:
         thing = ("key", "k/last") if "key_prefix" in query else ("instance", "default", "web", "last")
-        revision = eventually(lambda query=query: what_there_is(node, query), 60, "a strong read")[thing]
+        revision = eventually(lambda query=query: read_current_state(node, query), 60, "a strong read")[thing]
 
         def seen(client: WatchClient = client, thing: tuple[str, ...] = thing, revision: int = revision) -> bool:
             client.check()
-            return client.judge.whole and client.judge.things.get(thing, {}).get("revision") == revision
+            return client.checker.synced and client.checker.resources.get(thing, {}).get("revision") == revision
 
         eventually(seen, 60, f"the last change, seen by {client.name}")
     for client, query in clients:
         client.stop()
-        client.judge.same_as(eventually(lambda query=query: what_there_is(node, query), 60, "a strong read"))
+        client.checker.assert_matches(eventually(lambda query=query: read_current_state(node, query), 60, "a strong read"))
 
 
 def test_nobody_misses_a_change_over_kills_ends_and_compaction(
@@ -130,7 +130,7 @@ def test_nobody_misses_a_change_over_kills_ends_and_compaction(
     sleeper = WatchClient(cluster.urls, CATALOG, 8)
     sleeper.start()
     with Writers(cluster, 2):
-        eventually(lambda: sleeper.judge.whole and sleeper.judge.changes > 20, 30, "some changes")
+        eventually(lambda: sleeper.checker.synced and sleeper.checker.changes > 20, 30, "some changes")
         sleeper.stop()
         leader = cluster.leader()
         leader.kill()
@@ -144,12 +144,12 @@ def test_nobody_misses_a_change_over_kills_ends_and_compaction(
         third.terminate()
         third.restart()
     again = WatchClient(cluster.urls, CATALOG, 9)
-    again.judge = sleeper.judge
-    again.begun = True
+    again.checker = sleeper.checker
+    again.resume = True
     again.start()
     settle(cluster, [*clients, (again, CATALOG)])
     assert again.compacted, "what it slept through was compacted"
-    judges = [client.judge for client, _ in clients]
+    judges = [client.checker for client, _ in clients]
     ends = [reason for judge in judges for reason in judge.ends]
     say(
         f"{sum(judge.changes for judge in judges):,} changes told over {sum(judge.connections for judge in judges)} "
@@ -166,22 +166,22 @@ def test_nobody_misses_a_change_at_an_edge(cluster: Cluster, tmp_path: Path, say
         for client, _ in clients:
             client.start()
         with Writers(cluster, 2):
-            eventually(lambda: all(client.judge.changes > 20 for client, _ in clients), 60, "some changes")
-            for choose in (cluster.leader, lambda: edge.followed(cluster)):
+            eventually(lambda: all(client.checker.changes > 20 for client, _ in clients), 60, "some changes")
+            for choose in (cluster.leader, lambda: edge.followed_node(cluster)):
                 node = eventually(choose, 30, "a node to kill")
                 node.kill()
-                eventually(lambda node=node: edge.follows() not in ("", node.url), 30, "another one that is followed")
+                eventually(lambda node=node: edge.followed_url() not in ("", node.url), 30, "another one that is followed")
                 node.restart()
-            node = eventually(lambda: edge.followed(cluster), 30, "whom it follows")
-            edge.stop_processes(signal.SIGSTOP)
+            node = eventually(lambda: edge.followed_node(cluster), 30, "whom it follows")
+            edge.signal_processes(signal.SIGSTOP)
             node.kill()  # else the sockets may hold all that it is to miss
             node.restart()
             compact(cluster.leader(30))
-            edge.stop_processes(signal.SIGCONT)
-            eventually(lambda: edge.states() > 1, 60, "the state anew")
+            edge.signal_processes(signal.SIGCONT)
+            eventually(lambda: edge.full_syncs() > 1, 60, "the state anew")
             edge.kill_node_process()
         settle(cluster, clients)
-    judges = [client.judge for client, _ in clients]
+    judges = [client.checker for client, _ in clients]
     say(f"{sum(judge.changes for judge in judges):,} changes told by an edge, none missed")
     assert any(client.compacted for client, _ in clients), "watchers too were sent away when it read the state anew"
 
@@ -210,5 +210,5 @@ def test_nobody_misses_a_change_over_many_faults(
                 case _:
                     compact(cluster.leader(30))
     settle(cluster, clients)
-    judges = [client.judge for client, _ in clients]
+    judges = [client.checker for client, _ in clients]
     say(f"{rounds} faults, {sum(judge.changes for judge in judges):,} changes told")

@@ -63,7 +63,7 @@ def run(tmp_path: Path) -> Iterator[Run]:
 
 
 def known(node: Node, service: str) -> bool:
-    return node.ask(f"{service}.default").rcode == "NOERROR"
+    return node.query(f"{service}.default").rcode == "NOERROR"
 
 
 def everywhere(cluster: Cluster, service: str, there: bool) -> None:
@@ -84,8 +84,8 @@ def test_all_nodes_answer_address_and_service_records_while_it_runs(cluster: Clu
     process = run(cluster.urls, "running", "sleep", "60")
     everywhere(cluster, "running", True)
     for node in cluster:
-        assert node.ask("running.default").addresses == ["127.0.0.1"]
-        assert node.ask("_http._tcp.running.default", "SRV").answers[0].startswith("0 1 8080 ")
+        assert node.query("running.default").addresses == ["127.0.0.1"]
+        assert node.query("_http._tcp.running.default", "SRV").answers[0].startswith("0 1 8080 ")
     process.send_signal(signal.SIGTERM)
     assert process.wait(60) == 128 + signal.SIGTERM
     everywhere(cluster, "running", False)

@@ -42,7 +42,7 @@ def test_all_nodes_know_the_same_cluster(cluster: Cluster) -> None:
 def test_any_node_takes_a_registration_and_all_resolve_it(cluster: Cluster, id: str) -> None:
     answer = cluster[id].register(f"from-{id}", "a", "10.0.0.1", ttl=None)
     assert answer.status == 201
-    assert cluster[id].ask(f"from-{id}.default").addresses == ["10.0.0.1"]
+    assert cluster[id].query(f"from-{id}.default").addresses == ["10.0.0.1"]
     everywhere(cluster, f"from-{id}.default", ["10.0.0.1"])
 
 
@@ -51,7 +51,7 @@ def test_visible_cluster_waits_for_the_dns_of_every_node(cluster: Cluster, id: s
     path = f"namespaces/default/services/seen-{id}/instances/a?visible=cluster"
     answer = cluster[id].request("PUT", path, {"address": "10.0.0.2", "ttl": None})
     assert (answer.status, answer.headers["x-registry-visible"]) == (201, "true")
-    assert [node.ask(f"seen-{id}.default").addresses for node in cluster] == [["10.0.0.2"]] * 3
+    assert [node.query(f"seen-{id}.default").addresses for node in cluster] == [["10.0.0.2"]] * 3
 
 
 def test_a_heartbeat_at_any_node_keeps_an_instance(cluster: Cluster) -> None:
@@ -63,7 +63,7 @@ def test_a_heartbeat_at_any_node_keeps_an_instance(cluster: Cluster) -> None:
         assert told == {200}
         time.sleep(0.1)
     everywhere(cluster, "roaming.default", ["10.0.0.3"])
-    eventually(lambda: all(n.ask("roaming.default").rcode == "NXDOMAIN" for n in cluster), 30, "the eviction")
+    eventually(lambda: all(n.query("roaming.default").rcode == "NXDOMAIN" for n in cluster), 30, "the eviction")
 
 
 def test_strong_reads_see_what_another_node_acknowledged(cluster: Cluster) -> None:
@@ -95,13 +95,13 @@ def test_when_the_leader_is_killed_the_others_go_on_and_nothing_is_lost(own_clus
     assert gap < 10.0  # the distribution is measured by the drill, on a quiet machine
     assert own_cluster.leader() is not leader
     for node in rest:
-        assert node.ask("web.default").addresses == ["10.0.0.1"]
+        assert node.query("web.default").addresses == ["10.0.0.1"]
         assert node.request("GET", "kv/acknowledged?consistency=strong").body == b"yes"
         for written in ("kv/named", "namespaces/default/services/named"):
             answer = node.request("PUT", f"{written}?visible=cluster", {})
             assert (answer.headers["x-registry-visible"], answer.headers["x-registry-missing"]) == ("true", leader.id)
     leader.restart()
-    assert leader.ask("web.default").addresses == ["10.0.0.1"]
+    assert leader.query("web.default").addresses == ["10.0.0.1"]
     assert leader.request("GET", "kv/after?consistency=strong").body == b"1"
 
 
@@ -112,7 +112,7 @@ def test_a_living_instance_is_not_evicted_by_a_failover(own_cluster: Cluster) ->
     leader.kill()
     beat = "namespaces/default/services/lively/instances/a/heartbeat"
     for _ in range(30):
-        assert follower.ask("lively.default").addresses == ["10.0.0.1"]
+        assert follower.query("lively.default").addresses == ["10.0.0.1"]
         follower.request("PUT", beat, timeout_s=5)
         time.sleep(0.1)
     events = follower.request("GET", "events?namespace=default&service=lively").json()["events"]
@@ -141,7 +141,7 @@ def test_without_a_majority_writes_are_refused_and_dns_answers_on(own_cluster: C
     answer = left.request("PUT", "kv/refused", b"1", timeout_s=30)
     assert answer.status in (503, 504)
     eventually(lambda: time.monotonic() > lapsed, what="the end of its TTL")
-    assert left.ask("web.default").addresses == ["10.0.0.1"]
+    assert left.query("web.default").addresses == ["10.0.0.1"]
     assert left.request("GET", "/readyz?for=writes").status == 503
 
 

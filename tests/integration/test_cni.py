@@ -16,28 +16,28 @@ import pytest
 
 from harness.cluster.hosts import run
 from harness.cluster.nodes import eventually
-from harness.containers.cni_runtime import PLUGINS, Chain, PluginFailed, plugin_folder
+from harness.containers.cni_runtime import PLUGINS, PluginChain, PluginFailed, plugin_folder
 from harness.containers.engines import podman
-from harness.containers.hook_host import PATIENCE_S, Host, host
+from harness.containers.hook_host import TIMEOUT_S, HookHost, host
 
 numbers = itertools.count(1)
-Make = Callable[..., Chain]
+Make = Callable[..., PluginChain]
 
 
 @pytest.fixture(scope="module")
-def here(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
+def here(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HookHost]:
     with host(tmp_path_factory.mktemp("host")) as made:
         yield made
 
 
 @pytest.fixture
-def chain(here: Host, tmp_path: Path) -> Make:
+def chain(here: HookHost, tmp_path: Path) -> Make:
     """Makes a network on the host; every test has one of its own."""
 
-    def make(version: str = "1.0.0", **ours: Any) -> Chain:
+    def make(version: str = "1.0.0", **ours: Any) -> PluginChain:
         prefix = ["nsenter", f"--net=/run/netns/{here.network}"]
         ours = {"servers": [here.node.url], "directory": here.records.path, "ttl": "60s", "wait": "10s"} | ours
-        return Chain(prefix, tmp_path, version, "10.90.0.0/16", **ours)
+        return PluginChain(prefix, tmp_path, version, "10.90.0.0/16", **ours)
 
     return make
 
@@ -75,12 +75,12 @@ def address(result: Any) -> str:
 
 @pytest.mark.parametrize("version", ["0.4.0", "1.0.0"])
 def test_behind_the_bridge_a_container_is_in_dns_from_add_to_del(
-    here: Host, chain: Make, netns: Callable[[], str], version: str
+    here: HookHost, chain: Make, netns: Callable[[], str], version: str
 ) -> None:
     pods, path = chain(version, service="web", ports={"http": 8080}), netns()
     result = pods.add("c1", path)
     assert here.addresses("web") == [address(result)]  # ADD has waited for the registration
-    assert here.node.ask("_http._tcp.web.default", "SRV").answers[0].startswith("0 1 8080 ")
+    assert here.node.query("_http._tcp.web.default", "SRV").answers[0].startswith("0 1 8080 ")
     assert result == pods.results[0]
     pods.check("c1", path, result)
     pods.delete("c1", path)
@@ -90,49 +90,49 @@ def test_behind_the_bridge_a_container_is_in_dns_from_add_to_del(
         pods._run("CHECK", pods.plugins[1] | {"prevResult": result}, "c1", path, "")
 
 
-def test_the_name_comes_from_the_runtime(here: Host, chain: Make, netns: Callable[[], str]) -> None:
+def test_the_name_comes_from_the_runtime(here: HookHost, chain: Make, netns: Callable[[], str]) -> None:
     pods, path = chain(), netns()
     args = "IgnoreUnknown=1;K8S_POD_NAME=shop"
     result = pods.add("c2", path, args)
     assert here.addresses("shop") == [address(result)]
-    assert here.node.ask("shop.shop.default").addresses == [address(result)]
+    assert here.node.query("shop.shop.default").addresses == [address(result)]
     pods.delete("c2", path, args)
     assert here.addresses("shop") == []
 
 
 def test_a_container_whose_process_dies_leaves_at_once_without_del_and_may_come_back(
-    here: Host, chain: Make, netns: Callable[[], str]
+    here: HookHost, chain: Make, netns: Callable[[], str]
 ) -> None:
     pods, path = chain(service="mortal"), netns()
     with living(path) as process:
         result = pods.add("c3", path)
-        eventually(lambda: watched(here, process.pid), PATIENCE_S, "a pidfd of its process")
-    here.wait("mortal")
+        eventually(lambda: watched(here, process.pid), TIMEOUT_S, "a pidfd of its process")
+    here.wait_for_addresses("mortal")
     with living(path) as process:
-        here.wait("mortal", address(result))
-        eventually(lambda: watched(here, process.pid), PATIENCE_S, "a pidfd of its process")
-    here.wait("mortal")
+        here.wait_for_addresses("mortal", address(result))
+        eventually(lambda: watched(here, process.pid), TIMEOUT_S, "a pidfd of its process")
+    here.wait_for_addresses("mortal")
     pods.delete("c3", path)
 
 
-def watched(here: Host, pid: int) -> bool:
+def watched(here: HookHost, pid: int) -> bool:
     """Whether the attendant has a pidfd of that process."""
-    found = Path(f"/proc/{here.attendant()}/fdinfo").iterdir()
+    found = Path(f"/proc/{here.agent_pid()}/fdinfo").iterdir()
     return any(f"Pid:\t{pid}\n" in info.read_text() for info in found)
 
 
 def test_a_network_namespace_that_vanishes_takes_its_container_along(
-    here: Host, chain: Make, netns: Callable[[], str]
+    here: HookHost, chain: Make, netns: Callable[[], str]
 ) -> None:
     pods, path = chain(service="vanished"), netns()
     pods.add("c4", path)
     run("ip", "netns", "del", Path(path).name)
-    here.wait("vanished")
-    eventually(lambda: not list(here.records.keys()), PATIENCE_S, "no record left")
+    here.wait_for_addresses("vanished")
+    eventually(lambda: not list(here.records.keys()), TIMEOUT_S, "no record left")
 
 
 def test_while_the_registry_is_away_add_and_del_are_bounded_and_nothing_is_lost_or_left(
-    here: Host, chain: Make, netns: Callable[[], str]
+    here: HookHost, chain: Make, netns: Callable[[], str]
 ) -> None:
     pods, path, other = chain(service="away", wait="100ms"), netns(), netns()
     leaving = chain(service="leaving")
@@ -149,11 +149,11 @@ def test_while_the_registry_is_away_add_and_del_are_bounded_and_nothing_is_lost_
             required.add("c7", netns())
     finally:
         here.node.restart()
-    here.wait("away", address(result))
-    here.wait("leaving")
-    here.wait("needed")
+    here.wait_for_addresses("away", address(result))
+    here.wait_for_addresses("leaving")
+    here.wait_for_addresses("needed")
     pods.delete("c6", path)
-    here.wait("away")
+    here.wait_for_addresses("away")
 
 
 CONTAINERS_CONF = """[containers]
@@ -171,7 +171,7 @@ default_network = "pods"
 """
 
 
-def test_podman_has_its_containers_registered_through_its_cni_networks(here: Host, tmp_path: Path) -> None:
+def test_podman_has_its_containers_registered_through_its_cni_networks(here: HookHost, tmp_path: Path) -> None:
     networks = tmp_path / "networks"
     networks.mkdir()
     ours = {"type": "discovery-cni", "servers": [here.node.url], "directory": here.records.path, "ttl": "60s"}
@@ -181,13 +181,13 @@ def test_podman_has_its_containers_registered_through_its_cni_networks(here: Hos
     (networks / "pods.conflist").write_text(json.dumps(conflist))
     folder = plugin_folder(tmp_path / "plugins")
     config = CONTAINERS_CONF.format(networks=networks, ours=folder, plugins=PLUGINS)
-    here.kill_attendant()  # it does not see the files of namespaces in Podman's room; the plugin starts one that does
+    here.kill_agent()  # it does not see the files of namespaces in Podman's room; the plugin starts one that does
     with podman(here.network, config=config) as engine:
-        where = ["--network", "pods", "--cgroup-parent", f"/{engine.room.name}"]  # so that the room finds it
+        where = ["--network", "pods", "--cgroup-parent", f"/{engine.sandbox.name}"]  # so that the room finds it
         engine.command("run", "--detach", "--name", "fromcni", *where, "bb:1", "sleep", "1000")
-        eventually(lambda: here.addresses("fromcni"), PATIENCE_S, "the container in DNS")
+        eventually(lambda: here.addresses("fromcni"), TIMEOUT_S, "the container in DNS")
         assert here.addresses("fromcni")[0].startswith("10.91.0.")
         engine.command("kill", "-s", "KILL", "fromcni")
-        here.wait("fromcni")
+        here.wait_for_addresses("fromcni")
         assert here.events("fromcni")[0] == "registered"
         assert here.events("fromcni")[1] in ("deregistered", "container_died")  # who came first, pidfd or DEL

@@ -136,13 +136,13 @@ def test_py_consul_as_it_is(node: Node, tmp_path: Path) -> None:
 
 def test_a_check_that_is_not_passed_in_time_leaves_dns_and_a_later_pass_brings_it_back(node: Node) -> None:
     register(node, "mortal", Check={"TTL": "1s", "Status": "passing"})
-    assert node.ask("mortal.default").addresses == ["10.0.0.7"]
-    eventually(lambda: node.ask("mortal.default").addresses == [], WAIT_S, "it gone from DNS")
+    assert node.query("mortal.default").addresses == ["10.0.0.7"]
+    eventually(lambda: node.query("mortal.default").addresses == [], WAIT_S, "it gone from DNS")
     [check] = node.request("GET", "/v1/health/checks/mortal").json()
     assert (check["Status"], check["Output"]) == ("critical", "TTL expired")
     assert "mortal" in node.request("GET", "/v1/catalog/services").json()
     node.request("PUT", "/v1/agent/check/pass/service:mortal")
-    assert node.ask("mortal.default").addresses == ["10.0.0.7"]
+    assert node.query("mortal.default").addresses == ["10.0.0.7"]
     node.request("PUT", "/v1/agent/service/deregister/mortal")
 
 

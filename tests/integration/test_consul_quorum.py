@@ -38,17 +38,17 @@ def test_stale_node_fails_writes_until_it_has_a_quorum(tmp_path: Path) -> None:
         put_until_accepted(leader, "catalog/register", EXTERNAL)
 
         for node in (leader, follower):
-            node.stop_processes(signal.SIGSTOP)
+            node.signal_processes(signal.SIGSTOP)
         stale.start()
         eventually(lambda: "api" in stale.request("GET", "/v1/agent/services").json(), 60)
         with ThreadPoolExecutor() as pool:
             statuses = list(pool.map(lambda request: put(stale, *request), REMOVALS.values()))
         for node in (leader, follower):
-            node.stop_processes(signal.SIGCONT)
+            node.signal_processes(signal.SIGCONT)
         assert statuses == [500, 500, 500]
 
         for service, request in REMOVALS.items():
             name = f"{service}.default"
-            eventually(lambda name=name: stale.ask(name).addresses)
+            eventually(lambda name=name: stale.query(name).addresses)
             put_until_accepted(stale, *request)
-            eventually(lambda name=name: not stale.ask(name).addresses)
+            eventually(lambda name=name: not stale.query(name).addresses)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from discovery import limits
-from discovery.command import Deregister, Found, Meta, Register, encode
+from discovery.command import Deregister, StartHistory, Meta, Register, encode
 from discovery.model import Instance
 from discovery.raft.core.engine import Engine
 from discovery.raft.protocol.types import Job, Settings, run_job
@@ -162,7 +162,7 @@ def test_the_data_directory_stays_within_its_bound(
     node = Alone(tmp_path / "raft", settings, **sizes)
     while not node.engine.status().ready:
         node.step()
-    node.change([encode(Found("0123456789abcdef"))])
+    node.change([encode(StartHistory("0123456789abcdef"))])
     began = time.monotonic()
     for commands in churn(changes, instances):
         node.change(commands)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.fakes.dns_case import instance, instance_record, question
+from harness.fakes.dns_case import instance, instance_record, query_packet
 from harness.fakes.dns_worker import DnsWorker, FeedNode
 
 WEB = "web.default.svc.cluster.local"
@@ -108,7 +108,7 @@ def test_who_asks_too_much_is_told_to_use_tcp_or_a_cookie_and_then_answered(
     with DnsWorker(node.path, host="0.0.0.0", settings=limited) as worker:
         node.accept()
         node.sync([instance_record(instance("web", "web-0", "10.0.0.1"))])
-        asked = question(WEB, edns=1232)
+        asked = query_packet(WEB, edns=1232)
         flags: set[int] = set()
         end = time.monotonic() + 30
         with worker.udp() as sock:

@@ -29,8 +29,8 @@ from discovery.security.tsig_keyfile import Key
 from harness.cluster import requirements
 from harness.cluster.certificates import Authority
 from harness.cluster.nodes import Node, eventually
-from harness.fakes.dns_case import content, instance, instance_record, question
-from harness.fakes.dns_upstream import honest, upstream
+from harness.fakes.dns_case import content, instance, instance_record, query_packet
+from harness.fakes.dns_upstream import answering, upstream
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
 WEB = "web.default.svc.cluster.local"
@@ -135,7 +135,7 @@ def test_a_browser_finds_a_service_by_doh(
     """In a zone that is not below ``local``: for that browsers ask by multicast (RFC 6762)."""
     chromium = require_tool("chromium", "chromium")
     files = authority.files("n1")
-    authority.put(files, authority.make("n1", "127.0.0.1"))
+    authority.install(files, authority.issue("n1", "127.0.0.1"))
     node = FeedNode(tmp_path / "feed")
     with DnsWorker(node.path, certificate=files, zone="example.test") as worker:
         node.accept()
@@ -166,7 +166,7 @@ def test_a_request_without_a_question_is_told_what_is_wrong(worker: DnsWorker, a
     assert (head.split()[1], found) == ("404", b"DNS is asked at /dns-query\n")
     head, found = curled(worker, authority, "/dns-query", "-d", "x")
     assert (head.split()[1], b"application/dns-message" in found) == ("415", True)
-    response = question(WEB)[:2] + b"\x80" + question(WEB)[3:]
+    response = query_packet(WEB)[:2] + b"\x80" + query_packet(WEB)[3:]
     head, found = curled(worker, authority, "/dns-query", body=response)
     assert (head.split()[1], found) == ("400", b"not a DNS question\n")
     head, found = curled(worker, authority, "/dns-query", "--http1.1")
@@ -174,10 +174,10 @@ def test_a_request_without_a_question_is_told_what_is_wrong(worker: DnsWorker, a
 
 
 def test_caches_may_keep_an_answer_as_long_as_its_records(worker: DnsWorker, authority: Authority) -> None:
-    head, found = curled(worker, authority, "/dns-query", body=question(WEB))
+    head, found = curled(worker, authority, "/dns-query", body=query_packet(WEB))
     assert "content-type: application/dns-message" in head
     assert "cache-control: max-age=5" in head
-    assert content(found) == content(worker.ask_by_tcp(question(WEB)))
+    assert content(found) == content(worker.query_tcp(query_packet(WEB)))
 
 
 # The transport
@@ -186,7 +186,7 @@ def test_caches_may_keep_an_answer_as_long_as_its_records(worker: DnsWorker, aut
 def test_many_questions_on_one_connection_in_one_go(worker: DnsWorker, authority: Authority) -> None:
     with tls(worker, client(authority, "dot")) as sock:
         assert sock.selected_alpn_protocol() == "dot"
-        sock.sendall(b"".join(framed(question(WEB, ident=number)) for number in range(300)))
+        sock.sendall(b"".join(framed(query_packet(WEB, ident=number)) for number in range(300)))
         assert [int.from_bytes(read_framed(sock)[:2], "big") for _ in range(300)] == list(range(300))
 
 
@@ -197,7 +197,7 @@ def test_a_client_that_closes_its_half_still_gets_its_answers(
     context = client(authority)
     context.minimum_version = context.maximum_version = version
     with tls(worker, context) as sock:
-        sock.sendall(framed(question(WEB, ident=1)) * 50)
+        sock.sendall(framed(query_packet(WEB, ident=1)) * 50)
         socket.socket.shutdown(sock, socket.SHUT_WR)
         assert {read_framed(sock)[:2] for _ in range(50)} == {b"\0\1"}
         assert sock.recv(1) == b"", "then it is closed, and says so"
@@ -229,12 +229,12 @@ def test_answers_are_padded_for_who_pads(worker: DnsWorker, authority: Authority
 def test_without_a_key_nobody_writes_or_takes_the_zone(worker: DnsWorker, authority: Authority) -> None:
     update = dns.update.UpdateMessage("cluster.local")
     update.add("new.default.svc", 5, "A", "10.9.9.9")
-    for message in (update.to_wire(), question("cluster.local", "AXFR"), question("cluster.local", "IXFR")):
+    for message in (update.to_wire(), query_packet("cluster.local", "AXFR"), query_packet("cluster.local", "IXFR")):
         with tls(worker, client(authority)) as sock:
             sock.sendall(framed(message))
             by_tls = read_framed(sock)
         _, by_https = curled(worker, authority, "/dns-query", body=message)
-        assert by_tls == by_https == worker.ask_by_tcp(message)
+        assert by_tls == by_https == worker.query_tcp(message)
         assert dns.message.from_wire(by_tls).rcode() in (dns.rcode.REFUSED, dns.rcode.NOTIMP, dns.rcode.FORMERR)
 
 
@@ -242,7 +242,7 @@ SECRET = bytes(range(32))
 
 
 def signed(message: bytes, name: str) -> bytes:
-    return tsig.request(message, Key(name, "hmac-sha256", SECRET), int(time.time()))
+    return tsig.sign_request(message, Key(name, "hmac-sha256", SECRET), int(time.time()))
 
 
 @pytest.fixture(name="keyed")
@@ -251,7 +251,7 @@ def _keyed(authority: Authority, tmp_path: Path) -> Iterator[tuple[DnsWorker, Fe
     (tmp_path / "key").write_text(base64.b64encode(SECRET).decode())
     keys = {name: str(tmp_path / "key") for name in ("writer", "reader")}
     node = FeedNode(tmp_path / "feed")
-    with upstream(honest("www.example.com. 300 IN A 192.0.2.7")) as outside:
+    with upstream(answering("www.example.com. 300 IN A 192.0.2.7")) as outside:
         settings = {"tsig_keys": keys, "update_keys": ["writer"], "forward": [outside.address]}
         with DnsWorker(node.path, settings=settings, certificate=authority.files("n1")) as worker:
             node.accept()
@@ -269,7 +269,7 @@ def test_with_a_key_one_writes_by_both_and_takes_the_zone_by_tls(
     message = signed(update.to_wire(), "writer")
 
     def confirm() -> None:
-        node.send(frames.Updated(node.take(frames.Update).id, codes.YXDOMAIN))
+        node.send(frames.Updated(node.receive(frames.Update).id, codes.YXDOMAIN))
 
     with tls(worker, client(authority)) as sock:
         sock.sendall(framed(message))
@@ -279,11 +279,11 @@ def test_with_a_key_one_writes_by_both_and_takes_the_zone_by_tls(
             posted = pool.submit(curled, worker, authority, "/dns-query", body=message)
             confirm()
             assert posted.result()[1][3] & 15 == codes.YXDOMAIN
-        transfer = signed(question("cluster.local", "AXFR"), "reader")
+        transfer = signed(query_packet("cluster.local", "AXFR"), "reader")
         refused = [curled(worker, authority, "/dns-query", body=signed(update.to_wire(), "reader"))[1]]
         refused.append(curled(worker, authority, "/dns-query", body=transfer)[1])
         assert [reply[3] & 15 for reply in refused] == [codes.REFUSED] * 2, "one response is one message"
-        sock.sendall(framed(question(WEB, ident=5)))
+        sock.sendall(framed(query_packet(WEB, ident=5)))
         assert read_framed(sock)[:2] == b"\0\5", "nobody else gets what was refused there"
         sock.sendall(framed(transfer))
         zone = read_framed(sock)
@@ -293,7 +293,7 @@ def test_with_a_key_one_writes_by_both_and_takes_the_zone_by_tls(
 
 def test_names_outside_are_asked_for_by_both(keyed: tuple[DnsWorker, FeedNode], authority: Authority) -> None:
     worker, _ = keyed
-    asked = question("www.example.com", rd=True)
+    asked = query_packet("www.example.com", rd=True)
     head, by_https = curled(worker, authority, "/dns-query", body=asked)
     with tls(worker, client(authority)) as sock:
         sock.sendall(framed(asked))
@@ -306,7 +306,7 @@ def test_names_outside_are_asked_for_by_both(keyed: tuple[DnsWorker, FeedNode], 
 # Bad clients
 
 HELLOS = {
-    "plain DNS": framed(question(WEB)),
+    "plain DNS": framed(query_packet(WEB)),
     "plain HTTP": b"GET /dns-query HTTP/1.1\r\nHost: n1\r\n\r\n",
     "zeros": bytes(1000),
     "half a hello": b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(50),
@@ -325,7 +325,7 @@ def test_nonsense_in_place_of_a_handshake_ends_its_own_connection(
                 with contextlib.suppress(ConnectionResetError):
                     while bad.recv(1000):  # an alert, perhaps
                         pass
-        good.sendall(framed(question(WEB, ident=9)))
+        good.sendall(framed(query_packet(WEB, ident=9)))
         assert read_framed(good)[:2] == b"\0\x09"
 
 
@@ -339,9 +339,9 @@ def test_who_stalls_is_closed_and_others_are_not_kept_waiting(worker: DnsWorker,
             halfway.sendall(b"\0")
             stalled.append(halfway)
         for _ in range(20):
-            assert worker.ask(question(WEB), timeout_s=30)
+            assert worker.query(query_packet(WEB), timeout_s=30)
             with tls(worker, client(authority)) as good:
-                good.sendall(framed(question(WEB, ident=7)))
+                good.sendall(framed(query_packet(WEB, ident=7)))
                 assert read_framed(good)[:2] == b"\0\7"
         for sock in stalled:
             sock.settimeout(30)
@@ -366,9 +366,9 @@ def test_a_new_certificate_is_shown_without_a_restart(authority: Authority, tmp_
 
         with tls(worker, client(authority)) as standing:
             before = shown()
-            authority.put(files, authority.make("n1"))
+            authority.install(files, authority.issue("n1"))
             eventually(lambda: shown() != before, 30, "a new certificate")
-            standing.sendall(framed(question("web.default.svc.cluster.local", ident=3)))
+            standing.sendall(framed(query_packet("web.default.svc.cluster.local", ident=3)))
             assert read_framed(standing)[:2] == b"\0\3"
     node.close()
 

@@ -12,15 +12,15 @@ from pathlib import Path
 import pytest
 
 from discovery import limits
-from harness.bench.dns_load import Generator, latencies, quantile, rss_mib, usual_latencies
+from harness.bench.dns_load import Generator, measure_latencies, quantile, rss_mib, median_round_latencies
 from harness.cluster.nodes import eventually
-from harness.fakes.dns_case import instance, instance_record, question
+from harness.fakes.dns_case import instance, instance_record, query_packet
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
 WEB = "web.default.svc.cluster.local"
 SERVICES = 300
 BELOW = (b"default", b"svc", b"cluster", b"local")
-MANY = [question(f"svc{number}.default.svc.cluster.local") for number in range(SERVICES)]
+MANY = [query_packet(f"svc{number}.default.svc.cluster.local") for number in range(SERVICES)]
 CHOSEN_MIB_MAX = 8
 CACHED_MIB_MAX = 30  # of the cache's 16, as it counts; without a limit it would be 37
 TCP_MIB_MAX = 64
@@ -54,7 +54,7 @@ def answered(worker: DnsWorker, packets: list[bytes]) -> int:
 
 def flood(draw: random.Random, count: int) -> list[bytes]:
     """Names that exist in random case, names that do not, EDNS of any size, flags and options of any kind."""
-    plain = [question(f"svc{number}.default.svc.cluster.local", edns=1232) for number in range(SERVICES)]
+    plain = [query_packet(f"svc{number}.default.svc.cluster.local", edns=1232) for number in range(SERVICES)]
     made = []
     for number in range(count):
         packet = bytearray(plain[number % SERVICES])
@@ -90,7 +90,7 @@ def test_every_name_in_every_common_shape_stays_within_the_limit_of_the_cache(wo
     packets = []
     for size in (None, 512, 1232, 1400, 1452, 4096):
         for rtype in ("A", "AAAA", "TXT", "HTTPS", "SRV"):
-            sample = question("x", rtype, edns=size)
+            sample = query_packet("x", rtype, edns=size)
             for number in range(SERVICES):
                 name = b"".join(bytes((len(label),)) + label for label in (b"svc%d" % number, *BELOW)) + b"\0"
                 for flags in (b"\0\0", b"\1\0", b"\1\x20", b"\1\x10", b"\0\x10"):
@@ -108,7 +108,7 @@ def connections(worker: DnsWorker, count: int) -> Iterator[list[socket.socket]]:
             source = (f"127.0.2.{number % CLIENTS + 1}", 0)
             sock = stack.enter_context(socket.create_connection((worker.host, worker.port), 30, source))
             if number % 2:
-                sock.send(framed(question(WEB))[: 1 + number % 20])
+                sock.send(framed(query_packet(WEB))[: 1 + number % 20])
             made.append(sock)
         yield made
 
@@ -128,11 +128,11 @@ def _many_files() -> Iterator[None]:
 @pytest.mark.usefixtures("many_files")
 def test_two_thousand_idle_and_slow_connections_move_no_datagram(worker: DnsWorker) -> None:
     pid = worker.process.pid
-    calm, lost = latencies(worker.port, MANY, 1.0, probes_per_s=500)
+    calm, lost = measure_latencies(worker.port, MANY, 1.0, probes_per_s=500)
     assert (lost, len(calm) > 100) == (0, True)
     before = rss_mib((pid,))
     with connections(worker, CONNECTIONS):
-        crowded, lost = usual_latencies(worker.port, MANY)
+        crowded, lost = median_round_latencies(worker.port, MANY)
         assert lost == 0
         bound = max(CALM_FACTOR_MAX * quantile(calm, 0.99), quantile(calm, 0.99) + CALM_MORE_S_MAX)
         assert quantile(crowded, 0.99) < bound
@@ -140,6 +140,6 @@ def test_two_thousand_idle_and_slow_connections_move_no_datagram(worker: DnsWork
         assert held <= limits.DNS_TCP_CONNECTIONS_MAX + 50
         assert rss_mib((pid,)) - before < TCP_MIB_MAX
         with worker.tcp() as good:
-            good.sendall(framed(question(WEB, ident=8)))
+            good.sendall(framed(query_packet(WEB, ident=8)))
             assert read_framed(good)[:2] == b"\0\x08", "who asks is served all the same"
     eventually(lambda: len(list(Path(f"/proc/{pid}/fd").iterdir())) < 50, 30, "every connection's end")

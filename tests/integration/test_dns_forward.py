@@ -16,8 +16,8 @@ import pytest
 from discovery.feed import frames
 from discovery.model import Service
 from harness.cluster.nodes import eventually
-from harness.fakes.dns_case import instance, instance_record, question, record_of
-from harness.fakes.dns_upstream import Upstream, honest, reply_to, silent, upstream
+from harness.fakes.dns_case import instance, instance_record, query_packet, service_record
+from harness.fakes.dns_upstream import Upstream, answering, reply_to, silent, upstream
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
 WEB = "web.default.svc.cluster.local"
@@ -39,19 +39,19 @@ def _workers(tmp_path: Path) -> Iterator[Workers]:
             worker = stack.enter_context(DnsWorker(node.path, settings=options))
             node.accept()
             alias = Service("default", "out", type="external", external_name=OUTSIDE)
-            node.sync([instance_record(instance("web", "web-0", "10.0.0.7"))], [record_of(alias)])
+            node.sync([instance_record(instance("web", "web-0", "10.0.0.7"))], [service_record(alias)])
             return worker, node
 
         yield make
 
 
 def ask(worker: DnsWorker, name: str, rtype: str = "A", *, edns: int | None = None, rd: bool = True) -> Any:
-    return dnslib.DNSRecord.parse(worker.ask(question(name, rtype, edns=edns, rd=rd), timeout_s=PATIENCE_S))
+    return dnslib.DNSRecord.parse(worker.query(query_packet(name, rtype, edns=edns, rd=rd), timeout_s=PATIENCE_S))
 
 
 def counted(node: FeedNode) -> dict[str, float]:
     """What a worker tells of itself the next time."""
-    return {sample.name: sample.value for sample in node.take(frames.Stats).samples}
+    return {sample.name: sample.value for sample in node.receive(frames.Stats).samples}
 
 
 def data(answer: Any) -> list[str]:
@@ -63,26 +63,26 @@ def rcode(answer: Any) -> str:
 
 
 def test_a_name_outside_is_answered_by_the_server_outside_and_one_inside_by_us(workers: Workers) -> None:
-    with upstream(honest(RECORD)) as server:
+    with upstream(answering(RECORD)) as server:
         worker, _ = workers(server.address)
         outside, inside = ask(worker, OUTSIDE), ask(worker, WEB)
     assert data(outside) == ["192.0.2.7"]
     assert (outside.header.ra, outside.header.aa, outside.header.rd) == (1, 0, 1)
     assert data(inside) == ["10.0.0.7"]
     assert (inside.header.ra, inside.header.aa) == (1, 1)
-    assert [name.lower() for name in server.asked] == [f"{OUTSIDE}."]
+    assert [name.lower() for name in server.names] == [f"{OUTSIDE}."]
 
 
 @pytest.mark.parametrize("batched", [True, False])
 def test_both_ways_to_move_datagrams_bring_answers_back(workers: Workers, batched: bool) -> None:
-    with upstream(honest(RECORD)) as server:
+    with upstream(answering(RECORD)) as server:
         worker, _ = workers(server.address, udp_batches=batched)
         assert data(ask(worker, OUTSIDE)) == ["192.0.2.7"]
         assert data(ask(worker, OUTSIDE)) == ["192.0.2.7"]
 
 
 def test_the_second_question_is_answered_from_what_is_known(workers: Workers) -> None:
-    with upstream(honest(RECORD)) as server:
+    with upstream(answering(RECORD)) as server:
         worker, _ = workers(server.address)
         first, second = ask(worker, OUTSIDE), ask(worker, "WWW.example.COM")
     assert data(first) == data(second)
@@ -92,17 +92,17 @@ def test_the_second_question_is_answered_from_what_is_known(workers: Workers) ->
 
 
 def test_questions_go_out_from_other_ports_with_other_ids_and_other_letters(workers: Workers) -> None:
-    with upstream(honest(rcode="NXDOMAIN")) as server:
+    with upstream(answering(rcode="NXDOMAIN")) as server:
         worker, _ = workers(server.address)
         for number in range(12):
             ask(worker, f"number-{number}-of-a-dozen.example.com")
     assert len({sender[1] for sender in server.senders}) >= 11
     assert len({packet[:2] for packet in server.packets}) >= 11
-    assert len({name[-len("-of-a-dozen.example.com.") :] for name in server.asked}) >= 11
+    assert len({name[-len("-of-a-dozen.example.com.") :] for name in server.names}) >= 11
 
 
 def test_a_denial_comes_with_its_soa_and_is_remembered(workers: Workers) -> None:
-    with upstream(honest(rcode="NXDOMAIN", authority=SOA)) as server:
+    with upstream(answering(rcode="NXDOMAIN", authority=SOA)) as server:
         worker, _ = workers(server.address)
         first, second = ask(worker, "absent.example.com"), ask(worker, "absent.example.com")
     assert rcode(first) == rcode(second) == "NXDOMAIN"
@@ -143,7 +143,7 @@ def test_what_answers_something_else_is_ignored_and_the_answer_waited_for(worker
 def test_an_answer_from_another_port_is_ignored(workers: Workers) -> None:
     def behave(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
         if len(server.senders) == 1:
-            server.send_from_elsewhere(
+            server.send_from_other_port(
                 bytes(reply_to(packet, f"{OUTSIDE}. 9 IN A 203.0.113.66").pack()), server.senders[0]
             )
         return [bytes(reply_to(packet, RECORD).pack())] if len(server.senders) > 1 else []
@@ -188,7 +188,7 @@ def test_an_answer_cut_short_is_fetched_over_tcp_and_given_as_far_as_it_fits(wor
         worker, _ = workers(server.address)
         short, longer = ask(worker, OUTSIDE), ask(worker, OUTSIDE, edns=1232)
         with worker.tcp() as sock:
-            sock.sendall(framed(question(OUTSIDE, rd=True)))
+            sock.sendall(framed(query_packet(OUTSIDE, rd=True)))
             whole = dnslib.DNSRecord.parse(read_framed(sock))
     assert (len(whole.rr), whole.header.tc) == (300, 0)
     assert (short.header.tc, longer.header.tc) == (1, 1)
@@ -219,7 +219,7 @@ def test_a_server_that_knows_no_edns_is_asked_without(workers: Workers) -> None:
 
 
 def test_while_one_server_is_silent_another_answers(workers: Workers) -> None:
-    with upstream(silent) as mute, upstream(honest(RECORD)) as server:
+    with upstream(silent) as mute, upstream(answering(RECORD)) as server:
         worker, _ = workers(mute.address, server.address)
         for number in range(5):
             assert data(ask(worker, f"n{number}.example.com")) == ["192.0.2.7"]
@@ -227,13 +227,13 @@ def test_while_one_server_is_silent_another_answers(workers: Workers) -> None:
 
 @pytest.mark.parametrize("answered", ["SERVFAIL", "REFUSED"])
 def test_a_server_that_cannot_is_passed_over_at_once(workers: Workers, answered: str) -> None:
-    with upstream(honest(rcode=answered)) as unable, upstream(honest(RECORD)) as server:
+    with upstream(answering(rcode=answered)) as unable, upstream(answering(RECORD)) as server:
         worker, _ = workers(unable.address, server.address)
         assert data(ask(worker, OUTSIDE)) == ["192.0.2.7"]
 
 
 def test_a_server_that_is_gone_costs_nothing_and_nobody_left_is_servfail(workers: Workers) -> None:
-    with upstream(honest(RECORD)) as gone, upstream(honest(RECORD)) as server:
+    with upstream(answering(RECORD)) as gone, upstream(answering(RECORD)) as server:
         worker, _ = workers(gone.address, server.address)
         gone.close()
         assert data(ask(worker, OUTSIDE)) == ["192.0.2.7"]
@@ -250,7 +250,7 @@ def extended_errors(answer: Any) -> list[int]:
 
 
 def test_what_was_known_is_told_when_nobody_answers_any_more(workers: Workers) -> None:
-    with upstream(honest(f"{OUTSIDE}. 1 IN A 192.0.2.7")) as server:
+    with upstream(answering(f"{OUTSIDE}. 1 IN A 192.0.2.7")) as server:
         worker, _ = workers(server.address)
         assert ask(worker, OUTSIDE).rr[0].ttl == 1
         server.close()
@@ -268,7 +268,7 @@ def test_a_silent_server_keeps_no_question_about_the_zone_waiting(workers: Worke
         worker, _ = workers(server.address)
         with worker.udp() as waiting:
             for number in range(200):
-                waiting.send(question(f"n{number}.example.com", rd=True, ident=number))
+                waiting.send(query_packet(f"n{number}.example.com", rd=True, ident=number))
             eventually(lambda: len(server.packets) >= 50, PATIENCE_S, "the questions to arrive")
             started = time.monotonic()
             for _ in range(50):
@@ -281,18 +281,18 @@ def test_many_who_ask_the_same_cost_one_question(workers: Workers) -> None:
         worker, _ = workers(server.address)
         with worker.udp() as one:
             for number in range(100):
-                one.send(question(OUTSIDE, rd=True, ident=number))
+                one.send(query_packet(OUTSIDE, rd=True, ident=number))
             eventually(lambda: server.packets, PATIENCE_S, "the question to arrive")
             assert data(ask(worker, WEB)) == ["10.0.0.7"]  # all before it have been read
-            server.behave = honest(RECORD)
+            server.behavior = answering(RECORD)
             one.settimeout(PATIENCE_S)
             assert {one.recv(512)[1] for _ in range(100)} == set(range(100))
-    assert len({name.lower() for name in server.asked}) == 1
+    assert len({name.lower() for name in server.names}) == 1
     assert len(server.packets) <= 12  # sent again when the machine is slow
 
 
 def test_an_alias_that_leads_out_of_the_zone_is_followed(workers: Workers) -> None:
-    with upstream(honest(f"{OUTSIDE}. 9 IN CNAME cdn.example.net.", "cdn.example.net. 9 IN A 192.0.2.9")) as server:
+    with upstream(answering(f"{OUTSIDE}. 9 IN CNAME cdn.example.net.", "cdn.example.net. 9 IN A 192.0.2.9")) as server:
         worker, _ = workers(server.address)
         answer = ask(worker, "out.default.svc.cluster.local")
         alias = ask(worker, "out.default.svc.cluster.local", "CNAME")
@@ -302,7 +302,7 @@ def test_an_alias_that_leads_out_of_the_zone_is_followed(workers: Workers) -> No
 
 
 def test_a_zone_has_servers_of_its_own_and_reverse_names_of_private_addresses_stay(workers: Workers) -> None:
-    with upstream(honest(RECORD)) as world, upstream(honest("x. 9 IN A 192.0.2.1")) as office:
+    with upstream(answering(RECORD)) as world, upstream(answering("x. 9 IN A 192.0.2.1")) as office:
         worker, _ = workers(world.address, f"corp.example={office.address}", f"9.10.in-addr.arpa={office.address}")
         assert data(ask(worker, "files.corp.example")) == ["192.0.2.1"]
         assert data(ask(worker, "corp.example.com")) == ["192.0.2.7"]
@@ -312,12 +312,12 @@ def test_a_zone_has_servers_of_its_own_and_reverse_names_of_private_addresses_st
             assert rcode(ask(worker, special)) == "NXDOMAIN", special
         assert data(ask(worker, "localhost")) == ["127.0.0.1"]
         assert rcode(ask(worker, f"absent.{WEB}")) == "NXDOMAIN"
-    assert {name.lower() for name in world.asked} == {"corp.example.com."}
-    assert {name.lower() for name in office.asked} == {"files.corp.example.", "1.1.9.10.in-addr.arpa."}
+    assert {name.lower() for name in world.names} == {"corp.example.com."}
+    assert {name.lower() for name in office.names} == {"files.corp.example.", "1.1.9.10.in-addr.arpa."}
 
 
 def test_who_may_not_ask_is_refused_even_what_is_known(workers: Workers) -> None:
-    with upstream(honest(RECORD)) as server:
+    with upstream(answering(RECORD)) as server:
         worker, _ = workers(server.address, forward_clients=["10.0.0.0/8"])
         refused = ask(worker, OUTSIDE, edns=1232)
         assert (rcode(refused), extended_errors(refused)) == ("REFUSED", [18])
@@ -328,7 +328,7 @@ def test_who_may_not_ask_is_refused_even_what_is_known(workers: Workers) -> None
 
 
 def test_who_does_not_want_us_to_ask_is_not_served(workers: Workers) -> None:
-    with upstream(honest(RECORD)) as server:
+    with upstream(answering(RECORD)) as server:
         worker, _ = workers(server.address)
         assert rcode(ask(worker, OUTSIDE, rd=False)) == "REFUSED"
     assert server.packets == []
@@ -338,7 +338,7 @@ def test_two_servers_that_send_questions_to_each_other_notice(workers: Workers) 
     with upstream(silent) as place:
         first, node = workers(place.address)
         second, _ = workers(f"127.0.0.1:{first.port}")
-        place.behave = passing_on(second)
+        place.behavior = passing_on(second)
         assert rcode(ask(first, OUTSIDE)) == "SERVFAIL"
         eventually(lambda: counted(node)["dns_forward_loops_total"] >= 1, PATIENCE_S, "the loop to be counted")
     assert len(place.packets) <= 6
@@ -349,7 +349,7 @@ def passing_on(worker: DnsWorker) -> Callable[[Upstream, bytes, bool], list[byte
 
     def behave(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
         with contextlib.suppress(TimeoutError):
-            return [worker.ask(packet, timeout_s=3.0)]
+            return [worker.query(packet, timeout_s=3.0)]
         return []
 
     return behave
@@ -364,22 +364,22 @@ def test_a_loop_through_a_server_that_passes_on_nothing_but_the_question_is_noti
         def behave(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
             asked = dnslib.DNSRecord.parse(packet)
             asked.ar = []
-            return [worker.ask(bytes(asked.pack()), timeout_s=3.0)]
+            return [worker.query(bytes(asked.pack()), timeout_s=3.0)]
 
-        foreign.behave = behave
+        foreign.behavior = behave
         assert rcode(ask(worker, OUTSIDE)) == "SERVFAIL"
         eventually(lambda: counted(node)["dns_forward_loops_total"] >= 1, PATIENCE_S, "the loop to be counted")
     assert len(foreign.packets) <= 6
 
 
 def test_tcp_clients_are_answered_as_answers_come_and_may_close_their_side(workers: Workers) -> None:
-    with upstream(honest(RECORD)) as server:
+    with upstream(answering(RECORD)) as server:
         worker, _ = workers(server.address)
         with worker.tcp() as sock:
             asked = [
-                question(OUTSIDE, rd=True, ident=1),
-                question(WEB, ident=2),
-                question("n.example.com", rd=True, ident=3),
+                query_packet(OUTSIDE, rd=True, ident=1),
+                query_packet(WEB, ident=2),
+                query_packet("n.example.com", rd=True, ident=3),
             ]
             sock.sendall(b"".join(map(framed, asked)))
             sock.shutdown(socket.SHUT_WR)
@@ -392,9 +392,9 @@ def test_more_open_questions_of_a_tcp_client_than_are_owed_wait_their_turn(worke
         worker, _ = workers(server.address)
         with worker.tcp() as sock:
             names = [f"n{number}.example.com" for number in range(150)]
-            sock.sendall(b"".join(framed(question(name, rd=True, ident=at)) for at, name in enumerate(names)))
+            sock.sendall(b"".join(framed(query_packet(name, rd=True, ident=at)) for at, name in enumerate(names)))
             eventually(lambda: len(server.packets) >= 64, PATIENCE_S, "the first questions to arrive")
-            server.behave = honest(RECORD)
+            server.behavior = answering(RECORD)
             assert {int.from_bytes(read_framed(sock)[:2], "big") for _ in names} == set(range(150))
 
 
@@ -404,13 +404,13 @@ def test_one_client_never_takes_the_last_place_of_another(workers: Workers) -> N
         with worker.udp() as greedy, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as modest:
             greedy.settimeout(PATIENCE_S)
             for number in range(600):
-                greedy.send(question(f"n{number}.example.com", rd=True, ident=number))
+                greedy.send(query_packet(f"n{number}.example.com", rd=True, ident=number))
                 if number % 50 == 49:
                     assert data(ask(worker, WEB)) == ["10.0.0.7"]  # the batch has been read
             modest.bind(("127.0.0.2", 0))
             modest.connect((worker.host, worker.port))
-            modest.send(question("modest.example.com", rd=True))
-            eventually(lambda: "modest.example.com." in [name.lower() for name in server.asked], PATIENCE_S, "his turn")
+            modest.send(query_packet("modest.example.com", rd=True))
+            eventually(lambda: "modest.example.com." in [name.lower() for name in server.names], PATIENCE_S, "his turn")
 
 
 def test_a_worker_that_is_told_to_go_leaves_no_question_unanswered(workers: Workers) -> None:
@@ -418,14 +418,14 @@ def test_a_worker_that_is_told_to_go_leaves_no_question_unanswered(workers: Work
         worker, _ = workers(server.address)
         with worker.udp() as sock:
             sock.settimeout(PATIENCE_S)
-            sock.send(question(OUTSIDE, rd=True))
+            sock.send(query_packet(OUTSIDE, rd=True))
             eventually(lambda: server.packets, PATIENCE_S, "the question to arrive")
             assert worker.stop() == 0
             assert rcode(dnslib.DNSRecord.parse(sock.recv(512))) == "SERVFAIL"
 
 
 def test_counters_tell_what_became_of_the_questions(workers: Workers) -> None:
-    with upstream(honest(RECORD)) as server:
+    with upstream(answering(RECORD)) as server:
         worker, node = workers(server.address)
         ask(worker, OUTSIDE)
         ask(worker, OUTSIDE)
@@ -444,7 +444,7 @@ def test_a_late_answer_comes_from_the_address_that_was_asked(
     tmp_path: Path, wildcard: str, asked: str, batched: bool
 ) -> None:
     node = FeedNode(tmp_path / "feed")
-    with upstream(honest(RECORD)) as server:
+    with upstream(answering(RECORD)) as server:
         options = {"forward": [server.address], "udp_batches": batched}
         with DnsWorker(node.path, host=wildcard, settings=options) as worker:
             node.accept()
@@ -452,6 +452,6 @@ def test_a_late_answer_comes_from_the_address_that_was_asked(
             with socket.socket(worker.listener.family, socket.SOCK_DGRAM) as sock:
                 sock.settimeout(PATIENCE_S)
                 sock.connect((asked, worker.port))  # takes nothing from another address
-                sock.send(question(OUTSIDE, rd=True))
+                sock.send(query_packet(OUTSIDE, rd=True))
                 assert data(dnslib.DNSRecord.parse(sock.recv(512))) == ["192.0.2.7"]
     node.close()

@@ -17,7 +17,7 @@ import pytest
 
 from harness.bench.dns_load import Generator
 from harness.cluster.nodes import Node
-from harness.fakes.dns_case import question
+from harness.fakes.dns_case import query_packet
 
 SERVICES = 4
 WRITES, ANSWERS = 300, 600
@@ -65,7 +65,7 @@ class History:
         """Any version since the one that was acknowledged before the question may be the answer; whether one came."""
         first = self.acknowledged
         try:
-            answer = node.ask(f"{self.name}.default", timeout_s=5)
+            answer = node.query(f"{self.name}.default", timeout_s=5)
         except OSError:  # the worker was replaced before it answered
             return False
         versions = range(first, self.begun + 1)
@@ -97,7 +97,7 @@ def test_under_load_no_answer_is_older_than_the_last_acknowledged_change(node: N
                 done[what] += counts
 
     def flood() -> None:
-        packets = [question(f"{history.name}.default.svc.cluster.local") for history in histories]
+        packets = [query_packet(f"{history.name}.default.svc.cluster.local") for history in histories]
         generator = Generator(node.dns_port, packets * 16, 0)
         try:
             while wanted():

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import dnslib
 
-from discovery.command import Deregister, Found, Meta, Register, encode
+from discovery.command import Deregister, StartHistory, Meta, Register, encode
 from discovery.dns.protocol import codes
-from discovery.feed.server import Hub
+from discovery.feed.server import FeedHub
 from discovery.store import Store
-from harness.fakes.dns_case import instance, question
+from harness.fakes.dns_case import instance, query_packet
 from harness.fakes.dns_worker import DnsWorker
 
 WEB = "web.default.svc.cluster.local"
@@ -22,10 +22,10 @@ class Node:
 
     def __init__(self) -> None:
         self.store = Store()
-        self.hub = Hub()
+        self.hub = FeedHub()
         self.index = 0
 
-    def apply(self, command: Register | Deregister | Found) -> int:
+    def apply(self, command: Register | Deregister | StartHistory) -> int:
         """Apply and publish; the revision afterwards."""
         self.index += 1
         outcome = self.store.apply(encode(command), Meta(self.index, 1, 1_700_000_000_000 + self.index))
@@ -42,7 +42,7 @@ class Node:
 
 
 async def rcode(worker: DnsWorker, name: str) -> int:
-    reply = await asyncio.to_thread(worker.ask, question(name))
+    reply = await asyncio.to_thread(worker.query, query_packet(name))
     return int(dnslib.DNSRecord.parse(reply).header.rcode)
 
 
@@ -51,16 +51,16 @@ async def test_every_write_is_resolvable_when_it_is_visible(tmp_path: Path) -> N
     await node.hub.start(str(tmp_path / "feed"))
     with DnsWorker(tmp_path / "feed") as worker:
         node.hub.set_workers([(0, worker.process.pid)])
-        node.apply(Found("h1"))
-        node.hub.use(node.store)
-        node.hub.tell(True, 0)
+        node.apply(StartHistory("h1"))
+        node.hub.set_store(node.store)
+        node.hub.publish_state(True, 0)
         for number in range(100):
             assert await node.hub.visible(node.register(number), 5)
             assert await rcode(worker, f"web-{number}.{WEB}") == codes.NOERROR
         for number in range(100):
             assert await node.hub.visible(node.deregister(number), 5)
             assert await rcode(worker, f"web-{number}.{WEB}") == codes.NXDOMAIN
-        assert node.hub.behind() == []
+        assert node.hub.lagging_workers() == []
         await node.hub.stop()
 
 
@@ -69,9 +69,9 @@ async def test_a_worker_follows_the_node_that_comes_after_the_first(tmp_path: Pa
     await first.hub.start(str(tmp_path / "feed"))
     with DnsWorker(tmp_path / "feed") as worker:
         first.hub.set_workers([(0, worker.process.pid)])
-        first.apply(Found("h1"))
-        first.hub.use(first.store)
-        first.hub.tell(True, 0)
+        first.apply(StartHistory("h1"))
+        first.hub.set_store(first.store)
+        first.hub.publish_state(True, 0)
         for number in range(5):
             first.register(number)
         assert await first.hub.visible(first.store.revision, 5)
@@ -80,11 +80,11 @@ async def test_a_worker_follows_the_node_that_comes_after_the_first(tmp_path: Pa
         second = Node()  # it replays its log, and is behind the worker at first
         await second.hub.start(str(tmp_path / "feed"))
         second.hub.set_workers([(0, worker.process.pid)])
-        second.apply(Found("h1"))
+        second.apply(StartHistory("h1"))
         for number in range(3):
             second.register(number)
-        second.hub.use(second.store)
-        second.hub.tell(True, 0)
+        second.hub.set_store(second.store)
+        second.hub.publish_state(True, 0)
         await asyncio.sleep(0.2)
         assert await rcode(worker, f"web-4.{WEB}") == codes.NOERROR, "never below its own revision"
         for number in range(3, 7):

@@ -16,7 +16,7 @@ import pytest
 from discovery import limits
 from discovery.dns.transport.loop import Loop
 from discovery.dns.transport.tcp import Connection, TcpServer
-from harness.fakes.dns_case import instance, instance_record, question
+from harness.fakes.dns_case import instance, instance_record, query_packet
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
 WEB = "web.default.svc.cluster.local"
@@ -39,7 +39,7 @@ def ids(sock: socket.socket, count: int) -> list[int]:
 
 def test_an_answer_too_large_for_udp_comes_whole(worker: DnsWorker) -> None:
     with worker.tcp() as sock:
-        sock.sendall(framed(question(f"_http._tcp.{WEB}", "SRV")))
+        sock.sendall(framed(query_packet(f"_http._tcp.{WEB}", "SRV")))
         reply = dnslib.DNSRecord.parse(read_framed(sock))
     assert not reply.header.tc
     assert len(reply.rr) == 100
@@ -48,20 +48,20 @@ def test_an_answer_too_large_for_udp_comes_whole(worker: DnsWorker) -> None:
 
 def test_many_questions_on_one_connection_in_one_go(worker: DnsWorker) -> None:
     with worker.tcp() as sock:
-        sock.sendall(b"".join(framed(question(WEB, ident=number)) for number in range(300)))
+        sock.sendall(b"".join(framed(query_packet(WEB, ident=number)) for number in range(300)))
         assert ids(sock, 300) == list(range(300))
 
 
 def test_questions_byte_by_byte(worker: DnsWorker) -> None:
     with worker.tcp() as sock:
-        for byte in framed(question(WEB, ident=5)) + framed(question(WEB, ident=6)):
+        for byte in framed(query_packet(WEB, ident=5)) + framed(query_packet(WEB, ident=6)):
             sock.sendall(bytes((byte,)))
         assert ids(sock, 2) == [5, 6]
 
 
 def test_a_client_that_closes_its_half_still_gets_its_answers(worker: DnsWorker) -> None:
     with worker.tcp() as sock:
-        sock.sendall(b"".join(framed(question(WEB, ident=number)) for number in range(50)))
+        sock.sendall(b"".join(framed(query_packet(WEB, ident=number)) for number in range(50)))
         sock.shutdown(socket.SHUT_WR)
         assert ids(sock, 50) == list(range(50))
         assert sock.recv(1) == b"", "then it is closed"
@@ -72,7 +72,7 @@ def test_a_client_that_reads_late_gets_everything_in_the_end(worker: DnsWorker) 
     with worker.tcp() as sock:
         sock.settimeout(0.5)
         sent = 0
-        packets = b"".join(framed(question(f"_http._tcp.{WEB}", "SRV", ident=number)) for number in range(2000))
+        packets = b"".join(framed(query_packet(f"_http._tcp.{WEB}", "SRV", ident=number)) for number in range(2000))
         with contextlib.suppress(TimeoutError):
             while sent < len(packets):
                 sent += sock.send(packets[sent : sent + 65536])
@@ -85,7 +85,7 @@ def test_a_client_that_reads_late_gets_everything_in_the_end(worker: DnsWorker) 
 NO_QUESTIONS = {
     "empty": b"\0\0",
     "short": b"\0\5hello",
-    "a response": framed(question(WEB)[:2] + b"\x80" + question(WEB)[3:]),
+    "a response": framed(query_packet(WEB)[:2] + b"\x80" + query_packet(WEB)[3:]),
 }
 
 
@@ -98,7 +98,7 @@ def test_what_is_no_question_closes_the_connection(worker: DnsWorker, data: byte
 
 def test_a_malformed_question_gets_a_code_and_the_connection_lives(worker: DnsWorker) -> None:
     with worker.tcp() as sock:
-        sock.sendall(framed(b"\0\7\0\0\0\1\0\0\0\0\0\0\xff") + framed(question(WEB, ident=8)))
+        sock.sendall(framed(b"\0\7\0\0\0\1\0\0\0\0\0\0\xff") + framed(query_packet(WEB, ident=8)))
         first = read_framed(sock)
         assert first[:4] == b"\0\7\x80\1"
         assert ids(sock, 1) == [8]
@@ -110,7 +110,7 @@ def test_garbage_ends_only_its_own_connection(worker: DnsWorker) -> None:
         for _ in range(100):
             with worker.tcp() as bad:
                 bad.sendall(rng.randbytes(rng.randrange(1, 3000)))
-        good.sendall(framed(question(WEB, ident=9)))
+        good.sendall(framed(query_packet(WEB, ident=9)))
         assert ids(good, 1) == [9]
 
 
@@ -120,14 +120,14 @@ def test_no_client_gets_more_than_his_share_of_connections(worker: DnsWorker) ->
     refused = 0
     for sock in socks:
         try:
-            sock.sendall(framed(question(WEB, ident=1)))
+            sock.sendall(framed(query_packet(WEB, ident=1)))
             ids(sock, 1)
         except (OSError, EOFError):
             refused += 1
     assert refused == 10
     other = socket.create_connection((worker.host, worker.port), 5, source_address=("127.0.0.9", 0))
     with other:
-        other.sendall(framed(question(WEB, ident=2)))
+        other.sendall(framed(query_packet(WEB, ident=2)))
         assert ids(other, 1) == [2], "another client has his own"
     for sock in socks:
         sock.close()
@@ -196,7 +196,7 @@ def test_patience_ends_by_the_clock(bench: Bench) -> None:
 def test_clients_are_told_to_close_when_places_run_out(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "DNS_TCP_CONNECTIONS_MAX", 4)
     told = []
-    monkeypatch.setattr(bench.server, "answer", lambda message, client, idle_s: told.append((client, idle_s)) or b"")
+    monkeypatch.setattr(bench.server, "handler", lambda message, client, idle_s: told.append((client, idle_s)) or b"")
     connections = []
     for _ in range(4):
         connections.append(bench.connect())
@@ -229,13 +229,13 @@ def test_a_client_that_resets_behind_its_end_is_gone_at_once_although_it_is_owed
         owing.append(connection)
         return True
 
-    monkeypatch.setattr(bench.server, "answer", lambda message, client, idle_s: None)
-    monkeypatch.setattr(bench.server, "later", later)
+    monkeypatch.setattr(bench.server, "handler", lambda message, client, idle_s: None)
+    monkeypatch.setattr(bench.server, "defer", later)
     sock = bench.connect()
     sock.sendall(b"\0\1a")
     sock.shutdown(socket.SHUT_WR)
     end = time.monotonic() + 30
-    while not (owing and owing[0]._ended) and time.monotonic() < end:
+    while not (owing and owing[0]._eof) and time.monotonic() < end:
         bench.turn(1)
     assert len(bench.server) == 1, "it may still read what it is owed"
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -243,7 +243,7 @@ def test_a_client_that_resets_behind_its_end_is_gone_at_once_although_it_is_owed
     while len(bench.server) and time.monotonic() < end:
         bench.turn(1)
     assert len(bench.server) == 0
-    owing[0].reply(b"late")
+    owing[0].send_deferred(b"late")
 
 
 def test_a_defect_ends_one_connection_and_nothing_else(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -262,15 +262,15 @@ def test_a_defect_ends_one_connection_and_nothing_else(bench: Bench, monkeypatch
         owing.append(connection)
         return True
 
-    monkeypatch.setattr(bench.server, "answer", answer)
-    monkeypatch.setattr(bench.server, "later", later)
+    monkeypatch.setattr(bench.server, "handler", answer)
+    monkeypatch.setattr(bench.server, "defer", later)
     other = bench.connect()
     for number, message in enumerate((b"raise", b"too long", b"later"), 1):
         with bench.connect() as sock:
             sock.sendall(framed(message))
             bench.turn()
             if message == b"later":
-                owing[0].reply(b"x" * 65_536)
+                owing[0].send_deferred(b"x" * 65_536)
             assert sock.recv(1) == b"", "closed"
         assert bench.server.errors == number
     monkeypatch.setattr(Connection, "__init__", fail)

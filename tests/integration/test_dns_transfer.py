@@ -24,7 +24,7 @@ from discovery.model import Instance
 from discovery.security.tsig_keyfile import Key
 from harness.bench import dns_peers
 from harness.cluster import requirements
-from harness.fakes.dns_case import instance, instance_record, question
+from harness.fakes.dns_case import instance, instance_record, query_packet
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
 SECRET = base64.b64encode(bytes(range(32))).decode()
@@ -163,7 +163,7 @@ def test_questions_are_answered_while_a_zone_is_sent(node: FeedNode, worker: Dns
         transfer.start()
         while transfer.is_alive():
             begun = time.monotonic()
-            asking.send(question(f"x{len(waits)}.{WEB}"))
+            asking.send(query_packet(f"x{len(waits)}.{WEB}"))
             asking.recv(4096)
             waits.append(time.monotonic() - begun)
     assert len(found) > 38_000
@@ -196,13 +196,13 @@ def test_who_has_no_key_is_refused_on_every_transport(tcp: bool, node: FeedNode,
 def test_a_signature_that_is_old_is_refused_and_told_our_time(tcp: bool, node: FeedNode, worker: DnsWorker) -> None:
     node.sync()
     key = Key(KEY[0], KEY[1], bytes(range(32)))
-    packet = tsig.request(question(ZONE, "AXFR" if tcp else "SOA"), key, int(time.time()) - 400)
+    packet = tsig.sign_request(query_packet(ZONE, "AXFR" if tcp else "SOA"), key, int(time.time()) - 400)
     if tcp:
         with worker.tcp() as sock:
             sock.sendall(framed(packet))
             reply = read_framed(sock)
     else:
-        reply = worker.ask(packet)
+        reply = worker.query(packet)
     record = tsig.split(reply)
     assert record is not None
     assert (reply[3] & 15, record.error, len(record.other)) == (codes.NOTAUTH, tsig.BADTIME, 6)

@@ -79,7 +79,7 @@ def packet(secret: str, *, name: str = "", late_s: int = 0, address: str = "10.0
     else:
         asked.add(f"{HOST}.", 5, "A", address)
     key = Key(name or secret, "hmac-sha256", SECRETS[secret])
-    return tsig.request(asked.to_wire(), key, int(time.time()) - late_s)
+    return tsig.sign_request(asked.to_wire(), key, int(time.time()) - late_s)
 
 
 def sent(node: Node, message: bytes, tcp: bool) -> tuple[int, int]:
@@ -124,7 +124,7 @@ def test_what_was_refused_cannot_be_sent_again_either(node: Node) -> None:
     asked = dns.update.UpdateMessage("cluster.local")
     asked.present(f"{HOST}.")
     asked.add(f"{HOST}.", 5, "A", "10.0.0.66")
-    message = tsig.request(asked.to_wire(), Key("writer", "hmac-sha256", SECRETS["writer"]), int(time.time()))
+    message = tsig.sign_request(asked.to_wire(), Key("writer", "hmac-sha256", SECRETS["writer"]), int(time.time()))
     assert sent(node, message, tcp=False)[0] == codes.NXDOMAIN
     assert sent(node, packet("writer", address="10.0.0.9"), tcp=False)[0] == codes.NOERROR
     assert sent(node, message, tcp=False)[0] == codes.NXDOMAIN, "the first answer, from memory"
@@ -148,11 +148,11 @@ def test_whose_outcome_nobody_knows_is_told_servfail(tmp_path: Path, tcp: bool) 
                 message = packet("writer")
                 sock.sendall(framed(message) if tcp else message)
                 if number == 0:
-                    asked = node.take(frames.Update)
+                    asked = node.receive(frames.Update)
                     assert (asked.key, asked.message) == ("writer", tsig.split(message).message)  # type: ignore[union-attr]
                     node.send(frames.Updated(asked.id, rcode))
                 elif number == 1:
-                    node.take(frames.Update)
+                    node.receive(frames.Update)
                     node.close()
                 reply = read_framed(sock) if tcp else sock.recv(4096)
                 assert (reply[:2], reply[3] & 15) == (message[:2], rcode)

@@ -20,7 +20,7 @@ from discovery.dns.protocol import codes
 from discovery.feed import frames
 from discovery.model import InstanceRecord
 from harness.bench.dns_load import Probe, on_cpu_s
-from harness.fakes.dns_case import instance, instance_record, question
+from harness.fakes.dns_case import instance, instance_record, query_packet
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
 WEB = "web.default.svc.cluster.local"
@@ -56,7 +56,7 @@ def parsed(reply: bytes) -> dnslib.DNSRecord:
 
 
 def addresses(worker: DnsWorker, name: str = WEB) -> set[str]:
-    return {str(rr.rdata) for rr in parsed(worker.ask(question(name, edns=1232))).rr}
+    return {str(rr.rdata) for rr in parsed(worker.query(query_packet(name, edns=1232))).rr}
 
 
 def dig(worker: DnsWorker, *arguments: str) -> list[str]:
@@ -87,9 +87,9 @@ def test_a_change_is_answered_as_soon_as_it_is_acknowledged(node: FeedNode, work
     for revision in range(2, 502, 2):
         number = revision + 1000
         node.change(revision, frames.PutInstance(record(number)))
-        assert parsed(worker.ask(question(f"web-{number}.{WEB}"))).header.rcode == codes.NOERROR
+        assert parsed(worker.query(query_packet(f"web-{number}.{WEB}"))).header.rcode == codes.NOERROR
         node.change(revision + 1, frames.DropInstance("default", "web", f"web-{number}"))
-        assert parsed(worker.ask(question(f"web-{number}.{WEB}"))).header.rcode == codes.NXDOMAIN
+        assert parsed(worker.query(query_packet(f"web-{number}.{WEB}"))).header.rcode == codes.NXDOMAIN
         assert addresses(worker) == {"10.0.0.0", "10.0.0.1", "10.0.0.2"}
 
 
@@ -99,7 +99,7 @@ def test_without_batches_it_does_the_same(node: FeedNode) -> None:
         node.sync(records(3))
         for revision in range(2, 20):
             node.change(revision, frames.PutInstance(record(revision + 1000)))
-            assert parsed(worker.ask(question(f"web-{revision + 1000}.{WEB}"))).header.rcode == codes.NOERROR
+            assert parsed(worker.query(query_packet(f"web-{revision + 1000}.{WEB}"))).header.rcode == codes.NOERROR
             assert len(addresses(worker)) == revision + 2
 
 
@@ -108,7 +108,7 @@ def test_its_port_is_closed_until_it_knows_what_to_answer(node: FeedNode) -> Non
     with DnsWorker(node.path) as worker:
         assert node.accept().bound, "no write counts as visible without it"
         with pytest.raises(ConnectionRefusedError):
-            worker.ask(question(WEB))
+            worker.query(query_packet(WEB))
         node.sync(records(1))
         assert addresses(worker) == {"10.0.0.0"}
 
@@ -116,7 +116,7 @@ def test_its_port_is_closed_until_it_knows_what_to_answer(node: FeedNode) -> Non
 def test_when_the_first_sync_takes_long_it_fails_rather_than_denies(node: FeedNode) -> None:
     with DnsWorker(node.path) as worker:
         node.accept()
-        reply = parsed(worker.ask_until(question(WEB, edns=1232), bool))
+        reply = parsed(worker.query_until(query_packet(WEB, edns=1232), bool))
         assert reply.header.rcode == codes.SERVFAIL
         assert reply.ar[0].rdata[0].data == codes.EDE_NOT_READY.to_bytes(2, "big")
         node.sync(records(1))
@@ -127,18 +127,18 @@ def test_a_replacement_joins_the_port_only_when_it_is_in_step(node: FeedNode) ->
     with DnsWorker(node.path, join="synced") as worker:
         assert not node.accept().bound
         with pytest.raises(ConnectionRefusedError):
-            worker.ask(question(WEB))
+            worker.query(query_packet(WEB))
         node.sync(records(1))
         # Until the node has read that acknowledgement it may acknowledge a write without this worker.
         node.send(frames.State(leader=True, stale_ms=0, revision=1))
         node.change(2, frames.PutInstance(record(1)))
         with pytest.raises(ConnectionRefusedError):
-            worker.ask(question(WEB))
+            worker.query(query_packet(WEB))
         node.send(frames.State(leader=True, stale_ms=0, revision=2, counted=True))
-        node.take(frames.Bound)
+        node.receive(frames.Bound)
         assert addresses(worker) == {"10.0.0.0", "10.0.0.1"}
         with worker.tcp() as sock:
-            sock.sendall(framed(question(WEB)))
+            sock.sendall(framed(query_packet(WEB)))
             assert len(parsed(read_framed(sock)).rr) == 2
 
 
@@ -146,10 +146,10 @@ def test_it_answers_on_when_the_node_process_dies_and_says_stale_after_two_secon
     node: FeedNode, worker: DnsWorker
 ) -> None:
     node.close()
-    asked = question(WEB, edns=1232)
+    asked = query_packet(WEB, edns=1232)
     begun = time.monotonic()
-    assert parsed(worker.ask(asked)).ar[0].rdata == []
-    reply = parsed(worker.ask_until(asked, lambda data: bool(parsed(data).ar[0].rdata)))
+    assert parsed(worker.query(asked)).ar[0].rdata == []
+    reply = parsed(worker.query_until(asked, lambda data: bool(parsed(data).ar[0].rdata)))
     assert 1.0 < time.monotonic() - begun < 20.0
     assert reply.ar[0].rdata[0].data == codes.EDE_STALE.to_bytes(2, "big")
     assert len(reply.rr) == 3
@@ -157,8 +157,8 @@ def test_it_answers_on_when_the_node_process_dies_and_says_stale_after_two_secon
     hello = again.accept()
     assert (hello.history, hello.revision, hello.bound) == ("h1", 1, True)
     again.send(frames.State(leader=True, stale_ms=0), frames.Resume("h1", 1))
-    assert again.take(frames.Ack).revision == 1
-    assert parsed(worker.ask(asked)).ar[0].rdata == []
+    assert again.receive(frames.Ack).revision == 1
+    assert parsed(worker.query(asked)).ar[0].rdata == []
     again.change(2, frames.PutInstance(record(7)))
     assert "10.0.0.7" in addresses(worker)
     again.close()
@@ -170,7 +170,7 @@ def test_a_big_view_does_not_keep_questions_waiting(node: FeedNode, worker: DnsW
 
     def ask() -> None:
         """No longer than the worker computed meanwhile: for the rest the machine ran others."""
-        with contextlib.closing(Probe(worker.port, [question(WEB)])) as probe:
+        with contextlib.closing(Probe(worker.port, [query_packet(WEB)])) as probe:
             used, end = on_cpu_s([worker.process.pid]), time.monotonic() + 5
             probe.send()
             while probe.lost:
@@ -179,7 +179,7 @@ def test_a_big_view_does_not_keep_questions_waiting(node: FeedNode, worker: DnsW
                 probe.receive()
             waits.append(min(probe.times[0], on_cpu_s([worker.process.pid]) - used))
 
-    for frame in frames.whole_view(frames.Begin("h1", 50, 50), records(30_000), ()):
+    for frame in frames.full_view(frames.Begin("h1", 50, 50), records(30_000), ()):
         node.send_bytes(frame)
         ask()
     while not node.has_acknowledged(50):
@@ -191,23 +191,23 @@ def test_a_big_view_does_not_keep_questions_waiting(node: FeedNode, worker: DnsW
 def test_stale_gauge_is_reported_as_soon_as_it_changes(node: FeedNode, worker: DnsWorker) -> None:
     """A gauge that waited for the periodic report made `status` fail on a cluster that was ready."""
     node.send(frames.State(leader=False, stale_ms=60_000))
-    while frames.Sample("dns_stale", (), 1) not in node.take(frames.Stats).samples:
+    while frames.Sample("dns_stale", (), 1) not in node.receive(frames.Stats).samples:
         pass
     node.send(frames.State(leader=True, stale_ms=0))
-    worker.ask_until(question(WEB, edns=1232), lambda data: not parsed(data).ar[0].rdata)
-    worker.ask(question(WEB))  # the turn that cleared the mark has ended
+    worker.query_until(query_packet(WEB, edns=1232), lambda data: not parsed(data).ar[0].rdata)
+    worker.query(query_packet(WEB))  # the turn that cleared the mark has ended
     worker.process.kill()
-    while frames.Sample("dns_stale", (), 0) not in node.take(frames.Stats).samples:
+    while frames.Sample("dns_stale", (), 0) not in node.receive(frames.Stats).samples:
         pass
 
 
 def test_counters_come_once_a_second(node: FeedNode, worker: DnsWorker) -> None:
     for _ in range(10):
-        worker.ask(question(WEB))
-    worker.ask(question("example.com"))
+        worker.query(query_packet(WEB))
+    worker.query(query_packet("example.com"))
 
     def samples() -> dict[tuple[str, ...], float]:
-        stats = node.take(frames.Stats).samples
+        stats = node.receive(frames.Stats).samples
         return {(sample.name, *(text for pair in sample.labels for text in pair)): sample.value for sample in stats}
 
     found = samples()
@@ -223,7 +223,7 @@ def test_sigterm_ends_it_after_what_has_arrived_was_answered(worker: DnsWorker) 
     socks = [worker.udp() for _ in range(50)]
     os.kill(worker.process.pid, signal.SIGSTOP)
     for number, sock in enumerate(socks):
-        sock.send(question(WEB, ident=number))
+        sock.send(query_packet(WEB, ident=number))
     os.kill(worker.process.pid, signal.SIGTERM)
     os.kill(worker.process.pid, signal.SIGCONT)
     assert worker.process.wait(5) == 0
@@ -286,7 +286,7 @@ def test_workers_share_a_port(node: FeedNode, tmp_path: Path) -> None:
         seen = set()
         for _ in range(60):
             with first.tcp() as sock:
-                sock.sendall(framed(question(WEB)))
+                sock.sendall(framed(query_packet(WEB)))
                 seen.add(str(parsed(read_framed(sock)).rr[0].rdata))
         assert seen <= {"10.0.0.1", "10.0.0.2"}
     other.close()
@@ -301,7 +301,7 @@ def test_who_asks_at_loopback_is_limited_once_loopback_is_no_longer_exempt(node:
             node.sync(records(3))
             with worker.udp() as sock:
                 for number in range(200):
-                    sock.send(question(WEB, ident=number))
+                    sock.send(query_packet(WEB, ident=number))
                 sock.settimeout(30)
                 replies = len([sock.recv(4096) for _ in range(fewest)])
                 sock.settimeout(0.2)
@@ -327,7 +327,7 @@ def test_an_answer_comes_from_the_address_that_was_asked(node: FeedNode, wildcar
         worker.host = asked
         assert addresses(worker) == {"10.0.0.0", "10.0.0.1"}
         with worker.tcp() as sock:
-            sock.sendall(framed(question(WEB)))
+            sock.sendall(framed(query_packet(WEB)))
             assert len(parsed(read_framed(sock)).rr) == 2
 
 
@@ -336,7 +336,7 @@ def test_random_packets_leave_it_unmoved(node: FeedNode, worker: DnsWorker) -> N
     with worker.udp() as sock:
         sock.setblocking(False)
         for number in range(20_000):
-            seed = question(WEB if number % 2 else SRV, rng.choice(["A", "SRV", "ANY"]), edns=1232)
+            seed = query_packet(WEB if number % 2 else SRV, rng.choice(["A", "SRV", "ANY"]), edns=1232)
             data = rng.randbytes(rng.randrange(60)) if number % 3 else seed[: rng.randrange(len(seed))]
             try:
                 sock.send(data)
@@ -350,7 +350,7 @@ def test_random_packets_leave_it_unmoved(node: FeedNode, worker: DnsWorker) -> N
 def test_a_datagram_longer_than_any_question_is_dropped_not_cut(worker: DnsWorker) -> None:
     with worker.udp() as sock:
         sock.settimeout(0.2)
-        sock.send(question(WEB) + b"\0" * 5000)
+        sock.send(query_packet(WEB) + b"\0" * 5000)
         with pytest.raises(TimeoutError):
             sock.recv(4096)
     assert len(addresses(worker)) == 3
@@ -362,7 +362,7 @@ def test_an_answer_that_cannot_be_sent_costs_nobody_else_his(worker: DnsWorker) 
         raw = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_UDP)
     except PermissionError:
         pytest.skip("needs root for a raw socket")
-    data = question(WEB)
+    data = query_packet(WEB)
     with raw, worker.udp() as sock:
         os.kill(worker.process.pid, signal.SIGSTOP)
         for _ in range(5):
@@ -381,7 +381,7 @@ def test_the_receive_buffer_holds_thousands_of_questions(worker: DnsWorker) -> N
     with worker.udp() as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 * 1024 * 1024)
         for number in range(2000):
-            sock.send(question(WEB, ident=number))
+            sock.send(query_packet(WEB, ident=number))
         os.kill(worker.process.pid, signal.SIGCONT)
         sock.settimeout(2)
         got = {int.from_bytes(sock.recv(4096)[:2], "big") for _ in range(600)}

@@ -117,7 +117,7 @@ def test_every_configuration_in_the_pages_is_one(page: Path, tmp_path: Path) -> 
     Authority(tmp_path).files("n1")
     for number, block in enumerate(blocks(page, "toml")):
         if block.startswith("# drill.toml"):
-            assert plan.parse(block).acts("n1")
+            assert plan.parse(block).actions("n1")
             continue
         file = tmp_path / f"{number}.toml"
         text = re.sub(r"/etc/discovery/(secret|\w+\.key)\b", str(secret), block)

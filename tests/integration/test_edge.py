@@ -34,7 +34,7 @@ def edge(cluster: Cluster, tmp_path: Path) -> Iterator[Edge]:
 
 
 def addresses(edge: Edge) -> set[str]:
-    return set(edge.ask(WEB).answers)
+    return set(edge.query(WEB).answers)
 
 
 def is_marked(edge: Edge) -> bool:
@@ -53,8 +53,8 @@ def test_an_edge_answers_as_the_nodes_do(cluster: Cluster, edge: Edge) -> None:
     assert node.register("web", "web-0", "10.0.0.1", ports={"http": 80}, ttl=60).status == 201
     eventually(lambda: addresses(edge) == {"10.0.0.1"}, 30, "the instance at the edge")
     for question, kind in (("_http._tcp.web.default", "SRV"), ("web-0.web.default", "A"), ("nobody.default", "A")):
-        assert edge.ask(question, kind).answers == node.ask(question, kind).answers
-        assert edge.ask(question, kind).rcode == node.ask(question, kind).rcode
+        assert edge.query(question, kind).answers == node.query(question, kind).answers
+        assert edge.query(question, kind).rcode == node.query(question, kind).rcode
     shown, own = (one.request("GET", "namespaces/default/services/web/instances").json() for one in (edge, node))
     for instance in (*shown["instances"], *own["instances"]):
         del instance["lease"]["remaining"]
@@ -73,16 +73,16 @@ def test_a_strong_read_at_an_edge_has_all_that_was_acknowledged(cluster: Cluster
 def test_an_edge_names_the_node_that_takes_a_write(cluster: Cluster, edge: Edge) -> None:
     answer = edge.register("web", "web-0", "10.0.0.1")
     assert answer.status == 307
-    assert answer.headers["location"] == f"{edge.follows()}/api/v1/namespaces/default/services/web/instances/web-0"
+    assert answer.headers["location"] == f"{edge.followed_url()}/api/v1/namespaces/default/services/web/instances/web-0"
     strong = edge.request("GET", "namespaces/default/services/web/instances?consistency=strong")
     assert strong.json()["instances"] == []
 
 
 def test_an_edge_goes_on_over_every_death(cluster: Cluster, edge: Edge) -> None:
     """The node that it follows, the leader, all of them; the state is read once."""
-    followed = eventually(lambda: edge.followed(cluster), what="whom it follows")
+    followed = eventually(lambda: edge.followed_node(cluster), what="whom it follows")
     followed.kill()
-    eventually(lambda: edge.follows() not in ("", followed.url), 30, "another node")
+    eventually(lambda: edge.followed_url() not in ("", followed.url), 30, "another node")
     followed.restart()
     leader = cluster.leader()
     leader.kill()
@@ -103,7 +103,7 @@ def test_an_edge_goes_on_over_every_death(cluster: Cluster, edge: Edge) -> None:
     eventually(lambda: other.register("web", "web-1", "10.0.0.2", ttl=None).status == 201, 60, "a registration")
     eventually(lambda: addresses(edge) == {"10.0.0.1", "10.0.0.2"}, 30, "what is new")
     eventually(lambda: not is_marked(edge), 30, "answers without the mark")
-    assert edge.states() == 1
+    assert edge.full_syncs() == 1
 
 
 def test_an_edge_follows_by_https_with_a_token(tmp_path: Path) -> None:
@@ -111,14 +111,14 @@ def test_an_edge_follows_by_https_with_a_token(tmp_path: Path) -> None:
     signer = Authority(tmp_path / "certificates")
     files = signer.files("n1")
     subject = ca.Subject("n1", addresses=("127.0.0.1",))
-    signer.put(files, ca.issue(signer.pair, subject, 30, time.time()))
+    signer.install(files, ca.issue(signer.pair, subject, 30, time.time()))
     options = ["--http-cert", files.cert, "--http-key", files.key, "--http-anonymous", "none"]
     node = Node("n1", tmp_path / "nodes", options=options)
     try:
         node.start().wait_ready()
         shown = ["--ca-file", files.ca, "--token-file", str(node.data / "operator-token"), "--http-anonymous", "none"]
         with running_edge(tmp_path / "edges", [f"https://127.0.0.1:{node.http_port}"], options=shown) as edge:
-            assert edge.ask("discovery.system").answers == ("127.0.0.1",)
+            assert edge.query("discovery.system").answers == ("127.0.0.1",)
             assert edge.request("GET", "instances").status == 401
             own = (edge.data / "operator-token").read_text().strip()
             assert edge.request("GET", "instances", headers={"Authorization": f"Bearer {own}"}).status == 200
@@ -157,7 +157,7 @@ def test_an_edge_that_never_heard_of_a_node_says_so(tmp_path: Path) -> None:
         eventually(lambda: edge.request("GET", "/healthz").status == 200, 60, "its API")
         refused = edge.request("GET", "instances")
         assert (refused.status, "told this edge the state" in refused.json()["detail"]) == (503, True)
-        assert eventually(lambda: edge.ask(WEB).rcode, 30, "its DNS port") == "SERVFAIL"
+        assert eventually(lambda: edge.query(WEB).rcode, 30, "its DNS port") == "SERVFAIL"
         assert edge.request("GET", "/readyz?for=dns").status == 503
         eventually(lambda: "waiting for a node that tells the state" in edge.log(), 30, "what it waits for")
         assert edge.terminate() == 0

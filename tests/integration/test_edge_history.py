@@ -40,7 +40,7 @@ def assert_refused(edge: Edge, new_history: str) -> None:
     eventually(lambda: remedy in edge.log() or history(edge) == new_history, what="contact with the new cluster")
     assert history(edge) != new_history
     eventually(lambda: edge.request("GET", "/readyz").status == 503, what="the stale mark")
-    assert edge.ask("db.default").answers == ("10.0.0.1",)
+    assert edge.query("db.default").answers == ("10.0.0.1",)
 
 
 def test_edge_keeps_its_state_until_the_new_cluster_is_restored(node: Node, edge: Edge) -> None:
@@ -49,7 +49,7 @@ def test_edge_keeps_its_state_until_the_new_cluster_is_restored(node: Node, edge
     assert_refused(edge, history(node))
     assert node.request("PUT", "snapshot", backup).status == 200
     eventually(lambda: history(edge) == history(node), what="the restored history")
-    assert edge.ask("db.default").answers == ("10.0.0.1",)
+    assert edge.query("db.default").answers == ("10.0.0.1",)
 
 
 def test_edge_does_not_return_to_a_replaced_cluster(node: Node, edge: Edge, tmp_path: Path) -> None:
@@ -81,5 +81,5 @@ def test_edge_follows_an_unrelated_cluster_only_if_the_operator_names_it(node: N
     assert edge.terminate() == 0
     edge.options = ["--accept-history", history(node)]
     edge.restart()
-    eventually(lambda: len(edge.ask("web.default").answers) == 5, what="the accepted cluster")
-    assert edge.ask("db.default").rcode == "NXDOMAIN"
+    eventually(lambda: len(edge.query("web.default").answers) == 5, what="the accepted cluster")
+    assert edge.query("db.default").rcode == "NXDOMAIN"

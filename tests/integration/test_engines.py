@@ -16,10 +16,10 @@ from harness.containers.engine_api import EngineError
 from harness.containers.engine_base import Engine
 from harness.containers.engines import Docker, Podman, docker, podman
 from harness.containers.runtimes import runtime
-from harness.containers.sandbox import Room, groups
+from harness.containers.sandbox import Sandbox, cgroup_roots
 
 Make = Callable[[], contextlib.AbstractContextManager[Engine]]
-WEB = busybox.serving(8080)
+WEB = busybox.httpd_command(8080)
 
 
 @pytest.fixture(scope="module", params=[docker, podman])
@@ -34,11 +34,11 @@ def engine(running: Engine) -> Iterator[Engine]:
     running.remove_all()
 
 
-def assert_nothing_left(place: Room, processes: list[int]) -> None:
+def assert_nothing_left(place: Sandbox, processes: list[int]) -> None:
     assert processes
     assert not [pid for pid in processes if alive(pid)]
     assert not place.folder.exists()
-    assert not [root / place.name for root in groups() if (root / place.name).exists()]
+    assert not [root / place.name for root in cgroup_roots() if (root / place.name).exists()]
     assert str(place.folder) not in Path("/proc/self/mounts").read_text()
 
 
@@ -55,7 +55,7 @@ def test_a_killed_container_is_told_by_an_event(engine: Engine) -> None:
         started = listener.wait("start", "web")
         web.kill()
         died = listener.wait("die", "web")
-    assert 0 <= died.happened - started.happened <= died.came - started.happened
+    assert 0 <= died.emitted_at - started.emitted_at <= died.received_at - started.emitted_at
     assert not web.running
 
 
@@ -70,7 +70,7 @@ def test_networks_come_and_go_with_a_container_that_runs(engine: Engine) -> None
 
 def test_a_container_is_found_by_its_keeper_and_its_new_name(engine: Engine) -> None:
     web = engine.run("web")
-    assert engine.keeper(web) in engine.named({"docker": "containerd-shim", "podman": "conmon"}[engine.kind])
+    assert engine.shim_pid(web) in engine.pids_of({"docker": "containerd-shim", "podman": "conmon"}[engine.kind])
     web.rename("other")
     assert [one.name for one in engine.containers()] == ["other"]
     web.pause()
@@ -84,7 +84,7 @@ def test_an_engine_hangs_dies_and_comes_back(engine: Engine) -> None:
     with engine.paused(), pytest.raises(OSError, match="timed out"):
         engine.api.call("GET", "/_ping", timeout_s=0.2)
     engine.kill()
-    assert not engine.api.answers()
+    assert not engine.api.ping()
     engine.start()
     eventually(lambda: engine.containers()[0].name == "web", 60, "the container that was")
     web.remove()
@@ -94,7 +94,7 @@ def test_an_engine_hangs_dies_and_comes_back(engine: Engine) -> None:
 def test_containerd_dies_alone_and_comes_back(engine: Docker) -> None:
     web = engine.create("web")
     engine.kill_containerd()
-    assert engine.api.answers()
+    assert engine.api.ping()
     engine.start_containerd()
     eventually(lambda: web.start().running, 60, "a container that starts")
 
@@ -110,7 +110,7 @@ def test_health_is_checked_when_podman_is_told_to(engine: Podman) -> None:
 
 @pytest.mark.parametrize("make", [docker, podman])
 def test_an_engine_leaves_nothing_behind_also_after_a_failure(make: Make) -> None:
-    seen: list[tuple[Room, list[int]]] = []
+    seen: list[tuple[Sandbox, list[int]]] = []
 
     def fail() -> None:
         with make() as engine:
@@ -119,7 +119,7 @@ def test_an_engine_leaves_nothing_behind_also_after_a_failure(make: Make) -> Non
             engine.run("frozen").pause()
             assert engine.service is not None
             engine.service.send_signal(signal.SIGSTOP)
-            seen.append((engine.room, engine.room.processes()))
+            seen.append((engine.sandbox, engine.sandbox.processes()))
             raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
@@ -130,14 +130,14 @@ def test_an_engine_leaves_nothing_behind_also_after_a_failure(make: Make) -> Non
 @pytest.mark.parametrize("program", ["runc", "crun"])
 def test_a_bare_runtime_runs_hooks_and_leaves_nothing_behind(program: str) -> None:
     with runtime(program) as bare:
-        place = bare.room
+        place = bare.sandbox
         place.run("ip", "netns", "add", "c1")
         told = place.folder / "told"
         hook = {"path": "/bin/sh", "args": ["sh", "-c", f"cat >{told}"]}
         web = bare.run("web", *WEB, network="c1", hooks={"poststart": [hook]}, annotations={"a": "b"})
         assert web.state()["status"] == "running"
         assert '"id":"web"' in told.read_text()
-        assert "lo" in bare.room.run("nsenter", f"--target={web.pid}", "--net", "ip", "link")
+        assert "lo" in bare.sandbox.run("nsenter", f"--target={web.pid}", "--net", "ip", "link")
         pid = web.kill()
         assert not alive(pid)
         web.delete()

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from harness.cluster.dns_query import ask
+from harness.cluster.dns_query import query_dns
 from harness.cluster.nodes import eventually
 from harness.containers.netns import NAMESERVER, container
 
@@ -52,7 +52,7 @@ def test_a_host_resolves_the_zone_by_the_dnsmasq_of_the_page(
 
     def found(name: str, kind: str = "A") -> list[str]:
         with host.inside():
-            return ask(DNSMASQ, name, kind).addresses
+            return query_dns(DNSMASQ, name, kind).addresses
 
     with container(tmp_path) as host:
         host.register("web", "a", address="10.1.2.3", hostname="web-0")

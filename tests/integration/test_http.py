@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 
 from discovery import limits
-from harness.bench.dns_load import latencies, quantile, usual_latencies
-from harness.cluster.nodes import HOST, Answer, Node, eventually
-from harness.fakes.dns_case import question
+from harness.bench.dns_load import measure_latencies, quantile, median_round_latencies
+from harness.cluster.nodes import HOST, HttpResponse, Node, eventually
+from harness.fakes.dns_case import query_packet
 
 PROBLEM = "application/problem+json"
 WEB = "namespaces/default/services/web/instances/web-0"
@@ -96,10 +96,10 @@ def test_curl_uploads_values_and_huge_ones_are_refused_early(node: Node, tmp_pat
     assert memory_kib(node) - used < 64 * 1024
 
 
-def bad(node: Node) -> list[tuple[str, Answer, int, str]]:
+def bad(node: Node) -> list[tuple[str, HttpResponse, int, str]]:
     """Every line of bad input: (what, answer, status, field)."""
 
-    def put(body: Any, path: str = WEB, **headers: str) -> Answer:
+    def put(body: Any, path: str = WEB, **headers: str) -> HttpResponse:
         return node.request("PUT", path, body, headers={name.replace("_", "-"): text for name, text in headers.items()})
 
     return [
@@ -207,8 +207,8 @@ def crowd(node: Node, opened: contextlib.ExitStack) -> None:
 @pytest.mark.usefixtures("_many_files")
 def test_two_thousand_slow_and_as_many_idle_clients_hold_up_neither_a_good_one_nor_dns(node: Node) -> None:
     assert node.request("PUT", WEB, GOOD | {"ttl": None}).status < 300
-    questions = [question("web.default.svc.cluster.local")]
-    calm, _ = latencies(node.dns_port, questions, 1.0, probes_per_s=500)
+    questions = [query_packet("web.default.svc.cluster.local")]
+    calm, _ = measure_latencies(node.dns_port, questions, 1.0, probes_per_s=500)
     used = memory_kib(node)
     with contextlib.ExitStack() as opened:
         crowd(node, opened)
@@ -216,7 +216,7 @@ def test_two_thousand_slow_and_as_many_idle_clients_hold_up_neither_a_good_one_n
             begun = time.monotonic()
             assert node.request("GET", "/healthz").status == 200
             assert time.monotonic() - begun < 10  # the goal is 1 s
-        crowded, lost = usual_latencies(node.dns_port, questions)
+        crowded, lost = median_round_latencies(node.dns_port, questions)
         assert (lost, len(crowded) > 100) == (0, True)
         assert quantile(crowded, 0.99) < max(30 * quantile(calm, 0.99), 0.1)
         assert memory_kib(node) - used < 128 * 1024

@@ -79,7 +79,7 @@ def start(node: Node, api: ApiServer, tmp_path: Path) -> Iterator[Start]:
 
 
 def shows(node: Node, name: str, *addresses: str) -> None:
-    eventually(lambda: sorted(node.ask(name).addresses) == sorted(addresses), WAIT_S, f"{name} as {addresses}")
+    eventually(lambda: sorted(node.query(name).addresses) == sorted(addresses), WAIT_S, f"{name} as {addresses}")
 
 
 def test_pods_come_change_and_go(node: Node, api: ApiServer, start: Start) -> None:
@@ -91,7 +91,7 @@ def test_pods_come_change_and_go(node: Node, api: ApiServer, start: Start) -> No
     start()
     shows(node, "web.default", "10.1.0.7", "10.1.0.8")
     shows(node, "more-c.default", "10.1.1.1")
-    assert "0 1 8080 10-1-1-1.more-a.default.svc.cluster.local." in node.ask("_http._tcp.more-a.default", "SRV").answers
+    assert "0 1 8080 10-1-1-1.more-a.default.svc.cluster.local." in node.query("_http._tcp.more-a.default", "SRV").answers
     api.slice("web", pod("web-0", "10.1.0.7", ready=False), pod("web-2", "10.1.0.9"))
     shows(node, "web.default", "10.1.0.9")
     api.delete("endpointslices", "web-abc12")
@@ -107,11 +107,11 @@ def test_kinds_of_services_follow_their_changes(node: Node, api: ApiServer, star
     api.service("db", type="ExternalName", externalName="db.example.com")
     start("--answer", "cluster-ip")
     shows(node, "k.default", "10.96.0.8")
-    eventually(lambda: node.ask("db.default", "CNAME").answers == ("db.example.com.",), WAIT_S)
+    eventually(lambda: node.query("db.default", "CNAME").answers == ("db.example.com.",), WAIT_S)
     api.service("k", clusterIP="None")
     shows(node, "k.default", "10.1.2.7")
     api.service("k", type="ExternalName", externalName="k.example.com")
-    eventually(lambda: node.ask("k.default", "CNAME").answers == ("k.example.com.",), WAIT_S)
+    eventually(lambda: node.query("k.default", "CNAME").answers == ("k.example.com.",), WAIT_S)
     api.service("k", clusterIP="None", publishNotReadyAddresses=True)
     api.slice("k", pod("k-0", "10.1.2.7", ready=False))
     shows(node, "k.default", "10.1.2.7")
@@ -124,16 +124,16 @@ def test_an_api_server_that_is_away_takes_nothing_away(node: Node, api: ApiServe
     api.slice("stay", pod("stay-0", "10.1.3.7"))
     running = start("--ttl", str(TTL_S))
     shows(node, "stay.default", "10.1.3.7")
-    api.refuse = 503
-    api.cut()
+    api.error_status = 503
+    api.end_watches()
     running.says("the API server says 503: not now; what is known stays")
     over = time.monotonic() + 2.5 * TTL_S
     eventually(lambda: time.monotonic() > over)  # an unrenewed lease would have ended by now
     shows(node, "stay.default", "10.1.3.7")
     api.put("services", {"metadata": {"name": "other"}, "spec": {"clusterIP": "None"}})
     api.slice("stay", pod("stay-1", "10.1.3.8"))
-    api.forget()  # and it remembers nothing of before
-    api.refuse = 0
+    api.compact()  # and it remembers nothing of before
+    api.error_status = 0
     shows(node, "stay.default", "10.1.3.8")
 
 
@@ -182,7 +182,7 @@ def test_two_clusters_keep_apart_and_others_settings_are_left_alone(node: Node, 
     eventually(lambda: len(node.request("GET", "namespaces/default/services/both/instances").json()["instances"]) == 3)
     api.delete("services", "both")
     shows(node, "both.default", "10.1.6.1")
-    assert node.ask("theirs.default", "CNAME").answers == ("a.example.com.",)
+    assert node.query("theirs.default", "CNAME").answers == ("a.example.com.",)
 
 
 def test_a_token_is_shown_and_a_refusal_is_told(node: Node, api: ApiServer, start: Start, tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.dns_query import ask
+from harness.cluster.dns_query import query_dns
 from harness.cluster.nodes import HOST, eventually, free_port
 from harness.cluster.processes import alive
 
@@ -93,6 +93,6 @@ def _run(line: str) -> str:
 
 def _answers(port: int) -> bool:
     try:
-        return ask((HOST, port), NAME, timeout_s=1).addresses == ["127.0.0.1"]
+        return query_dns((HOST, port), NAME, timeout_s=1).addresses == ["127.0.0.1"]
     except OSError:
         return False

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from discovery.security.ca import Pair
-from discovery.security.server_tls import Files
+from discovery.security.server_tls import TlsFiles
 from harness.cluster.certificates import Authority, options
 from harness.cluster.nodes import Cluster, Node, eventually, free_port
 
@@ -28,8 +28,8 @@ def certs(folder: Path, *words: str) -> str:
     return subprocess.run(line, check=True, capture_output=True, text=True, timeout=60).stdout
 
 
-def files_of(folder: Path, node: str) -> Files:
-    return Files(str(folder / f"{node}.pem"), str(folder / f"{node}-key.pem"), str(folder / "ca.pem"))
+def files_of(folder: Path, node: str) -> TlsFiles:
+    return TlsFiles(str(folder / f"{node}.pem"), str(folder / f"{node}-key.pem"), str(folder / "ca.pem"))
 
 
 @pytest.fixture(scope="module")
@@ -146,10 +146,10 @@ def test_who_has_an_expired_one_starts_serves_what_it_knows_and_is_back_with_a_n
     files = authority.files(another.id, days=1, age_days=2)
     stays_outside(cluster, another, options(files), "shows a certificate that has expired")
     assert re.search(r"ERROR.*certificate: .* has expired on", another.log())
-    eventually(lambda: another.ask("of-n1.default").addresses == ["10.0.0.1"], WITHIN_S, "DNS from what it knows")
-    authority.put(files, authority.make(another.id))
+    eventually(lambda: another.query("of-n1.default").addresses == ["10.0.0.1"], WITHIN_S, "DNS from what it knows")
+    authority.install(files, authority.issue(another.id))
     eventually(lambda: whole(cluster), WITHIN_S, "the node back, by itself")
-    eventually(lambda: another.ask("kept.default").addresses == ["10.0.0.9"], WITHIN_S)
+    eventually(lambda: another.query("kept.default").addresses == ["10.0.0.9"], WITHIN_S)
 
 
 def test_a_renewed_certificate_is_taken_up_at_sighup_and_one_that_does_not_fit_is_not(
@@ -183,7 +183,7 @@ def test_a_renewed_certificate_is_taken_up_at_sighup_and_one_that_does_not_fit_i
 
     node.kill_node_process()  # while the files do not fit: it is started again, and waits for them
     eventually(lambda: "nobody can be spoken to until it is mended" in node.log(), WITHIN_S)
-    assert node.ask("of-n1.default").addresses == ["10.0.0.1"]
+    assert node.query("of-n1.default").addresses == ["10.0.0.1"]
     key.write_bytes(good)
     eventually(lambda: whole(cluster), WITHIN_S, "the node back, by itself")
 
@@ -245,7 +245,7 @@ def test_expired_certificates_stop_writes_not_dns_and_new_ones_are_taken_up_by_r
 ) -> None:
     """The recipe of docs/recovery.md: every certificate has expired, and then every node was restarted."""
     cluster.leader().register("survives", "a", "10.0.0.8", ttl=None)
-    eventually(lambda: all(node.ask("survives.default").addresses == ["10.0.0.8"] for node in cluster), WITHIN_S)
+    eventually(lambda: all(node.query("survives.default").addresses == ["10.0.0.8"] for node in cluster), WITHIN_S)
     for number in range(5):  # what comes later says on the disk that this was committed
         write(cluster.nodes[number % 3], f"later-{number}")
     authority = Authority(tmp_path / "own")
@@ -263,7 +263,7 @@ def test_expired_certificates_stop_writes_not_dns_and_new_ones_are_taken_up_by_r
         eventually(lambda n=node: n.ask("survives.default").addresses == ["10.0.0.8"], WITHIN_S, f"DNS of {node.id}")
         assert node.request("GET", "cluster").json()["leader"] is None
     for node in cluster:
-        authority.put(files[node.id], authority.make(node.id))
+        authority.install(files[node.id], authority.issue(node.id))
     eventually(lambda: whole(cluster), WITHIN_S, "a cluster again, without a restart")
     write(cluster["n1"], "again")
     for node in cluster:

@@ -83,8 +83,8 @@ def test_everything_that_an_older_version_wrote_is_there(node: Node) -> None:
     expected = {name: value for name, value in EXPECTED.items() if name != "revision"}
     assert known(found(node), expected) == expected
     assert get(node, "cluster")["revision"] >= EXPECTED["revision"]
-    assert sorted(node.ask("web.default").addresses) == [f"10.0.0.{number}" for number in range(1, 7)]
-    assert node.ask("slow.default", "AAAA").addresses == ["fd00::1"]
+    assert sorted(node.query("web.default").addresses) == [f"10.0.0.{number}" for number in range(1, 7)]
+    assert node.query("slow.default", "AAAA").addresses == ["fd00::1"]
     again = node.request("POST", "txn", TXN, headers={"Idempotency-Key": "once"})
     written = next(item["revision"] for item in EXPECTED["keys"] if item["key"] == "txn")
     assert (again.status, again.json()["revision"]) == (200, written), "the older version had answered this one"
@@ -111,7 +111,7 @@ def test_the_way_back_is_open_until_the_level_has_risen_and_closed_afterwards(no
     node.prefix = ()
     node.restart()
     eventually(lambda: identity(node).get("level") == LEVEL, 30, "the level in the identity")
-    assert "10.0.0.9" in node.ask("web.default").addresses
+    assert "10.0.0.9" in node.query("web.default").addresses
     node.kill()
     assert identity(node)["format"] == 2, "a version without levels says what it found and does not start"
 

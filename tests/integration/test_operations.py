@@ -38,7 +38,7 @@ def shown(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
 
     try:
         node.start().wait_ready()
-        node.ask("nobody.default")  # answers are counted by their rcode
+        node.query("nobody.default")  # answers are counted by their rcode
         yield eventually(metrics, what="the metrics of a DNS worker")
     finally:
         node.close()

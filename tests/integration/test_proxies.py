@@ -27,9 +27,9 @@ from harness.cluster.traffic import (
     Traffic,
     backends,
     failures,
-    first_asked,
-    last_asked,
-    quiet,
+    first_request_at,
+    last_request_at,
+    idle_for,
 )
 from harness.containers.netns import Container, container
 
@@ -222,10 +222,10 @@ def play(story: Story, stage: Stage) -> None:
     """The story. It goes on when all have noticed what happened, or will not."""
 
     def meets(*names: str) -> Callable[[str, Traffic], bool]:
-        return lambda _, traffic: all(first_asked(traffic, ADDRESSES[who]) < math.inf for who in names)
+        return lambda _, traffic: all(first_request_at(traffic, ADDRESSES[who]) < math.inf for who in names)
 
     def leaves(who: str) -> Callable[[str, Traffic], bool]:
-        return lambda _, traffic: quiet(traffic, ADDRESSES[who], QUIET_S)
+        return lambda _, traffic: idle_for(traffic, ADDRESSES[who], QUIET_S)
 
     story.all_do("meet the first", meets("a", "b"))
     story.note("c came")
@@ -267,7 +267,7 @@ each_client = pytest.mark.parametrize("name", CLIENTS)
 def test_instances_that_come_are_asked_soon(story: Story, traffic: Traffic, name: str) -> None:
     assert name not in story.never["meet the first"], traffic.calls[-1]
     assert name not in story.never["meet c"], traffic.calls[-1]
-    took_s = first_asked(traffic, ADDRESSES["c"]) - story.times["c came"]
+    took_s = first_request_at(traffic, ADDRESSES["c"]) - story.times["c came"]
     print(f"{name}: asked {took_s:.2f} s after it was registered")
     assert took_s <= LATE_S_MAX
 
@@ -276,12 +276,12 @@ def test_instances_that_come_are_asked_soon(story: Story, traffic: Traffic, name
 @pytest.mark.parametrize(("who", "how"), [("b", "drained"), ("c", "dead"), ("a", "the last and gone")])
 def test_whoever_left_is_asked_no_more(story: Story, traffic: Traffic, name: str, who: str, how: str) -> None:
     if who == "a" and name in KEEPS_THE_LAST:
-        assert last_asked(traffic, ADDRESSES["a"]) < first_asked(
+        assert last_request_at(traffic, ADDRESSES["a"]) < first_request_at(
             traffic, ADDRESSES["e"]
         )  # but not once there are others
         return
     assert name not in story.never[f"leave {who}"]
-    late_s = max(0.0, last_asked(traffic, ADDRESSES[who]) - story.times[f"{who} left"])
+    late_s = max(0.0, last_request_at(traffic, ADDRESSES[who]) - story.times[f"{who} left"])
     print(f"{name}: {how}, last asked {late_s:.2f} s after it left")
     assert late_s <= LATE_S_MAX
 
@@ -289,7 +289,7 @@ def test_whoever_left_is_asked_no_more(story: Story, traffic: Traffic, name: str
 @each_client
 def test_the_dead_are_asked_no_longer_than_a_second_beyond_their_ttl(story: Story, traffic: Traffic, name: str) -> None:
     """From the last sign of life on; the goal is printed beside what was measured."""
-    last_s = last_asked(traffic, ADDRESSES["c"]) - story.times["c silent"]
+    last_s = last_request_at(traffic, ADDRESSES["c"]) - story.times["c silent"]
     print(f"{name}: last asked {last_s:.2f} s after its last heartbeat, goal {GOAL_S:.0f} s")
     assert last_s <= LATE_S_MAX
 
@@ -297,7 +297,7 @@ def test_the_dead_are_asked_no_longer_than_a_second_beyond_their_ttl(story: Stor
 @each_client
 def test_service_goes_on_when_instances_come_back(story: Story, traffic: Traffic, name: str) -> None:
     assert name not in story.never["meet d"], traffic.calls[-1]
-    took_s = first_asked(traffic, ADDRESSES["d"]) - story.times["d came"]
+    took_s = first_request_at(traffic, ADDRESSES["d"]) - story.times["d came"]
     print(f"{name}: back {took_s:.2f} s after the next one came")
 
 
@@ -307,7 +307,7 @@ def test_service_goes_on_while_the_node_is_away(story: Story, traffic: Traffic, 
     asked = [call for call in traffic.calls if call.sent >= story.times["node ended"]]
     assert name not in story.never["meet e"], asked[-1]
     waits_s = max(call.done - call.sent for call in asked)
-    took_s = first_asked(traffic, ADDRESSES["e"]) - story.times["e came"]
+    took_s = first_request_at(traffic, ADDRESSES["e"]) - story.times["e came"]
     print(f"{name}: the longest request took {waits_s:.2f} s; asked the next one {took_s:.2f} s after it came")
 
 
@@ -360,6 +360,6 @@ def test_a_hundred_instances_are_all_asked(crowd: None, traffic: Traffic, name: 
     wanted = BY_CHANCE.get(name, len(CROWD))
 
     def asked() -> bool:
-        return len({call.who for call in traffic.calls} & set(CROWD)) >= wanted
+        return len({call.backend for call in traffic.calls} & set(CROWD)) >= wanted
 
     eventually(asked, PATIENCE_S, f"a request for each of {wanted}")

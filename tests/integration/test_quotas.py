@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Answer, Cluster, Node, eventually
+from harness.cluster.nodes import HttpResponse, Cluster, Node, eventually
 
 PROGRAM = str(Path(sys.executable).with_name("discovery"))
 INSTANCES = "/api/v1/namespaces/team-a/services/web/instances"
@@ -46,7 +46,7 @@ def new_token(node: Node, name: str, rule: str) -> dict[str, str]:
     return bearer(operate(node, "tokens", "create", name, "--allow", rule))
 
 
-def fill(write: Callable[[int], Answer], attempts: int) -> str:
+def fill(write: Callable[[int], HttpResponse], attempts: int) -> str:
     """Write until a request is refused, and return the reason."""
     for number in range(attempts):
         answer = write(number)
@@ -102,5 +102,5 @@ def test_consul_discovery_works_with_a_full_key_store(start: Callable[[], Node])
     ):
         answer = node.request("PUT", f"/v1/{path}", body, headers=client)
         assert answer.status == 200, answer.body
-        eventually(lambda addresses=addresses: node.ask("api.default").addresses == addresses)
+        eventually(lambda addresses=addresses: node.query("api.default").addresses == addresses)
     assert "of its key_bytes quota" in operate(node, "status", code=1)

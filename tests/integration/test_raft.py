@@ -18,7 +18,7 @@ from discovery.raft.protocol.types import Settings
 from discovery.raft.storage.data_dir import DataDirectory
 from discovery.raft.storage.disk import RealDisk
 from discovery.raft.storage.wal import Wal
-from harness.fakes.raft_member import Items
+from harness.fakes.raft_member import ItemsMachine
 
 IDS = ("n1", "n2", "n3")
 ZONE = "cluster.local"
@@ -42,7 +42,7 @@ class Cluster:
 
     async def start(self, *ids, **changes):
         for node in ids or self.peers:
-            machine = Items()
+            machine = ItemsMachine()
             raft = Raft(self.config(node, **changes), machine, fatal=lambda *death: self.deaths.append(death))
             self.rafts[node], self.machines[node] = raft, machine
             await raft.start([self.sockets[node].dup()])
@@ -310,7 +310,7 @@ async def test_a_full_log_is_compacted_and_a_member_far_behind_gets_a_snapshot(t
 
 async def test_a_secret_beyond_loopback_is_required(tmp_path):
     sock = socket.create_server(("0.0.0.0", 0))
-    raft = Raft(RaftConfig("n1", ZONE, tmp_path, {}, "10.0.0.1:8300"), Items())
+    raft = Raft(RaftConfig("n1", ZONE, tmp_path, {}, "10.0.0.1:8300"), ItemsMachine())
     with pytest.raises(ConfigError, match="--raft-secret-file"):
         await raft.start([sock])
     await raft.stop()
@@ -327,12 +327,12 @@ async def test_members_with_different_secrets_never_meet(cluster):
 def test_addresses_that_do_not_fit_into_a_handshake_are_refused_at_start(tmp_path):
     peers = {f"n{number}": "h" * 500 + ":8300" for number in range(9)}
     with pytest.raises(ConfigError, match=r"--peer, .*too many for a handshake"):
-        Raft(RaftConfig("n1", ZONE, tmp_path, peers, "10.0.0.1:8300"), Items())
+        Raft(RaftConfig("n1", ZONE, tmp_path, peers, "10.0.0.1:8300"), ItemsMachine())
 
 
 def test_a_short_secret_is_refused(tmp_path):
     with pytest.raises(ConfigError, match="fewer than 16 bytes"):
-        Raft(RaftConfig("n1", ZONE, tmp_path, {}, "10.0.0.1:8300", secret=b"short"), Items())
+        Raft(RaftConfig("n1", ZONE, tmp_path, {}, "10.0.0.1:8300", secret=b"short"), ItemsMachine())
 
 
 async def test_a_failed_sync_ends_the_process_and_acknowledges_nothing(cluster):
@@ -417,10 +417,10 @@ def _crashing(monkeypatch, node, step):
         died.append(node)
         raise Crash
 
-    raft_begin, store, rename = Wal.begin, DataDirectory.store, RealDisk.rename
+    raft_begin, store, rename = Wal.initialize, DataDirectory.store, RealDisk.rename
 
     def founding(identity):
-        return identity.founded and identity.node == node
+        return identity.bootstrapped and identity.node == node
 
     def begin(wal):
         if node not in str(wal._disk.path):
@@ -428,7 +428,7 @@ def _crashing(monkeypatch, node, step):
         if step == "before the log":
             crash()
         if step == "the log's file is empty":
-            wal._segment_for_next()
+            wal._active_segment()
             crash()
         return raft_begin(wal)
 
@@ -444,7 +444,7 @@ def _crashing(monkeypatch, node, step):
             crash()
         return rename(disk, old, new)
 
-    monkeypatch.setattr(Wal, "begin", begin)
+    monkeypatch.setattr(Wal, "initialize", begin)
     monkeypatch.setattr(DataDirectory, "store", stored)
     monkeypatch.setattr(RealDisk, "rename", renamed)
     return died
@@ -479,7 +479,7 @@ async def test_a_disk_that_fails_at_the_founding_ends_the_process(cluster, monke
     def failing(wal):
         raise OSError(5, "Input/output error")
 
-    monkeypatch.setattr(Wal, "begin", failing)
+    monkeypatch.setattr(Wal, "initialize", failing)
     await cluster.start()
     await eventually(lambda: cluster.deaths)
     assert isinstance(cluster.deaths[0][1], OSError)

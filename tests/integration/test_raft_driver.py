@@ -72,11 +72,11 @@ class Scene:
 
     # the stream
     def send(self, peer, frames):
-        kinds = messages.Frames().feed(b"".join(frames))
+        kinds = messages.FrameDecoder().feed(b"".join(frames))
         self.order += [f"{type(messages.decode(payload)).__name__} to {peer}" for payload in kinds]
         return True
 
-    def worked_off(self):
+    def mark_processed(self):
         pass
 
 
@@ -241,11 +241,11 @@ async def test_a_damaged_transfer_is_told_and_a_failing_disk_ends_the_process(sc
 
 
 async def test_how_long_a_write_has_been_under_way_is_known_while_it_is(scene):
-    assert scene.driver.waiting_s == 0
+    assert scene.driver.pending_sync_s == 0
     scene.disk.clear()
     scene.outputs.append(Output(batch=b"batch"))
     scene.driver.wake()
-    await until(lambda: scene.driver.waiting_s > 0.01)
+    await until(lambda: scene.driver.pending_sync_s > 0.01)
     scene.disk.set()
     await until(lambda: scene.order[-1] == "synced")
-    assert scene.driver.waiting_s == 0
+    assert scene.driver.pending_sync_s == 0

@@ -14,7 +14,7 @@ import pytest
 from discovery.errors import Conflict, NotFound, RegistryError
 from discovery.raft import Raft
 from discovery.raft.protocol.types import Settings
-from harness.fakes.raft_member import Items
+from harness.fakes.raft_member import ItemsMachine
 from tests.integration.test_raft import Cluster, eventually
 
 SMALL = {"segment_bytes": 2**20, "retained_bytes": 2**21, "settings": Settings(snapshot_bytes=2**21)}
@@ -40,7 +40,7 @@ class Growing(Cluster):
 
     async def votes(self, node):
         """Every member that runs sees the node vote."""
-        members = [other for other, raft in self.rafts.items() if raft.status().standing != "removed"]
+        members = [other for other, raft in self.rafts.items() if raft.status().member_role != "removed"]
         await eventually(lambda: all(self.role(node, seen_by) in ("follower", "leader") for seen_by in members), 30)
 
     async def wipe(self, node):
@@ -110,8 +110,8 @@ async def test_a_fourth_node_waits_is_added_catches_up_and_votes(cluster):
     await cluster.rafts["n4"].read_barrier(30.0)
     assert cluster.machines["n4"].items[0] == b"before"
     assert await cluster.rafts["n4"].propose(b"through it", 30.0)
-    await cluster.stop(await cluster.elected())
-    await cluster.elected()  # three of four go on
+    await cluster.stop(await cluster.on_elected())
+    await cluster.on_elected()  # three of four go on
 
 
 async def test_members_are_stored_and_hold_after_a_restart_of_all(cluster):
@@ -125,38 +125,38 @@ async def test_members_are_stored_and_hold_after_a_restart_of_all(cluster):
     assert sorted(kept["members"]) == ["n2", "n3", "n4"]
     assert kept["members"]["n4"]["http"] == "http://n4"
     await cluster.start("n2", "n3", "n4")
-    await cluster.elected()
+    await cluster.on_elected()
     assert [m.id for m in cluster.rafts["n2"].status().members] == ["n2", "n3", "n4"]
-    assert {raft.status().standing for raft in cluster.rafts.values()} == {"voter"}
+    assert {raft.status().member_role for raft in cluster.rafts.values()} == {"voter"}
 
 
 async def test_a_dead_member_is_removed_and_knows_it_when_it_comes_back(cluster):
     await cluster.stop("n3")
-    await cluster.elected()
+    await cluster.on_elected()
     async with Writing(cluster, "n1", "n2") as writing:
         await cluster.admin("n1").remove("n3")
         assert cluster.role("n3", "n1") is None
     assert writing.gap_s < 10.0
     await cluster.stop("n2")
     await cluster.start("n2")  # the knowledge outlives the processes that had it
-    await cluster.elected()
+    await cluster.on_elected()
     await cluster.start("n3")
-    await eventually(lambda: cluster.rafts["n3"].status().standing == "removed", 30)
+    await eventually(lambda: cluster.rafts["n3"].status().member_role == "removed", 30)
     assert "was removed" in cluster.rafts["n3"].waiting()
     term = cluster.rafts["n1"].status().term
     await cluster.stop("n3")
     await cluster.start("n3")
-    assert cluster.rafts["n3"].status().standing == "removed"  # it has stored that
+    assert cluster.rafts["n3"].status().member_role == "removed"  # it has stored that
     await asyncio.sleep(1.5)
     assert cluster.rafts["n1"].status().term == term  # and campaigns no more
 
 
 async def test_a_leader_that_is_removed_hands_over_first(cluster):
-    leader = await cluster.elected()
+    leader = await cluster.on_elected()
     other = await cluster.follower()
     async with Writing(cluster, other) as writing:
         await cluster.admin(leader).remove(leader)
-        await eventually(lambda: cluster.rafts[leader].status().standing == "removed")
+        await eventually(lambda: cluster.rafts[leader].status().member_role == "removed")
         count = len(writing.acknowledged)
         await eventually(lambda: len(writing.acknowledged) > count + 20)
     assert writing.gap_s < 10.0
@@ -167,7 +167,7 @@ async def test_a_leader_that_is_removed_hands_over_first(cluster):
 
 async def test_a_wiped_node_counts_again_only_after_it_was_removed_and_added(cluster):
     wiped = await cluster.follower()
-    stays = await cluster.elected()
+    stays = await cluster.on_elected()
     async with Writing(cluster, stays) as writing:
         await cluster.wipe(wiped)
         await cluster.start(wiped)
@@ -202,26 +202,26 @@ async def test_a_lost_disk_is_replaced_when_catching_up_takes_many_passes(tmp_pa
 
 async def test_who_was_replaced_is_told_so_when_it_is_switched_on_again(cluster, tmp_path):
     """n1 finds its place taken with everyone that it dials."""
-    await cluster.elected()
+    await cluster.on_elected()
     await cluster.stop("n1")
     shutil.move(cluster.path / "n1", tmp_path / "old")
-    through = await cluster.elected()
+    through = await cluster.on_elected()
     await cluster.start("n1")
     await cluster.admin(through).remove("n1")
     await cluster.add("n1", through=through)
     await cluster.votes("n1")
     with socket.create_server(("127.0.0.1", 0)) as sock:
         place = f"127.0.0.1:{sock.getsockname()[1]}"
-        old = Raft(cluster.config("n1", directory=tmp_path / "old", raft=place), Items())
+        old = Raft(cluster.config("n1", directory=tmp_path / "old", raft=place), ItemsMachine())
         await old.start([sock.dup()])
-        await eventually(lambda: old.status().standing == "removed")
+        await eventually(lambda: old.status().member_role == "removed")
         await old.stop()
     assert cluster.role("n1", through) in ("follower", "leader")
 
 
 async def test_who_takes_the_place_of_one_that_cannot_be_stopped_is_the_one_that_is_added(cluster, tmp_path):
     """The others dial n3, and their connections to the old one stand."""
-    if await cluster.elected() == "n3":
+    if await cluster.on_elected() == "n3":
         await cluster.admin("n3").lead("n1", 30.0)
     await eventually(lambda: cluster.leader() in ("n1", "n2"))
     old = cluster.rafts.pop("n3")
@@ -233,20 +233,20 @@ async def test_who_takes_the_place_of_one_that_cannot_be_stopped_is_the_one_that
     await cluster.admin(through).remove("n3")
     await cluster.add("n3", through=through)
     await cluster.votes("n3")
-    assert cluster.rafts["n3"].status().standing == "voter"
-    assert old.status().standing == "removed"
+    assert cluster.rafts["n3"].status().member_role == "voter"
+    assert old.status().member_role == "removed"
     await old.stop()
 
 
 async def test_a_removed_node_whose_data_is_whole_can_be_added_again(cluster):
-    await cluster.elected()
+    await cluster.on_elected()
     gone = await cluster.follower()
-    through = await cluster.elected()
+    through = await cluster.on_elected()
     await cluster.admin(through).remove(gone)
-    await eventually(lambda: cluster.rafts[gone].status().standing == "removed")
+    await eventually(lambda: cluster.rafts[gone].status().member_role == "removed")
     await cluster.add(gone, through=through)
     await cluster.votes(gone)
-    assert cluster.rafts[gone].status().standing == "voter"
+    assert cluster.rafts[gone].status().member_role == "voter"
 
 
 async def test_who_was_replaced_at_another_address_is_looked_for_at_the_old_one(cluster):
@@ -256,14 +256,14 @@ async def test_who_was_replaced_at_another_address_is_looked_for_at_the_old_one(
     (cluster.path / "n3").rename(cluster.path / "old")
     with cluster.sockets["n3"] as place:
         cluster.expect("n3")
-        through = await cluster.elected()
+        through = await cluster.on_elected()
         await cluster.start("n3")
         await cluster.admin(through).remove("n3")
         await cluster.add("n3", through=through)
         await cluster.votes("n3")
-        former = Raft(old, Items())
+        former = Raft(old, ItemsMachine())
         await former.start([place.dup()])
-        await eventually(lambda: former.status().standing == "removed")
+        await eventually(lambda: former.status().member_role == "removed")
         await former.stop()
     assert cluster.role("n3", through) in ("follower", "leader")
 
@@ -271,9 +271,9 @@ async def test_who_was_replaced_at_another_address_is_looked_for_at_the_old_one(
 async def test_who_was_away_while_another_came_finds_it_also_when_that_leads(cluster):
     """The lesser id dials: of the new one it hears only from the others."""
     former = dict(cluster.peers)
-    await cluster.elected()
+    await cluster.on_elected()
     await cluster.stop("n1")
-    through = await cluster.elected()
+    through = await cluster.on_elected()
     cluster.expect("n4")
     await cluster.start("n4")
     await cluster.add("n4", through=through)
@@ -285,7 +285,7 @@ async def test_who_was_away_while_another_came_finds_it_also_when_that_leads(clu
 
 
 async def test_a_learner_that_never_comes_costs_nothing_and_can_be_removed(cluster):
-    leader = await cluster.elected()
+    leader = await cluster.on_elected()
     cluster.expect("n9")
     await cluster.add("n9", through=leader)
     await cluster.add("n9", through=leader)  # the same again is no change
@@ -314,7 +314,7 @@ async def test_one_becomes_three(tmp_path):
 
 
 async def test_the_living_are_not_removed_while_the_rest_could_decide_nothing(cluster):
-    leader = await cluster.elected()
+    leader = await cluster.on_elected()
     dead, lives = [node for node in cluster.rafts if node != leader]
     await cluster.stop(dead)
     with pytest.raises(Conflict, match="only 1 of 2 voters"):
@@ -338,7 +338,7 @@ async def test_leadership_is_handed_to_whom_it_is_asked_for(cluster):
 
 
 async def test_a_leader_is_removed_although_its_first_hand_over_comes_to_nothing(cluster, monkeypatch):
-    leader, other = await cluster.elected(), await cluster.follower()
+    leader, other = await cluster.on_elected(), await cluster.follower()
     engine, _ = cluster.rafts[leader]._running()
     asked, transfer = [], engine.transfer
 

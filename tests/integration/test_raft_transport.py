@@ -12,12 +12,12 @@ import pytest
 
 from discovery import limits
 from discovery.raft.protocol import messages
-from discovery.raft.protocol.bootstrap import Announced
+from discovery.raft.protocol.bootstrap import Announcement
 from discovery.raft.protocol.messages import AppRequest
 from discovery.raft.transport.connection import _is_loopback
 from discovery.raft.transport.handshake import NONCE_BYTES, Dialer, Hello
 from discovery.raft.transport.pool import Transport
-from discovery.security.cert_reloader import Keeper
+from discovery.security.cert_reloader import CertReloader
 from harness.cluster.certificates import Authority
 
 IDS = ("n1", "n2")
@@ -30,10 +30,10 @@ class Recorder:
         self.told = []
         self.refuses = ""
 
-    def peer_refused(self, announced):
+    def duplicate_reason(self, announced):
         return self.refuses
 
-    def peer_turned_away(self, announced):
+    def rejected_by_peer(self, announced):
         self.told.append(("turned away by", announced.node))
 
     def peer_connected(self, peer, announced):
@@ -63,7 +63,7 @@ class Node:
 
 
 def announced(node):
-    return Announced(node, "i", "", "cluster.local", IDS, (), "127.0.0.1:1", "", "0")
+    return Announcement(node, "i", "", "cluster.local", IDS, (), "127.0.0.1:1", "", "0")
 
 
 def frame(number, payload=b""):
@@ -85,7 +85,7 @@ def authority(tmp_path_factory):
 @pytest.fixture(scope="module")
 def keepers(authority):
     """What each node shows to the other."""
-    return {node: Keeper(authority.files(node), node) for node in IDS}
+    return {node: CertReloader(authority.files(node), node) for node in IDS}
 
 
 @pytest.fixture(params=["no secret", "secret", "TLS", "TLS and secret"])
@@ -256,7 +256,7 @@ async def test_a_reader_that_does_not_keep_up_pauses_and_goes_on(pair):
     held = len(other.told)
     assert held < 25
     while len(other.told) < 41:
-        other.transport.worked_off()
+        other.transport.mark_processed()
         await asyncio.sleep(0.005)
     assert [number for _, number in other.told[1:]] == list(range(40))
 
@@ -294,7 +294,7 @@ async def test_a_dialer_who_only_knows_the_names_gets_nowhere(secret, protection
     await node.start()
     impostor = Dialer("n1", "n2", announced("n1"), b"a guess of 16 bytes", os.urandom(NONCE_BYTES))
     reader, writer = await asyncio.open_connection("127.0.0.1", sock.getsockname()[1])
-    writer.write(messages.frame(impostor.first()))
+    writer.write(messages.frame(impostor.hello()))
     head = await reader.readexactly(4)
     await reader.readexactly(int.from_bytes(head, "big"))
     writer.write(messages.frame(messages.encode(AppRequest(1, "k", b""))))  # no proof at all

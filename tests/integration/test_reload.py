@@ -47,7 +47,7 @@ class Asking(threading.Thread):
     def run(self) -> None:
         while not self.ended.is_set():
             try:
-                self.answers.append(",".join(self.node.ask("web.default").addresses))
+                self.answers.append(",".join(self.node.query("web.default").addresses))
             except OSError as error:
                 self.answers.append(repr(error))
 
@@ -63,7 +63,7 @@ def test_options_change_while_the_node_runs_and_no_answer_is_lost(node: Node, fi
     asking.ended.set()
     asking.join()
     assert set(asking.answers) == {"10.0.0.7"}
-    assert [record.ttl for record in node.ask("web.default").message.rr] == [2]
+    assert [record.ttl for record in node.query("web.default").message.rr] == [2]
     resolved = node.request("GET", "resolve?name=web.default.svc.cluster.local").json()
     assert resolved["answers"][0]["ttl"] == 2
     assert node.node_process() == process

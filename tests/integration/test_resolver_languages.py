@@ -83,7 +83,7 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Container]:
         made.register("dual", "a", addresses=["10.1.2.5", "fd00::7"])
         made.register("six", "a", address="fd00::8")
         made.register("down", "a", address="10.1.2.9", status="not_ready")
-        made.settings("default", "door", type="external", external_name=OUTSIDE_NAME)
+        made.configure_service("default", "door", type="external", external_name=OUTSIDE_NAME)
         for number, address in enumerate(MANY):
             made.register("many", f"i{number}", address=address, ports={"http": 9000 + number})
         yield made

@@ -114,8 +114,8 @@ def test_getaddrinfo_follows_instances_aliases_and_virtual_services(
 ) -> None:
     host.register("web", "web-1", address="10.1.2.3")
     host.register("down", "a", address="10.1.2.9", status="not_ready")
-    host.settings("prod", "vip", type="virtual", virtual_ips=["10.96.0.1"])
-    host.settings("default", "alias", type="external", external_name="web-1.web.default.svc.cluster.local")
+    host.configure_service("prod", "vip", type="virtual", virtual_ips=["10.96.0.1"])
+    host.configure_service("default", "alias", type="external", external_name="web-1.web.default.svc.cluster.local")
     program = library(programs, require_tool, libc)
     for name, addresses in (
         ("web-1.web", ["10.1.2.3"]),
@@ -177,7 +177,7 @@ def test_one_nameserver_line_resolves_names_inside_and_outside(
 ) -> None:
     host, program = forwarding_host, library(programs, require_tool, libc)
     host.register("inside", "a", address="10.1.2.3")
-    host.settings("default", "door", type="external", external_name="www.example.com")
+    host.configure_service("default", "door", type="external", external_name="www.example.com")
     outside = list(OUTSIDE_ADDRESSES)
     for name, addresses in (
         ("inside", ["10.1.2.3"]),

@@ -12,10 +12,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from discovery.client.async_http import Registrar
-from discovery.containers.agent.reconciler import Desk
-from discovery.containers.agent.tasks import Tasks
-from discovery.containers.agent.telemetry import Teller
+from discovery.client.async_http import AsyncClient
+from discovery.containers.agent.reconciler import Reconciler
+from discovery.containers.agent.tasks import BackgroundTasks
+from discovery.containers.agent.telemetry import Telemetry
 from discovery.containers.model.desired import Claim
 from harness.cluster.nodes import Node, eventually, free_port, running_cluster
 
@@ -36,7 +36,7 @@ def status(node: Node, service: str) -> str | None:
 
 
 def in_dns(node: Node, service: str) -> bool:
-    return bool(node.ask(f"{service}.default").addresses)
+    return bool(node.query(f"{service}.default").addresses)
 
 
 def test_checked_instance_without_ttl_returns_after_an_outage(node: Node) -> None:
@@ -76,11 +76,11 @@ def test_drain_set_while_run_is_paused_survives_the_lost_lease(node: Node, drain
 
 async def test_container_agent_keeps_a_drain_across_a_lost_lease(node: Node) -> None:
     claim = Claim(("default", "container", "a"), "c1", "c1", "1", {"address": "127.0.0.1", "ttl": 3}, "ready")
-    async with Registrar([node.url]) as registrar:
-        with contextlib.closing(Tasks()) as tasks:
-            desk = Desk(registrar, "host", Teller(), tasks)
-            tasks.start(desk.beat())
-            desk.claim("c1", [claim])
+    async with AsyncClient([node.url]) as registrar:
+        with contextlib.closing(BackgroundTasks()) as tasks:
+            desk = Reconciler(registrar, "host", Telemetry(), tasks)
+            tasks.start(desk.run_heartbeats())
+            desk.set_claims("c1", [claim])
             await asyncio.to_thread(eventually, lambda: in_dns(node, "container"))
             lease = node.request("PUT", f"{path('container')}/status", {"status": "draining"}).json()["lease"]["id"]
             assert node.request("DELETE", f"leases/{lease}").status == 204

@@ -53,7 +53,7 @@ def test_who_may_read_the_data_directory_gets_in_and_a_token_counts_on_every_nod
     made = discovery(n1, "tokens", "create", "web", "--allow", "register:default/web", token=operator).stdout.strip()
     line = ["register", "web", "--id", "a", "--address", "10.0.0.1"]
     assert discovery(n3, *line, token=made).returncode == 0, "another node has just made it"
-    eventually(lambda: n2.ask("web.default").addresses == ["10.0.0.1"], what="the name")
+    eventually(lambda: n2.query("web.default").addresses == ["10.0.0.1"], what="the name")
     refused = discovery(n2, "register", "db", "--id", "a", "--address", "10.0.0.1", token=made)
     assert "lacks the right to register service default/db" in refused.stderr
     assert "web" in discovery(n2, "tokens", "list", token=operator).stdout

@@ -50,27 +50,27 @@ def test_the_ready_line_says_where_everything_is(node: Node) -> None:
 def test_when_a_registration_returns_dns_answers_it(node: Node) -> None:
     answer = node.register("web", "web-0", "10.0.0.7", ports={"http": 8080})
     assert (answer.status, answer.headers["x-registry-visible"]) == (201, "true")
-    assert node.ask("web.default").addresses == ["10.0.0.7"]
-    assert node.ask("web-0.web.default").addresses == ["10.0.0.7"]
-    assert node.ask("_http._tcp.web.default", "SRV").answers == ("0 1 8080 web-0.web.default.svc.cluster.local.",)
-    assert node.ask("web.default", tcp=True).addresses == ["10.0.0.7"]
+    assert node.query("web.default").addresses == ["10.0.0.7"]
+    assert node.query("web-0.web.default").addresses == ["10.0.0.7"]
+    assert node.query("_http._tcp.web.default", "SRV").answers == ("0 1 8080 web-0.web.default.svc.cluster.local.",)
+    assert node.query("web.default", tcp=True).addresses == ["10.0.0.7"]
 
 
 def test_every_one_of_a_hundred_registrations_and_deregistrations_shows_at_once(node: Node) -> None:
     for number in range(100):
         assert node.register("many", f"m{number}", f"10.1.0.{number}", ttl=None).status == 201
-        assert f"10.1.0.{number}" in node.ask(f"m{number}.many.default").addresses
+        assert f"10.1.0.{number}" in node.query(f"m{number}.many.default").addresses
     for number in range(100):
         path = f"namespaces/default/services/many/instances/m{number}"
         assert node.request("DELETE", path).status == 204
-        assert node.ask(f"m{number}.many.default").rcode == "NXDOMAIN"
+        assert node.query(f"m{number}.many.default").rcode == "NXDOMAIN"
 
 
 def test_what_stops_heartbeating_leaves_dns_after_its_ttl_and_not_before(node: Node) -> None:
     node.register("mortal", "a", "10.0.0.8", ttl=3)
     last = time.monotonic()
     assert heartbeat(node, "mortal", "a") == 200
-    eventually(lambda: node.ask("mortal.default").rcode == "NXDOMAIN", 30, "the eviction")
+    eventually(lambda: node.query("mortal.default").rcode == "NXDOMAIN", 30, "the eviction")
     lived = time.monotonic() - last
     assert 3.0 <= lived <= 3.0 + 10 * SLACK_S
     events = node.request("GET", "events?namespace=default&service=mortal").json()["events"]
@@ -83,14 +83,14 @@ def test_heartbeats_keep_an_instance_beyond_its_ttl(node: Node) -> None:
     end = time.monotonic() + 6
     while time.monotonic() < end:
         assert heartbeat(node, "lively", "a") == 200
-        assert node.ask("lively.default").addresses == ["10.0.0.9"]
+        assert node.query("lively.default").addresses == ["10.0.0.9"]
         time.sleep(0.1)
 
 
 def test_the_nodes_themselves_are_a_service(node: Node) -> None:
     name = "n1.discovery.system"
-    assert eventually(lambda: node.ask(name).addresses, 30, "the node's own name") == [HOST]
-    assert eventually(lambda: node.ask("_http._tcp.discovery.system", "SRV").answers)[0].split()[2] == str(
+    assert eventually(lambda: node.query(name).addresses, 30, "the node's own name") == [HOST]
+    assert eventually(lambda: node.query("_http._tcp.discovery.system", "SRV").answers)[0].split()[2] == str(
         node.http_port
     )
 
@@ -127,7 +127,7 @@ def test_when_the_node_process_is_killed_dns_answers_on_and_the_api_returns(own_
 
     def back() -> bool:
         nonlocal answers
-        assert own_node.ask("web.default").addresses == ["10.0.0.7"]
+        assert own_node.query("web.default").addresses == ["10.0.0.7"]
         answers += 1
         return own_node.request("GET", "/readyz", timeout_s=0.1).status == 200
 
@@ -136,7 +136,7 @@ def test_when_the_node_process_is_killed_dns_answers_on_and_the_api_returns(own_
     assert own_node.node_process() != killed
     assert own_node.worker_processes() == workers
     assert own_node.register("web", "b", "10.0.0.8").headers["x-registry-visible"] == "true"
-    assert own_node.ask("web.default").addresses == ["10.0.0.7", "10.0.0.8"]
+    assert own_node.query("web.default").addresses == ["10.0.0.7", "10.0.0.8"]
 
 
 def test_a_killed_worker_is_replaced_and_follows(own_node: Node) -> None:
@@ -144,10 +144,10 @@ def test_a_killed_worker_is_replaced_and_follows(own_node: Node) -> None:
     (killed,) = own_node.worker_processes()
     os.kill(killed, signal.SIGKILL)
     eventually(lambda: own_node.worker_processes() not in ([], [killed]), 30, "another worker")
-    assert eventually(lambda: own_node.ask("web.default", timeout_s=0.5).addresses, 30, "an answer") == ["10.0.0.7"]
+    assert eventually(lambda: own_node.query("web.default", timeout_s=0.5).addresses, 30, "an answer") == ["10.0.0.7"]
     eventually(lambda: own_node.request("GET", "/readyz").status == 200, 30, "readiness")
     assert own_node.register("web", "b", "10.0.0.8").headers["x-registry-visible"] == "true"
-    assert own_node.ask("web.default").addresses == ["10.0.0.7", "10.0.0.8"]
+    assert own_node.query("web.default").addresses == ["10.0.0.7", "10.0.0.8"]
 
 
 def test_a_worker_that_does_not_follow_is_replaced_and_the_answer_does_not_lie(own_node: Node) -> None:
@@ -156,7 +156,7 @@ def test_a_worker_that_does_not_follow_is_replaced_and_the_answer_does_not_lie(o
     answer = own_node.register("web", "a", "10.0.0.7", ttl=None)
     assert (answer.status, answer.headers["x-registry-visible"]) == (201, "false")
     eventually(lambda: own_node.worker_processes() not in ([], [stopped]), 30, "another worker")
-    assert eventually(lambda: own_node.ask("web.default", timeout_s=0.5).addresses, 30, "an answer") == ["10.0.0.7"]
+    assert eventually(lambda: own_node.query("web.default", timeout_s=0.5).addresses, 30, "an answer") == ["10.0.0.7"]
 
 
 def test_after_kill_9_of_everything_what_was_acknowledged_is_there(own_node: Node) -> None:
@@ -164,8 +164,8 @@ def test_after_kill_9_of_everything_what_was_acknowledged_is_there(own_node: Nod
     revision = own_node.request("PUT", "kv/config/a", b"1").json()["revision"]
     own_node.kill()
     own_node.restart()
-    assert own_node.ask("web.default").addresses == ["10.0.0.7"]
-    assert eventually(lambda: own_node.ask("n1.discovery.system").addresses) == [HOST]
+    assert own_node.query("web.default").addresses == ["10.0.0.7"]
+    assert eventually(lambda: own_node.query("n1.discovery.system").addresses) == [HOST]
     assert int(own_node.request("GET", "/healthz").headers["x-registry-revision"]) == revision  # it kept its own place
     kept = own_node.request("GET", "kv/config/a")
     assert (kept.body, int(kept.headers["x-key-revision"])) == (b"1", revision)
@@ -176,7 +176,7 @@ def test_sigterm_ends_it_with_exit_0_and_a_restart_has_everything(own_node: Node
     assert own_node.terminate() == 0
     assert "Traceback" not in own_node.log()
     own_node.restart()
-    assert own_node.ask("web.default").addresses == ["10.0.0.7"]
+    assert own_node.query("web.default").addresses == ["10.0.0.7"]
 
 
 def test_a_request_under_way_is_finished_before_the_end(own_node: Node) -> None:
@@ -244,7 +244,7 @@ def test_a_restart_shows_nobody_the_past_again(own_node: Node) -> None:
 
     def both() -> bool:
         with contextlib.suppress(OSError):
-            seen.append(own_node.ask("last.default", timeout_s=0.2).rcode)
+            seen.append(own_node.query("last.default", timeout_s=0.2).rcode)
         with contextlib.suppress(OSError, http.client.HTTPException):
             seen.append(own_node.request("GET", "namespaces/default/services/last/instances/one", timeout_s=1).status)
         return {"NOERROR", 200} <= set(seen)

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.supervisor.child import RESTART_S_MAX, STEADY_S, Backoff
-from discovery.supervisor.main import HASTEN_AFTER_S
+from discovery.supervisor.child import RESTART_S_MAX, STABLE_UPTIME_S, Backoff
+from discovery.supervisor.main import FORCE_STOP_AFTER_S
 from harness.cluster.nodes import eventually
 from harness.cluster.processes import alive, children
 
@@ -130,7 +130,7 @@ def test_a_node_that_keeps_crashing_is_started_again_ever_more_slowly(start: Sta
 def test_back_off_has_a_limit_and_a_steady_life_ends_it() -> None:
     backoff = Backoff()
     assert [backoff.delay_s(0.0) for _ in range(10)][-1] == RESTART_S_MAX
-    assert backoff.delay_s(STEADY_S) == 0.0
+    assert backoff.delay_s(STABLE_UPTIME_S) == 0.0
     assert backoff.delay_s(0.0) > 0.0
 
 
@@ -184,7 +184,7 @@ def test_a_second_signal_hastens_the_end(start: Start) -> None:
     supervised.process.send_signal(signal.SIGINT)  # the echo of the first through another way counts for nothing
     supervised.until(lambda: "draining" in supervised.text("err"))
     first = time.monotonic()
-    supervised.until(lambda: time.monotonic() > first + 2 * HASTEN_AFTER_S)
+    supervised.until(lambda: time.monotonic() > first + 2 * FORCE_STOP_AFTER_S)
     assert "again" not in supervised.text("err")
     supervised.process.terminate()
     assert supervised.exit_code() == 0

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.dns_query import ask
+from harness.cluster.dns_query import query_dns
 from harness.cluster.nodes import eventually, request
-from harness.cluster.systemd import UNITS, Booted, booted
+from harness.cluster.systemd import UNITS, Systemd, running_systemd
 
 EXPOSED = {"discovery": 20, "discovery-agent": 20, "discovery-attend": 60}  # the last is root, to enter namespaces
 PROGRAM = "/opt/discovery/bin/discovery"
@@ -83,7 +83,7 @@ def test_no_exit_code_keeps_the_node_down() -> None:
 
 @pytest.mark.timeout(240)
 def test_systemd_starts_watches_and_stops_the_node(tmp_path: Path) -> None:
-    with booted(tmp_path, {"discovery.toml": ALONE, "agent.env": AGENT}, "WatchdogSec=5\n") as systemd:
+    with running_systemd(tmp_path, {"discovery.toml": ALONE, "agent.env": AGENT}, "WatchdogSec=5\n") as systemd:
         systemd.run("systemctl", "start", "discovery", "discovery-agent")
         assert systemd.show("ActiveState") == "active"
         assert systemd.show("StatusText").startswith("ready id=n1 ")
@@ -96,7 +96,7 @@ def test_systemd_starts_watches_and_stops_the_node(tmp_path: Path) -> None:
             body = {"address": "10.1.2.3", "ttl": None}
             path = "/api/v1/namespaces/default/services/web/instances/a"
             assert request(URL, "PUT", path, body).status == 201
-            assert ask(DNS, "web.default.svc.cluster.local.").addresses == ["10.1.2.3"]
+            assert query_dns(DNS, "web.default.svc.cluster.local.").addresses == ["10.1.2.3"]
 
         systemd.run("systemctl", "kill", "--signal=USR2", "--kill-whom=main", "discovery")
         eventually(lambda: "are of the installed version" in systemd.log(), PATIENCE_S, "an upgrade")
@@ -107,7 +107,7 @@ def test_systemd_starts_watches_and_stops_the_node(tmp_path: Path) -> None:
         eventually(lambda: systemd.show("NRestarts") == "1", PATIENCE_S, "a restart by the watchdog")
         eventually(lambda: systemd.show("ActiveState") == "active", PATIENCE_S, "active again")
         with systemd.inside():
-            assert ask(DNS, "web.default.svc.cluster.local.").addresses == ["10.1.2.3"]
+            assert query_dns(DNS, "web.default.svc.cluster.local.").addresses == ["10.1.2.3"]
 
         # An agent whose engine is not there looks for it again and again.
         eventually(lambda: "engine=/run/docker.sock" in systemd.log(), PATIENCE_S, "a word of the agent")
@@ -122,7 +122,7 @@ def test_systemd_starts_watches_and_stops_the_node(tmp_path: Path) -> None:
 @pytest.mark.timeout(240)
 def test_systemd_kills_no_node_for_want_of_a_quorum(tmp_path: Path) -> None:
     """A start may take five seconds, the other node never comes; the node asks for more time until told to stop."""
-    with booted(tmp_path, {"discovery.toml": LONELY}, "TimeoutStartSec=5\nWatchdogSec=2\n") as systemd:
+    with running_systemd(tmp_path, {"discovery.toml": LONELY}, "TimeoutStartSec=5\nWatchdogSec=2\n") as systemd:
         systemd.run("systemctl", "start", "--no-block", "discovery")
         eventually(lambda: "n2" in systemd.show("StatusText"), PATIENCE_S, "a node that says for whom it waits")
         eventually(lambda: systemd.log().count("not ready yet: waiting for") >= 2, PATIENCE_S, "a patient node")
@@ -132,7 +132,7 @@ def test_systemd_kills_no_node_for_want_of_a_quorum(tmp_path: Path) -> None:
         assert systemd.show("Result") == "success"
 
 
-def supervisor(systemd: Booted) -> int:
+def supervisor(systemd: Systemd) -> int:
     """The pid of the main process, as everybody outside sees it."""
     inner = systemd.show("MainPID")
 
@@ -149,5 +149,5 @@ def supervisor(systemd: Booted) -> int:
     return eventually(found, PATIENCE_S, f"the process {inner}")
 
 
-def _within(path: Path, systemd: Booted) -> bool:
+def _within(path: Path, systemd: Systemd) -> bool:
     return os.stat(path.parent / "ns/pid").st_ino == os.stat(f"/proc/{systemd.pid}/ns/pid").st_ino

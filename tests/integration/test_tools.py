@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from harness.cluster.nodes import HOST, Answer, Node, eventually, free_port, request, running_cluster
+from harness.cluster.nodes import HOST, HttpResponse, Node, eventually, free_port, request, running_cluster
 from harness.cluster.requirements import require_client, require_tool
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
@@ -144,7 +144,7 @@ def test_envoy_follows_by_eds_and_lets_the_dead_go_though_it_was_the_last(node: 
     backends = [Backend("one"), Backend("two")]
 
     def said(count: int = 12) -> set[str]:
-        answers: list[Answer] = [request(f"http://{HOST}:{port}", "GET", "/") for _ in range(count)]
+        answers: list[HttpResponse] = [request(f"http://{HOST}:{port}", "GET", "/") for _ in range(count)]
         return {one.body.decode() if one.status == 200 else str(one.status) for one in answers}
 
     line = [binary, "-c", str(file), "--use-dynamic-base-id", "--concurrency", "1", "--log-level", "warning"]

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from discovery import limits
-from discovery.command import Found, Meta, Register, encode
+from discovery.command import StartHistory, Meta, Register, encode
 from discovery.model import Instance, Port
 from discovery.store import Store
 from discovery.store.snapshot import backup
@@ -40,7 +40,7 @@ HOSTILE = [
 def registry_of_many() -> bytes:
     """A backup that holds them all: restoring it is faster than registering each."""
     store = Store()
-    commands: list[Any] = [Found("many")]
+    commands: list[Any] = [StartHistory("many")]
     for number in range(SERVICES * EACH):
         service, id = f"s{number % SERVICES:02}", f"i{number // SERVICES}"
         address = f"10.1.{number // 250}.{number % 250 + 1}"
@@ -147,15 +147,15 @@ def test_a_drain_and_a_deregistration_ask_first(page: Any, node: Node) -> None:
     page.locator("#instance-facts", has_text=f"http 127.0.0.1:{node.http_port}/healthz every 60 s").wait_for()
     page.get_by_role("button", name="Drain…").click()
     page.get_by_role("button", name="Cancel").click()
-    assert node.ask("web.default").addresses == ["127.0.0.1"]
+    assert node.query("web.default").addresses == ["127.0.0.1"]
     page.get_by_role("button", name="Drain…").click()
     page.get_by_role("button", name="Drain", exact=True).click()
     page.locator("#told", has_text="web-0 is draining").wait_for()
-    assert node.ask("web.default").addresses == []
+    assert node.query("web.default").addresses == []
     page.get_by_role("button", name="Return to service…").click()
     page.get_by_role("button", name="Return to service", exact=True).click()
     page.get_by_role("button", name="Drain…").wait_for()
-    assert node.ask("web.default").addresses == ["127.0.0.1"]
+    assert node.query("web.default").addresses == ["127.0.0.1"]
     page.get_by_role("button", name="Deregister…").click()
     page.get_by_role("button", name="Deregister", exact=True).click()
     page.locator("#empty").wait_for()
@@ -172,7 +172,7 @@ def test_who_took_the_place_meanwhile_is_left_alone(page: Any, node: Node) -> No
     page.get_by_role("button", name="Deregister", exact=True).click()
     page.locator("#confirm-error", has_text="may or may not have happened").wait_for()
     page.context.set_offline(False)
-    assert node.ask("db.default").addresses == ["10.0.0.10"]
+    assert node.query("db.default").addresses == ["10.0.0.10"]
     page.complaints.clear()  # the browser notes each request that found no network
 
 
@@ -186,13 +186,13 @@ def test_who_took_the_place_of_one_without_a_lease_is_left_alone(page: Any, node
     node.register("lasting", id, "10.0.0.10", ttl=None)
     page.get_by_role("button", name=action, exact=True).click()
     page.locator("#confirm-error", has_text="It has changed meanwhile").wait_for()
-    assert node.ask("lasting.default").addresses == ["10.0.0.10"]
+    assert node.query("lasting.default").addresses == ["10.0.0.10"]
     page.get_by_role("button", name="Cancel").click()
     page.locator("#instance-facts", has_text="10.0.0.10").wait_for()
     page.get_by_role("button", name=f"{action}…").click()
     page.get_by_role("button", name=action, exact=True).click()
     page.locator("#told", has_text=f"{id} is d").wait_for()
-    assert node.ask("lasting.default").addresses == []
+    assert node.query("lasting.default").addresses == []
     assert {text.split("with a status of")[1] for text in page.complaints} <= {" 412 (Precondition Failed)"}
     page.complaints.clear()
 

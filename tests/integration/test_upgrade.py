@@ -38,7 +38,7 @@ class Asking(threading.Thread):
         while not self.ended.is_set():
             self.asked += 1
             try:
-                answer = self.node.ask(NAME)
+                answer = self.node.query(NAME)
                 if "10.1.2.3" not in str(answer):
                     self.wrong.append(f"DNS: {answer}")
             except (OSError, ValueError) as error:

@@ -91,7 +91,7 @@ def test_a_process_that_hangs_is_replaced_and_dns_goes_on_meanwhile(node: Node, 
     process, workers = node.node_process(), node.worker_processes()
     for pid in (process, workers[0]):
         os.kill(pid, signal.SIGSTOP)
-    eventually(lambda: node.ask("web.default").addresses == ["10.1.2.3"], PATIENCE_S, "an answer of the other worker")
+    eventually(lambda: node.query("web.default").addresses == ["10.1.2.3"], PATIENCE_S, "an answer of the other worker")
     eventually(lambda: not alive(process), PATIENCE_S, "the end of the node process that hangs")
     eventually(lambda: len(new(node, workers)) == 1, PATIENCE_S, "a worker in the place of the one that hangs")
     eventually(lambda: node.request("GET", "/readyz").status == 200, PATIENCE_S, "the node is back")

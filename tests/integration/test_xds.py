@@ -65,7 +65,7 @@ def judge() -> Iterator[Judge]:
 
 def as_sent(judge: Judge, resource: dict[str, Any]) -> str:
     """The body of a resource, out of a whole response that the library reads."""
-    data = messages.envelope(resource["@type"], "v", "7", "n1") + messages.told(resource).data
+    data = messages.envelope(resource["@type"], "v", "7", "n1") + messages.encode_resource(resource).data
     found = judge("read", base64.b64encode(data).decode())
     [[type_url, body]] = found.pop("resources")
     assert type_url == resource["@type"]
@@ -95,4 +95,4 @@ def test_requests_are_read_as_they_were_made(
     node = {"id": "edge-7", "cluster": "edge", "extensions": [{"name": "x", "type_urls": ["a", "b"]}] * 20}
     fields = {"version_info": version, "resource_names": names, "response_nonce": nonce, "type_url": ENDPOINTS}
     data = base64.b64decode(judge("request", fields | {"node": node, "error_detail": {"code": 13, "message": why}}))
-    assert messages.request(data) == messages.Request(version, "edge-7", tuple(names), ENDPOINTS, nonce, why)
+    assert messages.decode_request(data) == messages.Request(version, "edge-7", tuple(names), ENDPOINTS, nonce, why)

@@ -23,7 +23,7 @@ def test_full_disks_and_failing_syncs_break_no_promise(nodes, seeds):
             report = simulate(seed, plan(nodes))
         except Exception as error:
             pytest.fail(f"simulate({seed}, plan({nodes})): {error}")
-        fulls, failures = fulls + report.fulls, failures + report.failures
+        fulls, failures = fulls + report.disk_fulls, failures + report.failures
         acknowledged += report.acknowledged
     assert min(fulls, failures) > len(seeds) / 2
     assert acknowledged > 10 * len(seeds)
@@ -35,7 +35,7 @@ def test_a_node_that_believes_the_page_cache_is_caught(monkeypatch):
 
 
 def test_a_node_that_counts_what_found_no_room_is_caught(monkeypatch):
-    monkeypatch.setattr(Engine, "unsynced", lambda self, cause: self.synced())
+    monkeypatch.setattr(Engine, "sync_failed", lambda self, cause: self.synced())
     assert first_caught(range(1, 200)) is not None
 
 

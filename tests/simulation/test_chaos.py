@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from harness.sim.faults import USUAL, Chaos
+from harness.sim.faults import DEFAULT_WEIGHTS, FaultInjector
 from harness.sim.runner import Plan, Report, Simulation, main, simulate
 
 CHUNK = 20
@@ -35,7 +35,7 @@ def test_log_time_keeps_its_pace_while_clocks_jump_and_leaders_change(seed):
     weights = (("clock", 6), ("transfer", 2), ("kill", 2), ("power", 1), ("partition", 2), ("pause", 1))
     run = Simulation(seed, Plan(nodes=3, weights=weights, fault_every_s=(0.1, 0.6)))
     run.run()
-    assert run.watch.log_time.judged > 50
+    assert run.invariants.log_time.checks > 50
 
 
 def test_runs_exercise_what_they_are_there_for():
@@ -63,7 +63,7 @@ def test_runs_exercise_what_they_are_there_for():
 def test_every_fault_does_something():
     run = Simulation(1, Plan(chaos_s=30, fault_every_s=(0.05, 0.2)))
     run.run()
-    assert {line.split()[3] for line in run.chaos.story} == {kind for kind, _ in USUAL}
+    assert {line.split()[3] for line in run.injector.log} == {kind for kind, _ in DEFAULT_WEIGHTS}
 
 
 def test_one_seed_is_one_run_in_every_process():
@@ -84,14 +84,14 @@ def test_one_seed_is_one_run_in_every_process():
 
 def test_a_run_without_some_faults_keeps_the_others():
     whole, part = Simulation(5, Plan()), Simulation(5, Plan(), only=[2, 4])
-    assert part.chaos.faults == [fault for fault in whole.chaos.faults if fault.number in (2, 4)]
+    assert part.injector.faults == [fault for fault in whole.injector.faults if fault.number in (2, 4)]
 
 
 CHAOS_S = 8.0
 
 
 def kinds_of(seed: int) -> list[str]:
-    return [fault.kind for fault in Simulation(seed, Plan(chaos_s=CHAOS_S)).chaos.faults]
+    return [fault.kind for fault in Simulation(seed, Plan(chaos_s=CHAOS_S)).injector.faults]
 
 
 def test_a_failing_seed_is_printed_with_what_is_enough_and_its_replay(capsys, monkeypatch):
@@ -100,8 +100,8 @@ def test_a_failing_seed_is_printed_with_what_is_enough_and_its_replay(capsys, mo
         if sum(" kill " in line for line in self.story) == 2:
             raise AssertionError("a second kill")
 
-    original = Chaos._do
-    monkeypatch.setattr(Chaos, "_do", broken)
+    original = FaultInjector._inject
+    monkeypatch.setattr(FaultInjector, "_inject", broken)
     seed = next(seed for seed in range(1, 200) if kinds_of(seed).count("kill") >= 3)
     assert main(["--seeds", str(seed), "--nodes", "3", "--chaos-s", str(CHAOS_S)]) == 1
     printed = capsys.readouterr().out

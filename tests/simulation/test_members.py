@@ -50,6 +50,6 @@ def broken(seeds: range) -> int:
 
 
 def test_late_acks_of_removed_members_would_end_leaders(monkeypatch):
-    monkeypatch.setattr(member, "_OF_MEMBERS", ())
+    monkeypatch.setattr(member, "_MEMBER_ONLY_MESSAGES", ())
     monkeypatch.setattr(Core, "is_member", lambda self, peer: peer in self.links)
     assert broken(range(1, 4)) > 0

@@ -8,45 +8,45 @@ import pytest
 from msgspec import structs
 
 from discovery.command import Put, Register, Written, encode
-from discovery.lease.lessor import Due
+from discovery.lease.lessor import ExpiredLease
 from discovery.model import Instance
 from discovery.raft.core import install_snapshot, member
-from discovery.raft.core.conf_change import Changes
+from discovery.raft.core.conf_change import ConfChanges
 from discovery.raft.core.syncobj import Core
 from discovery.raft.protocol import entries, messages
 from discovery.raft.protocol.configuration import Add
-from harness.fakes.raft_network import Rig
+from harness.fakes.raft_network import FakeNetwork
 from harness.sim.invariants import Violation
 from harness.sim.membership import MemberNode, MemberSimulation
 from harness.sim.mutants import (
     AcknowledgesBeforeQuorum,
     AcknowledgesDuringEviction,
     AcknowledgesUnconfirmed,
-    AnswersBeforeCommitted,
-    BeginsBeforeCommitted,
-    BelievesOldAnswers,
-    BelievesTheWall,
+    AcknowledgesChangeBeforeCommit,
+    StartsChangeBeforeCommit,
+    AcceptsStaleAcks,
+    UsesRawWallClock,
     CommitsEarlierTerms,
     CountsNoVotes,
     CountsStalls,
     EvictsUnconditionally,
-    ForgetsKeys,
+    IgnoresIdempotencyKeys,
     ForgetsVotes,
     ForwardsEvictions,
     GrantsAfterWinning,
     IgnoresFailedSyncs,
     KeepsCheckpoints,
-    LeapsWithEachEntry,
-    NeverAdopts,
-    NeverLooks,
+    GainsSecondPerEntry,
+    IgnoresHigherTerms,
+    ScansTooRarely,
     ObeysStaleResets,
-    PromisesWithoutRoom,
+    AcknowledgesOnFullDisk,
     ReadsLocally,
     SkipsGroups,
     TrustsThePageCache,
-    UsesItsOwnClock,
+    AppliesLocalTime,
     WipedVoter,
-    breed,
+    mutant_simulation,
     first_caught,
     mutated,
 )
@@ -54,47 +54,47 @@ from harness.sim.node import SimNode
 from harness.sim.runner import Plan, Simulation, small_limits
 
 CAUGHT_BY_CHAOS = {
-    "acknowledges before a quorum has it": (breed(AcknowledgesBeforeQuorum), 5, "", {}),
-    "never elects": (breed(CountsNoVotes), 1, "nobody leads", {}),
+    "acknowledges before a quorum has it": (mutant_simulation(AcknowledgesBeforeQuorum), 5, "", {}),
+    "never elects": (mutant_simulation(CountsNoVotes), 1, "nobody leads", {}),
     "grants a pre-vote after winning one": (
-        breed(parts={"PreVoting": GrantsAfterWinning}),
+        mutant_simulation(parts={"PreVoting": GrantsAfterWinning}),
         20,
         "nobody leads",
         {"chaos_s": 15, "fault_every_s": (1.8, 2.2), "weights": (("absence", 1),), "busy_s": 0.03},
     ),
-    "evicts for a time in which it stood still": (breed(registry=CountsStalls), 40, "listened in vain", {}),
-    "looks for dead leases too seldom": (breed(registry=NeverLooks), 5, "is alive", {}),
+    "evicts for a time in which it stood still": (mutant_simulation(registry=CountsStalls), 40, "listened in vain", {}),
+    "looks for dead leases too seldom": (mutant_simulation(registry=ScansTooRarely), 5, "is alive", {}),
     "acknowledges a heartbeat during the eviction": (
-        breed(registry=AcknowledgesDuringEviction),
+        mutant_simulation(registry=AcknowledgesDuringEviction),
         30,
         "after an acknowledged heartbeat",
         {},
     ),
-    "forgets Idempotency-Keys": (breed(registry=ForgetsKeys), 10, "repeated with its key", {}),
-    "reads what it has and calls it strong": (breed(registry=ReadsLocally), 10, "read begun", {}),
-    "lets its own clock into the state": (breed(registry=UsesItsOwnClock), 3, "", {}),
-    "leaves a revision out of the feed": (breed(registry=SkipsGroups), 3, "published revision", {}),
+    "forgets Idempotency-Keys": (mutant_simulation(registry=IgnoresIdempotencyKeys), 10, "repeated with its key", {}),
+    "reads what it has and calls it strong": (mutant_simulation(registry=ReadsLocally), 10, "read begun", {}),
+    "lets its own clock into the state": (mutant_simulation(registry=AppliesLocalTime), 3, "", {}),
+    "leaves a revision out of the feed": (mutant_simulation(registry=SkipsGroups), 3, "published revision", {}),
     "goes on after a sync that failed": (
-        breed(node=IgnoresFailedSyncs),
+        mutant_simulation(node=IgnoresFailedSyncs),
         40,
         "",
         {"weights": (("bad_sync", 6), ("power_all", 4), ("kill", 1)), "fault_every_s": (0.05, 0.4)},
     ),
     "promises what found no room": (
-        breed(node=PromisesWithoutRoom),
+        mutant_simulation(node=AcknowledgesOnFullDisk),
         40,
         "",
         {"weights": (("full_disk", 3), ("power_all", 1), ("kill", 1)), "fault_every_s": (0.05, 0.8)},
     ),
     "lets anybody vote under a known name": (WipedVoter, 40, "", {"weights": (("kill", 1), ("power_all", 2))}),
     "answers for a change of members before it is committed": (
-        breed(node=MemberNode, kind=MemberSimulation, parts={"Changes": AnswersBeforeCommitted}),
+        mutant_simulation(node=MemberNode, kind=MemberSimulation, parts={"Changes": AcknowledgesChangeBeforeCommit}),
         10,
         "without the changes of members",
         {"chaos_s": 14.0, "weights": (("partition", 1),), "fault_every_s": (0.5, 2.5)},
     ),
     "looks for dead leases too seldom while members change": (
-        breed(registry=NeverLooks, node=MemberNode, kind=MemberSimulation),
+        mutant_simulation(registry=ScansTooRarely, node=MemberNode, kind=MemberSimulation),
         5,
         "is alive",
         {"chaos_s": 14.0},
@@ -115,7 +115,7 @@ def test_a_log_that_is_not_synced_is_caught():
 
 
 def votes_twice(core_class: type[Core]) -> bool:
-    rig = Rig(3, core_class=core_class)
+    rig = FakeNetwork(3, core_class=core_class)
     rig.inject("b", "a", messages.RequestVote(7, 1, 0))
     rig["a"].restart(power=True)
     rig.join("a")
@@ -129,7 +129,7 @@ def test_a_vote_that_is_not_stored_is_caught():
 
 
 def acknowledges_what_only_the_leader_has(core_class: type[Core]) -> bool:
-    rig = Rig(3, core_class=core_class)
+    rig = FakeNetwork(3, core_class=core_class)
     rig.elect("a")
     rig.elect("b")
     rig.elect("a")
@@ -139,12 +139,12 @@ def acknowledges_what_only_the_leader_has(core_class: type[Core]) -> bool:
     last = rig["a"].status.last_index
     rig.inject("b", "a", messages.NextIndex(rig["a"].status.term - 2, last + 1, reset=False, success=True))
     rig["a"].step()
-    return b"x" in rig["a"].answers
+    return b"x" in rig["a"].results
 
 
 def test_acknowledgements_without_a_term_are_caught():
     assert not acknowledges_what_only_the_leader_has(Core)
-    assert acknowledges_what_only_the_leader_has(BelievesOldAnswers)
+    assert acknowledges_what_only_the_leader_has(AcceptsStaleAcks)
 
 
 class Story:
@@ -159,7 +159,7 @@ class Story:
         self.run_until_led_by(self.nodes)
         self.leader = self.leading()
         self.lease, self.ttl_ms = 77, ttl_ms
-        self.simulation.watch.ttl_s[self.lease] = ttl_ms / 1000
+        self.simulation.invariants.ttl_s[self.lease] = ttl_ms / 1000
         self.put(self.leader)
         self.run(0.1)
 
@@ -178,13 +178,13 @@ class Story:
 
         def answered(result: Any) -> None:
             assert isinstance(result, Written)
-            self.simulation.watch.heartbeat_acknowledged(self.lease, sent)
+            self.simulation.invariants.heartbeat_acknowledged(self.lease, sent)
 
         spec = Instance("default", "web", "i1", ("10.0.0.1",))
         node.propose(encode(Register(spec, False, self.ttl_ms, True, 0, 0, self.lease)), answered)
 
     def beat(self, node: SimNode) -> None:
-        sent, watch = self.world.now, self.simulation.watch
+        sent, watch = self.world.now, self.simulation.invariants
 
         def answered(result: Any) -> None:
             if not isinstance(result, Exception):
@@ -195,7 +195,7 @@ class Story:
 
 def loses_a_write_found_in_the_page_cache(node: type[SimNode], seed: int) -> bool:
     """A follower is killed before its sync, restarts, acknowledges the entry, and then loses power."""
-    story = Story(ttl_ms=30_000, kind=breed(node=node), seed=seed)
+    story = Story(ttl_ms=30_000, kind=mutant_simulation(node=node), seed=seed)
     follower, absent = (node for node in story.nodes if node is not story.leader)
     story.run(2.0)
     absent.kill(power=False)
@@ -224,7 +224,7 @@ def test_a_node_that_takes_the_page_cache_for_durable_is_caught():
 
 def rejoins_after_a_failed_campaign(core: type[Core]) -> bool:
     """A follower's vote requests are lost, so it comes back with a higher term than the leader's."""
-    story = Story(kind=breed(core))
+    story = Story(kind=mutant_simulation(core))
     candidate = next(node for node in story.nodes if node is not story.leader)
     network, term = story.simulation.network, story.leader.engine.status().term
     for peer in candidate.peers:
@@ -243,18 +243,18 @@ def rejoins_after_a_failed_campaign(core: type[Core]) -> bool:
 
 def test_a_node_that_adopts_no_higher_term_is_caught():
     assert rejoins_after_a_failed_campaign(Core)
-    assert not rejoins_after_a_failed_campaign(NeverAdopts)
+    assert not rejoins_after_a_failed_campaign(IgnoresHigherTerms)
 
 
 def registers_again_while_its_eviction_is_decided() -> None:
     story = Story()
     lessor = story.leader.registry.lead.lessor
-    due = Due(story.lease, lessor.version(story.lease), None)
+    due = ExpiredLease(story.lease, lessor.version(story.lease), None)
     spec = Instance("default", "web", "i1", ("10.0.0.1",))
     sent = story.world.now
     story.leader.propose(
         encode(Register(spec, False, 1000, True, 0, story.lease, 78)),
-        lambda result: story.simulation.watch.heartbeat_acknowledged(result.lease.id, sent),
+        lambda result: story.simulation.invariants.heartbeat_acknowledged(result.lease.id, sent),
     )
     registry = story.leader.registry
     story.leader.call(lambda: registry.evictions._propose(registry.lead.term, [due], 0.0), lambda result: None)
@@ -292,7 +292,7 @@ def test_an_eviction_forwarded_by_a_deposed_leader_is_caught():
 
 
 def applies_twice_after_an_old_snapshot() -> bool:
-    rig = Rig(3)
+    rig = FakeNetwork(3)
     rig.elect("a")
     for command in (b"1", b"2", b"3"):
         rig.propose("a", command)
@@ -310,8 +310,8 @@ def applies_twice_after_an_old_snapshot() -> bool:
 
 def test_a_snapshot_that_travels_back_is_caught(monkeypatch):
     assert not applies_twice_after_an_old_snapshot()
-    monkeypatch.setattr(install_snapshot.Incoming, "on_chunk", lambda self, peer, message: self._take(message))
-    monkeypatch.setattr(install_snapshot.Incoming, "finished", lambda self, job, result: True)
+    monkeypatch.setattr(install_snapshot.SnapshotInstaller, "on_chunk", lambda self, peer, message: self._take(message))
+    monkeypatch.setattr(install_snapshot.SnapshotInstaller, "on_job_done", lambda self, job, result: True)
     assert applies_twice_after_an_old_snapshot()
 
 
@@ -351,14 +351,14 @@ def test_a_checkpoint_that_is_not_cleared_is_caught():
 
 
 def test_log_time_that_follows_the_wall_clock_is_caught(monkeypatch):
-    monkeypatch.setattr(entries, "LogClock", BelievesTheWall)
+    monkeypatch.setattr(entries, "LogClock", UsesRawWallClock)
     caught = first_caught(Simulation, range(1, 10))
     assert caught is not None
     assert "log time fell" in caught[1] or "log time ran ahead" in caught[1]
 
 
 def test_log_time_that_gains_with_each_entry_is_caught(monkeypatch):
-    monkeypatch.setattr(entries, "LogClock", LeapsWithEachEntry)
+    monkeypatch.setattr(entries, "LogClock", GainsSecondPerEntry)
     jumps = Plan(weights=(("clock", 6), ("kill", 2), ("transfer", 2)), fault_every_s=(0.1, 0.6))
     caught = first_caught(Simulation, range(1, 4), jumps)
     assert caught is not None
@@ -371,7 +371,7 @@ X = b"x" * 3000
 
 def commits_by_count_alone(core_class: type[Core]) -> bool:
     """Raft figure 8: a majority has X, but nothing of the present term; a later leader may still remove it."""
-    rig = Rig(5, core_class=core_class)
+    rig = FakeNetwork(5, core_class=core_class)
     rig.elect("a")
     for peer in ("c", "d", "e"):
         rig.isolate(peer)
@@ -382,7 +382,7 @@ def commits_by_count_alone(core_class: type[Core]) -> bool:
     rig["b"].step()
     rig["a"].restart()
     rig.join("a", "b", "c")
-    rig["a"].engine._prevoting.campaign()
+    rig["a"].engine._prevote.campaign()
     for _ in range(20):
         for name in ("a", "b", "c"):
             rig[name].step()
@@ -405,7 +405,7 @@ def test_a_commit_by_count_of_an_earlier_term_is_caught():
 
 
 def sends_again_what_was_acknowledged(core_class: type[Core]) -> bool:
-    rig = Rig(3, core_class=core_class)
+    rig = FakeNetwork(3, core_class=core_class)
     rig.elect("a")
     rig.propose("a", b"x")
     rig.settle()
@@ -419,10 +419,10 @@ def test_a_stale_reset_is_caught():
     assert sends_again_what_was_acknowledged(ObeysStaleResets)
 
 
-def both_sides_decide(changes: type[Changes], monkeypatch: pytest.MonkeyPatch) -> bool:
+def both_sides_decide(changes: type[ConfChanges], monkeypatch: pytest.MonkeyPatch) -> bool:
     """Cut off from its voters, a leader adds two nodes, which carry it, and the voters elect another."""
-    monkeypatch.setattr(member, "Changes", changes)
-    rig = Rig(5, voters=3)
+    monkeypatch.setattr(member, "ConfChanges", changes)
+    rig = FakeNetwork(5, voters=3)
     rig.elect("a")
     for name in ("a", "d", "e"):
         rig.isolate(name, "b", "c")
@@ -439,5 +439,5 @@ def both_sides_decide(changes: type[Changes], monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_a_change_of_members_begun_before_the_last_one_is_committed_is_caught(monkeypatch):
-    assert not both_sides_decide(Changes, monkeypatch)
-    assert both_sides_decide(BeginsBeforeCommitted, monkeypatch)
+    assert not both_sides_decide(ConfChanges, monkeypatch)
+    assert both_sides_decide(StartsChangeBeforeCommit, monkeypatch)

@@ -16,7 +16,7 @@ class Box:
         self.got: list[tuple[float, int]] = []
         self.streams = 0
 
-    def knows(self, other) -> bool:
+    def accepts(self, other) -> bool:
         return True
 
     def on_connected(self, peer: str) -> None:
@@ -55,9 +55,9 @@ def test_a_blocked_direction_holds_until_everybody_lets_go():
     network.unblock(1)
     world.run_until(world.now + 1)
     assert two.got == []
-    assert network.steady_since("one", "two") == float("inf")
+    assert network.connected_since("one", "two") == float("inf")
     network.unblock(2)
-    assert network.steady_since("one", "two") == world.now
+    assert network.connected_since("one", "two") == world.now
     world.run_until(world.now + 1)
     assert [term for _, term in two.got] == [1]
 

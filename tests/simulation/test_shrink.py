@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from harness.sim.shrink import kind_of, shrink
+from harness.sim.shrink import failure_signature, shrink
 
 
 @given(st.integers(1, 40).flatmap(lambda count: st.tuples(st.just(count), st.sets(st.integers(1, count), max_size=4))))
@@ -21,5 +21,5 @@ def test_it_ends_though_more_could_be_tried():
 
 
 def test_failures_are_alike_whatever_the_numbers():
-    assert kind_of(ValueError("n1 lost 3 writes")) == kind_of(ValueError("n2 lost 17 writes"))
-    assert kind_of(ValueError("n1 lost 3 writes")) != kind_of(ValueError("n1 committed 3"))
+    assert failure_signature(ValueError("n1 lost 3 writes")) == failure_signature(ValueError("n2 lost 17 writes"))
+    assert failure_signature(ValueError("n1 lost 3 writes")) != failure_signature(ValueError("n1 committed 3"))

@@ -28,11 +28,11 @@ def test_transfers_do_not_keep_dead_leases_alive():
     runs = [Simulation(seed, TRANSFERS) for seed in range(1, 5)]
     for run in runs:
         run.run()
-    assert sum(run.watch.lateness.carried for run in runs) > 50
+    assert sum(run.invariants.lease_expiry.carried for run in runs) > 50
 
 
 def test_dropping_the_remaining_ttls_is_caught():
-    caught = mutants.first_caught(mutants.breed(registry=mutants.DropsRemainingTtls), range(1, 20), TRANSFERS)
+    caught = mutants.first_caught(mutants.mutant_simulation(registry=mutants.DropsRemainingTtls), range(1, 20), TRANSFERS)
     assert caught is not None
     assert "is alive" in caught[1]
 
@@ -47,7 +47,7 @@ class Scenario:
 
     def __init__(self) -> None:
         simulation = Simulation(1, Plan(busy_s=0.001))
-        self.world, self.network, self.watch = simulation.world, simulation.network, simulation.watch
+        self.world, self.network, self.watch = simulation.world, simulation.network, simulation.invariants
         self.nodes = simulation.nodes
         for node in self.nodes:
             node.start()
@@ -153,7 +153,7 @@ def test_a_heartbeat_after_a_failed_transfer_gets_its_full_ttl(then):
     scenario.old.transfer(scenario.new.name)
     scenario.run(0.4)
     scenario.heartbeat(scenario.old)
-    scenario.run_until(lambda: LEASE in scenario.watch.heard)
+    scenario.run_until(lambda: LEASE in scenario.watch.last_heartbeat)
     if then == "crash":
         scenario.old.kill(power=False)
     elif then == "election":

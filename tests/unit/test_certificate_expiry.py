@@ -33,22 +33,22 @@ def certificate(subject: str, issuer: str, days: int) -> bytes:
     return builder.sign(KEYS[issuer], hashes.SHA256()).public_bytes(PEM)
 
 
-def write_files(folder, chain: bytes, authorities: bytes) -> server_tls.Files:
+def write_files(folder, chain: bytes, authorities: bytes) -> server_tls.TlsFiles:
     key = KEYS["n1"].private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     contents = {folder / "cert": chain, folder / "key": key, folder / "ca": authorities}
     for path, content in contents.items():
         path.write_bytes(content)
-    return server_tls.Files(*map(str, contents))
+    return server_tls.TlsFiles(*map(str, contents))
 
 
-@pytest.mark.parametrize("load", [server_tls.load, server_tls.load_served])
+@pytest.mark.parametrize("load", [server_tls.load, server_tls.load_https])
 @pytest.mark.parametrize(("leaf", "intermediate", "root"), [(5, 90, 90), (90, 5, 90), (90, 90, 5)])
 def test_expiry_is_the_earliest_in_the_chain(tmp_path, load, leaf, intermediate, root):
     chain = certificate("n1", "intermediate", leaf) + certificate("intermediate", "root", intermediate)
     assert load(write_files(tmp_path, chain, certificate("root", "root", root)), "n1").expires == NOW + 5 * DAY_S
 
 
-@pytest.mark.parametrize("load", [server_tls.load, server_tls.load_served])
+@pytest.mark.parametrize("load", [server_tls.load, server_tls.load_https])
 def test_replaced_authority_in_a_bundle_does_not_count(tmp_path, load):
     bundle = certificate("other", "other", 1) + certificate("root", "root", 2) + certificate("root", "root", 90)
     assert load(write_files(tmp_path, certificate("n1", "root", 60), bundle), "n1").expires == NOW + 60 * DAY_S
@@ -56,4 +56,4 @@ def test_replaced_authority_in_a_bundle_does_not_count(tmp_path, load):
 
 def test_https_expiry_includes_the_client_authority(tmp_path):
     files = write_files(tmp_path, certificate("n1", "root", 60), certificate("other", "other", 5))
-    assert server_tls.load_served(files, "n1").expires == NOW + 5 * DAY_S
+    assert server_tls.load_https(files, "n1").expires == NOW + 5 * DAY_S

@@ -110,7 +110,7 @@ def test_the_nodes_of_compose_differ_only_in_their_own_id_and_address() -> None:
 
 
 def test_the_drill_of_compose_can_do_what_it_breaks() -> None:
-    assert plan.parse((ROOT / "deploy/docker/drill.toml").read_text()).acts("n1") >= {"kill", "start", "stop", "pause"}
+    assert plan.parse((ROOT / "deploy/docker/drill.toml").read_text()).actions("n1") >= {"kill", "start", "stop", "pause"}
 
 
 def test_the_configuration_of_the_systemd_page_is_where_the_unit_looks(secret: Path) -> None:

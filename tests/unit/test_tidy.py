@@ -18,7 +18,7 @@ import pytest
 
 from discovery import limits
 from discovery.api.routes import ROUTES
-from discovery.containers.agent.telemetry import Teller
+from discovery.containers.agent.telemetry import Telemetry
 
 ROOT = Path(__file__).parents[2]
 FUNCTION_LINES_MAX = 70
@@ -235,7 +235,7 @@ def rows_of(page: Path) -> list[str]:
 
 def metrics() -> set[str]:
     """Names as ``/metrics`` shows them: of the node, of DNS workers (functions named samples), of the agent."""
-    names = set(re.findall(rb"^# TYPE (\w+) ", Teller().exposition(), re.M))
+    names = set(re.findall(rb"^# TYPE (\w+) ", Telemetry().exposition(), re.M))
     found = {name.decode() for name in names if not name.endswith(b"_created")}
     for path in code():
         for node in ast.walk(tree(path)):

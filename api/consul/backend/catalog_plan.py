@@ -12,10 +12,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.api.consul.backend.catalog_reader import text
+from discovery.api.consul.backend.catalog_reader import decode_name
 from discovery.api.consul.backend.plan import Plan
 from discovery.api.consul.protocol import names
-from discovery.api.consul.protocol.parsing import Service
+from discovery.api.consul.protocol.parsing import ServiceRegistration
 from discovery.api.consul.protocol.records import (
     MAINTENANCE,
     CheckRecord,
@@ -28,11 +28,11 @@ from discovery.api.consul.protocol.records import (
     key_of,
     service_at,
 )
-from discovery.api.consul.protocol.request import refuse
-from discovery.api.request.context import new_lease_id, refusal
+from discovery.api.consul.protocol.request import reject
+from discovery.api.request.context import new_lease_id, permission_error
 from discovery.command import Deregister, DeregisterReason, Register, SetStatus
 from discovery.core import acl
-from discovery.core.acl import Access, What
+from discovery.core.acl import Access, AccessTarget
 from discovery.model import Instance, Port
 from discovery.store import Store
 
@@ -40,7 +40,7 @@ EXPIRED: Final = "TTL expired"
 NODE_SERVICES_PER_PLAN: Final = 256  # planning does not pause; removing this many takes about 0.1 s
 
 
-class Book:
+class CatalogPlan:
     """The planned changes of one request. A method that lacks a permission raises Unauthorized or Forbidden.
 
     Args:
@@ -59,7 +59,7 @@ class Book:
         self.plan = Plan(store)
         self.renewals: set[int] = set()
         self.affected: set[tuple[str, str]] = set()
-        self.remainder: Callable[[Book], None] | None = None
+        self.remainder: Callable[[CatalogPlan], None] | None = None
         self.changes_definitions = False
         self.resume_after: dict[str, str] = {}
         self._access = access
@@ -70,9 +70,9 @@ class Book:
 
     def _authorize(self, label: str, subject: str = "") -> None:
         """Require permission for a service, or for nodes if ``label`` is empty. The error names only ``subject``."""
-        what = What(names.NAMESPACE, label or None)
-        if not self._access.may("register", what):
-            raise refusal(self._access, "register", subject or str(what))
+        what = AccessTarget(names.NAMESPACE, label or None)
+        if not self._access.allows("register", what):
+            raise permission_error(self._access, "register", subject or str(what))
 
     def authorize_service(self, record: ServiceRecord) -> None:
         """Require permission for a service that the request named by its ID."""
@@ -84,19 +84,19 @@ class Book:
 
     def confirm_absent(self, subject: str) -> None:
         """Refuse a client for which an ID that was not found may only be hidden."""
-        if not self._access.may("read", What(names.NAMESPACE)):
-            raise refusal(self._access, "register", f"{subject}, or that ID does not exist")
+        if not self._access.allows("read", AccessTarget(names.NAMESPACE)):
+            raise permission_error(self._access, "register", f"{subject}, or that ID does not exist")
 
-    def refuse_native(self, service_id: str) -> None:
+    def reject_native(self, service_id: str) -> None:
         """Refuse the ID ``SERVICE:INSTANCE`` of a readable instance that was not registered through this API."""
         label, _, instance = service_id.partition(":")
         if self._visible(label) and self.plan.instance(label, instance) and self._service_at(label, instance) is None:
-            refuse(f'Service ID "{service_id}" was not registered through this API: deregister it through /api/v1')
+            reject(f'Service ID "{service_id}" was not registered through this API: deregister it through /api/v1')
 
     def _visible(self, label: str) -> bool:
         if label:
-            return self._access.may("read", What(names.NAMESPACE, label))
-        return self._access.within("read", names.NAMESPACE)
+            return self._access.allows("read", AccessTarget(names.NAMESPACE, label))
+        return self._access.allows_any_in("read", names.NAMESPACE)
 
     # Lookups
 
@@ -107,22 +107,22 @@ class Book:
 
     def _service(self, instance: str) -> ServiceRecord | None:
         label = self.plan.key(names.key(names.SERVICE_IDS, instance))
-        return None if label is None else self._service_at(text(label.value), instance)
+        return None if label is None else self._service_at(decode_name(label.value), instance)
 
     def _service_at(self, label: str, instance: str) -> ServiceRecord | None:
         return service_at(label, instance, self.plan.key(names.key(names.SERVICES, label, instance)))
 
     def _services_of(self, node: str) -> Iterator[ServiceRecord]:
         """Yield the stored services of a catalog node, without adding guards."""
-        scratch = Book(self.plan.store)
-        keys = [key for key, _ in self.plan.store.keys(names.service_ids(node))]
+        scratch = CatalogPlan(self.plan.store)
+        keys = [key for key, _ in self.plan.store.keys(names.service_ids_prefix(node))]
         start = bisect_right(keys, self.resume_after.get(node, ""))
         for key in keys[start:] + keys[:start]:
             record = scratch._service(key.removeprefix(names.SERVICE_IDS))
             if record is not None and record.node == node:
                 yield record
 
-    def _has_room(self) -> bool:
+    def _has_capacity(self) -> bool:
         """Return whether the plan can take another service of a node."""
         return not self.plan.full and self.plan.instance_changes < NODE_SERVICES_PER_PLAN
 
@@ -133,7 +133,7 @@ class Book:
 
     def _check(self, node: str, id: str) -> CheckRecord | None:
         pointer = self.plan.key(names.key(names.CHECK_IDS, node, id))
-        check = None if pointer is None else self._check_at(text(pointer.value))
+        check = None if pointer is None else self._check_at(decode_name(pointer.value))
         return check if check is not None and (check.node, check.id) == (node, id) else None
 
     def _check_at(self, key: str) -> CheckRecord | None:
@@ -147,7 +147,7 @@ class Book:
         """Return the check, made critical if its lease has expired and the leader has not marked it yet."""
         if not _needs_lease(check):
             return check
-        alive = self.plan.key(_alive(check))
+        alive = self.plan.key(_liveness_key(check))
         if alive is not None and alive.lease == check.lease:
             return check
         return replace(check, status="critical", output=EXPIRED, lease=0)
@@ -165,8 +165,8 @@ class Book:
     def remove_node(self, name: str) -> None:
         """Remove a node with its services and checks."""
         self._authorize("")
-        self.plan.keys(names.service_ids(name))  # guards against a concurrent registration on this node
-        removed = all(self._has_room() and self._remove_service(record) for record in self._services_of(name))
+        self.plan.keys(names.service_ids_prefix(name))  # guards against a concurrent registration on this node
+        removed = all(self._has_capacity() and self._remove_service(record) for record in self._services_of(name))
         if not (removed and self._delete_checks("", name)):
             self.remainder = lambda book: book.remove_node(name)
         elif self.plan.key(key := names.key(names.NODES, name)) is not None:
@@ -174,7 +174,7 @@ class Book:
 
     # Services
 
-    def put_service(self, form: Service, *, keep: bool = True, replace_checks: bool = False) -> None:
+    def put_service(self, form: ServiceRegistration, *, keep: bool = True, replace_checks: bool = False) -> None:
         """Register a service with its checks.
 
         Args:
@@ -268,16 +268,16 @@ class Book:
         """Set the status of a TTL check and restart its TTL. A new output alone wakes no blocking query."""
         self._authorize_check(check)
         if check.kind != "ttl":
-            refuse(f'CheckID "{check.id}" does not have associated TTL')
+            reject(f'CheckID "{check.id}" does not have associated TTL')
         reported = self._leased(replace(check, status=status), check)
         if reported != check:
             self._write_check(replace(reported, output=output if self._outputs else ""))
             return
         self._enforce(check)
         key = key_of(check)
-        latest = check_at(key, self.plan.key(key), self.plan.store.key(names.output(key)))
+        latest = check_at(key, self.plan.key(key), self.plan.store.key(names.output_key(key)))
         if self._outputs and latest is not None and latest.output != output:
-            self.plan.put(names.output(key), output.encode())
+            self.plan.put(names.output_key(key), output.encode())
 
     def expire(self, key: str) -> None:
         """Mark the check at ``key`` critical if its lease has expired."""
@@ -295,7 +295,7 @@ class Book:
         if not self.unchanged(check):
             return False
         self.plan.put(key_of(check), _encoded(check))
-        self.plan.delete(_pointer(check))
+        self.plan.delete(_id_key(check))
         return True
 
     def _enforce(self, check: CheckRecord) -> None:
@@ -318,16 +318,16 @@ class Book:
     def _write_check(self, check: CheckRecord) -> None:
         key = key_of(check)
         if check.lease:
-            self.plan.ensure(_alive(check), b"", check.lease)
+            self.plan.ensure(_liveness_key(check), b"", check.lease)
         if self.plan.ensure(key, _encoded(check)):
             self.affected.add((check.label, check.instance))
-            self.plan.delete(names.output(key))
+            self.plan.delete(names.output_key(key))
             if not check.lease:
-                self.plan.delete(_alive(check))
-        self.plan.ensure(_pointer(check), key.encode())
+                self.plan.delete(_liveness_key(check))
+        self.plan.ensure(_id_key(check), key.encode())
 
     def _delete_check(self, check: CheckRecord) -> None:
-        for key in (key_of(check), _pointer(check), _alive(check), names.output(key_of(check))):
+        for key in (key_of(check), _id_key(check), _liveness_key(check), names.output_key(key_of(check))):
             self.plan.delete(key)
 
     def _delete_checks(self, label: str, instance: str) -> bool:
@@ -351,9 +351,9 @@ class Book:
 
     def _reconcile_node(self, node: str) -> None:
         node_checks = self._node_checks(node)
-        scratch = Book(self.plan.store)  # instances that stay as they are must not fill the plan with guards
+        scratch = CatalogPlan(self.plan.store)  # instances that stay as they are must not fill the plan with guards
         for record in self._services_of(node):
-            if not self._has_room() and not self.plan.empty:
+            if not self._has_capacity() and not self.plan.empty:
                 return
             if scratch._instance_change(record, node_checks) is not None:
                 instance = names.instance_id(node, record.id)
@@ -391,11 +391,11 @@ def _needs_lease(check: CheckRecord) -> bool:
     return check.kind == "ttl" and check.status != "critical"
 
 
-def _alive(check: CheckRecord) -> str:
+def _liveness_key(check: CheckRecord) -> str:
     return names.key(names.ALIVE, check.label, check.instance, check.id)
 
 
-def _pointer(check: CheckRecord) -> str:
+def _id_key(check: CheckRecord) -> str:
     return names.key(names.CHECK_IDS, check.node, check.id)
 
 

@@ -24,7 +24,7 @@ from discovery.api.consul.protocol.records import (
     service_at,
     worst,
 )
-from discovery.api.consul.protocol.request import DATACENTER, Ask, own_address
+from discovery.api.consul.protocol.request import DATACENTER, ConsulRequest, local_address
 from discovery.config.validation import split_address
 from discovery.core import acl, consul_names
 from discovery.model import InstanceRecord
@@ -35,7 +35,7 @@ from discovery.store import Store
 
 SERVERS: Final = consul_names.SERVERS
 SERVER_PORT: Final = 8300
-_NATIVE: Final[dict[str, Status]] = {
+_NATIVE_STATUS: Final[dict[str, Status]] = {
     "ready": "passing",
     "not_ready": "critical",
     "draining": "critical",
@@ -43,7 +43,7 @@ _NATIVE: Final[dict[str, Status]] = {
 }
 
 
-class Entry(msgspec.Struct, frozen=True):
+class ServiceEntry(msgspec.Struct, frozen=True):
     """An instance of a service with the node it is on.
 
     Args:
@@ -95,7 +95,7 @@ class Entry(msgspec.Struct, frozen=True):
         )
 
 
-class Directory:
+class CatalogReader:
     """What one request sees.
 
     Args:
@@ -109,26 +109,26 @@ class Directory:
         store: Store,
         members: Sequence[MemberStatus],
         address: str = "127.0.0.1",
-        sees: Callable[[str], bool] | None = None,
+        can_read: Callable[[str], bool] | None = None,
     ) -> None:
-        self._sees = sees
+        self._can_read = can_read
         self._store = store
         self._members = members
         self._address = address
         self._nodes: dict[str, NodeRecord] = {}
-        self._checked: dict[str, list[CheckRecord]] = {}
+        self._node_checks: dict[str, list[CheckRecord]] = {}
 
     @classmethod
-    def of(cls, ask: Ask) -> Directory:
+    def for_request(cls, ask: ConsulRequest) -> CatalogReader:
         """What ``ask`` may see."""
         call = ask.call
 
         def sees(label: str) -> bool:
             """A node shows to whom any service on it may show."""
-            return call.sees(names.NAMESPACE, label) if label else call.access.within("read", names.NAMESPACE)
+            return call.can_read(names.NAMESPACE, label) if label else call.access.allows_any_in("read", names.NAMESPACE)
 
         all_seen = call.access is acl.FULL
-        return cls(call.store, call.registry.status().members, own_address(ask), None if all_seen else sees)
+        return cls(call.store, call.registry.status().members, local_address(ask), None if all_seen else sees)
 
     # Nodes
 
@@ -181,20 +181,20 @@ class Directory:
         """A service that was registered by Consul's API, by its id on its node."""
         instance = names.instance_id(node, id)
         label = self._store.key(names.key(names.SERVICE_IDS, instance))
-        if label is None or self._hidden(text(label.value)):
+        if label is None or self._hidden(decode_name(label.value)):
             return None
-        return self.record(instance, text(label.value))
+        return self.record(instance, decode_name(label.value))
 
     def _hidden(self, label: str) -> bool:
         """Whether a service, or without a label what is of a node, must look to who asks as if it were not there."""
-        return self._sees is not None and not self._sees(label)
+        return self._can_read is not None and not self._can_read(label)
 
-    def entry(self, record: ServiceRecord) -> Entry | None:
+    def entry(self, record: ServiceRecord) -> ServiceEntry | None:
         """The instance that a record is about."""
         there = self._store.instance(names.NAMESPACE, record.label, names.instance_id(record.node, record.id))
         return None if there is None else self._entry(there)
 
-    def entries(self, name: str) -> Iterator[Entry]:
+    def entries(self, name: str) -> Iterator[ServiceEntry]:
         """The instances of a service, by its name or its label: those of now, each looked at when its turn comes."""
         label = names.label(name)
         return self._entries(self._instances(label))
@@ -205,10 +205,10 @@ class Directory:
         there = self._store.instances(names.NAMESPACE, label)
         return [there[id] for id in self._store.instance_ids(names.NAMESPACE, label)]
 
-    def _entries(self, instances: Iterable[InstanceRecord]) -> Iterator[Entry]:
+    def _entries(self, instances: Iterable[InstanceRecord]) -> Iterator[ServiceEntry]:
         return (entry for one in instances if (entry := self._entry(one)) is not None)
 
-    def _entry(self, instance: InstanceRecord) -> Entry | None:
+    def _entry(self, instance: InstanceRecord) -> ServiceEntry | None:
         spec = instance.spec
         if self._hidden(spec.service):
             return None
@@ -216,14 +216,14 @@ class Directory:
         if record is None and self._store.instance(names.NAMESPACE, spec.service, spec.id) is None:
             return None  # it went, with its record, while a long list is made
         node = self._node_of(record)
-        return None if node is None else Entry(node, instance, record)
+        return None if node is None else ServiceEntry(node, instance, record)
 
-    def all_entries(self) -> Iterator[Entry]:
+    def all_entries(self) -> Iterator[ServiceEntry]:
         """Every instance of every service: those of now, each looked at when its turn comes."""
         labels = self._store.services(names.NAMESPACE)
         return self._entries([one for label in labels for one in self._instances(label)])
 
-    def of_node(self, name: str) -> Iterator[Entry | None]:
+    def node_entries(self, name: str) -> Iterator[ServiceEntry | None]:
         """Yield the current services of a node, and ``None`` for instances skipped, so that a long scan can pause."""
         if name == names.NODE:
             return (entry if entry.node.name == name else None for entry in self.all_entries())
@@ -235,7 +235,7 @@ class Directory:
 
     # Checks
 
-    def serf(self, node: NodeRecord) -> CheckRecord:
+    def serf_check(self, node: NodeRecord) -> CheckRecord:
         """The check that every node carries: a node is there as long as it is registered."""
         alive = {one.id: one.alive for one in self._members}.get(node.name, True)
         output = "Agent alive and reachable" if alive else "Agent not live or unreachable"
@@ -244,12 +244,12 @@ class Directory:
 
     def checks_of_node(self, node: NodeRecord) -> list[CheckRecord]:
         """The checks of a node itself, its life first."""
-        if node.name not in self._checked:
+        if node.name not in self._node_checks:
             found = [] if self._hidden("") else self._checks(names.key(names.CHECKS, "", node.name) + "/")
-            self._checked[node.name] = [self.serf(node), *found]
-        return self._checked[node.name]
+            self._node_checks[node.name] = [self.serf_check(node), *found]
+        return self._node_checks[node.name]
 
-    def counting(self, entry: Entry) -> list[CheckRecord]:
+    def effective_checks(self, entry: ServiceEntry) -> list[CheckRecord]:
         """The checks that decide how a service is: its own, and those of its node.
 
         But not those that clients gave to the cluster's node: they are of one host, the services of many.
@@ -257,13 +257,13 @@ class Directory:
         node = self.checks_of_node(entry.node)
         return [*self.checks_of(entry), *(node[:1] if entry.node.name == names.NODE else node)]
 
-    def checks_of(self, entry: Entry) -> list[CheckRecord]:
+    def checks_of(self, entry: ServiceEntry) -> list[CheckRecord]:
         """The checks of a service."""
         spec = entry.instance.spec
-        found = self.checks_at(spec.service, spec.id)
+        found = self.stored_checks(spec.service, spec.id)
         if entry.record is not None and spec.status != "draining":
             return found
-        status = _NATIVE[spec.status]
+        status = _NATIVE_STATUS[spec.status]
         check = f"service:{entry.id}" if entry.record is None else f"_service_drained:{entry.id}"
         native = CheckRecord(
             entry.node.name, check, spec.service, spec.id, f"Service '{entry.name}' check", status,
@@ -271,13 +271,13 @@ class Directory:
         )  # fmt: skip
         return [native, *found]
 
-    def checks_at(self, label: str, instance: str) -> list[CheckRecord]:
+    def stored_checks(self, label: str, instance: str) -> list[CheckRecord]:
         """The checks that are kept of an instance."""
         return self._checks(names.key(names.CHECKS, label, instance) + "/")
 
     def check_at(self, key: str) -> CheckRecord | None:
         """The check in a key."""
-        return check_at(key, self._store.key(key), self._store.key(names.output(key)))
+        return check_at(key, self._store.key(key), self._store.key(names.output_key(key)))
 
     def _checks(self, prefix: str) -> list[CheckRecord]:
         found = (self.check_at(key) for key, _ in self._store.keys(prefix))
@@ -286,46 +286,46 @@ class Directory:
     def check(self, node: str, id: str) -> tuple[str, CheckRecord] | None:
         """A check by its id on a node, with its key."""
         where = self._store.key(names.key(names.CHECK_IDS, node, id))
-        key = "" if where is None else text(where.value)
+        key = "" if where is None else decode_name(where.value)
         record = self.check_at(key)
         if record is None or (record.node, record.id) != (node, id):
             return None
         return None if self._hidden(record.label) else (key, record)
 
-    def status_of(self, entry: Entry) -> Status:
+    def status_of(self, entry: ServiceEntry) -> Status:
         """The worst of a service's checks and its node's."""
-        return worst([one.status for one in self.counting(entry)])
+        return worst([one.status for one in self.effective_checks(entry)])
 
 
-def text(value: bytes) -> str:
+def decode_name(value: bytes) -> str:
     """A name that a key holds; nothing is found by what is none."""
     return value.decode("utf-8", "replace")
 
 
-def about_service(ask: Ask, name: str) -> tuple[Topic, ...]:
+def service_topics(ask: ConsulRequest, name: str) -> tuple[Topic, ...]:
     """What moves the answer about one service: its instances, its checks, and nodes with theirs."""
     label = names.label(name)
-    if not ask.call.sees(names.NAMESPACE, label):
+    if not ask.call.can_read(names.NAMESPACE, label):
         return (topics.NOTHING,)
     below = (names.key(prefix, label) + "/" for prefix in (names.SERVICES, names.CHECKS))
     nodes = names.key(names.CHECKS, "") + "/"
     return topics.service(names.NAMESPACE, label), *map(topics.prefix, (*below, nodes, names.NODES))
 
 
-ABOUT_SERVICES: Final[tuple[Topic, ...]] = (
+SERVICE_TOPICS: Final[tuple[Topic, ...]] = (
     topics.namespace(names.NAMESPACE),
     topics.prefix(names.SERVICES),
     topics.prefix(names.NODES),
 )
 """What moves the list of services."""
-ABOUT_NODES: Final[tuple[Topic, ...]] = (topics.prefix(names.NODES),)
-ABOUT_CHECKS: Final[tuple[Topic, ...]] = (topics.prefix(names.CHECKS), *ABOUT_SERVICES)
+NODE_TOPICS: Final[tuple[Topic, ...]] = (topics.prefix(names.NODES),)
+CHECK_TOPICS: Final[tuple[Topic, ...]] = (topics.prefix(names.CHECKS), *SERVICE_TOPICS)
 
 
 # Objects as Consul shows them
 
 
-def shown_node(node: NodeRecord) -> dict[str, Any]:
+def node_json(node: NodeRecord) -> dict[str, Any]:
     """A node."""
     tagged = node.tagged_addresses or {"lan": node.address, "wan": node.address}
     return {
@@ -340,7 +340,7 @@ def shown_node(node: NodeRecord) -> dict[str, Any]:
     }
 
 
-def shown_service(entry: Entry) -> dict[str, Any]:
+def service_json(entry: ServiceEntry) -> dict[str, Any]:
     """A service as ``agent``, ``health`` and ``catalog/node`` show it."""
     shown: dict[str, Any] = {
         "ID": entry.id,
@@ -359,9 +359,9 @@ def shown_service(entry: Entry) -> dict[str, Any]:
     return shown
 
 
-def shown_catalog(entry: Entry) -> dict[str, Any]:
+def catalog_json(entry: ServiceEntry) -> dict[str, Any]:
     """A service as ``catalog/service`` shows it, with its node."""
-    node, service = shown_node(entry.node), shown_service(entry)
+    node, service = node_json(entry.node), service_json(entry)
     head = {name: node[name] for name in ("ID", "Node", "Address", "Datacenter", "TaggedAddresses")}
     return {
         **head,
@@ -380,7 +380,7 @@ def shown_catalog(entry: Entry) -> dict[str, Any]:
     }
 
 
-def shown_check(check: CheckRecord, tags: Sequence[str] = ()) -> dict[str, Any]:
+def check_json(check: CheckRecord, tags: Sequence[str] = ()) -> dict[str, Any]:
     """A check."""
     return {
         "Node": check.node,

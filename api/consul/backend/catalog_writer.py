@@ -12,9 +12,9 @@ from collections.abc import Callable
 from typing import Final, Protocol, TypeVar
 
 from discovery import limits
-from discovery.api.consul.backend.catalog_plan import Book
+from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.plan import separate_commands
-from discovery.api.consul.protocol.request import Refusal
+from discovery.api.consul.protocol.request import ConsulError
 from discovery.command import Batch, Command, TxnDone, Written, encode
 from discovery.core import acl, feature_levels
 from discovery.errors import (
@@ -59,8 +59,8 @@ class Registry(Protocol):
         """Wait until local DNS shows a write."""
 
 
-class Writer:
-    """The executor of one request. An *operation* plans that request in a :class:`Book`, and may run several times."""
+class CatalogWriter:
+    """The executor of one request. An *operation* plans that request in a :class:`CatalogPlan`, and may run several times."""
 
     def __init__(self, registry: Registry, actor: str, access: acl.Access = acl.FULL) -> None:
         self._registry = registry
@@ -72,23 +72,23 @@ class Writer:
         self._has_effect = False
         self._dns_revision = 0
 
-    async def request(self, operation: Callable[[Book], None]) -> None:
+    async def request(self, operation: Callable[[CatalogPlan], None]) -> None:
         """Run a client's operation on current state, and wait until this node's DNS shows the result."""
         await self._registry.barrier()
         await self.run(operation)
         await self._registry.visible(Written(self._registry.store.revision, self._has_effect, dns=self._dns_revision))
 
-    async def heartbeat(self, operation: Callable[[Book], None]) -> None:
+    async def heartbeat(self, operation: Callable[[CatalogPlan], None]) -> None:
         """Run a check report like :meth:`request`, but renew first: a lagging node must not let the check expire.
 
         This is safe on stale state, because a check that was removed, moved or failed never uses that lease again.
         """
-        with contextlib.suppress(ClientError, Refusal, Overloaded):  # decided again after the barrier
+        with contextlib.suppress(ClientError, ConsulError, Overloaded):  # decided again after the barrier
             _, book, _ = self._plan(operation)
             await self._renew(book)
         await self.request(operation)
 
-    async def run(self, operation: Callable[[Book], T]) -> T:
+    async def run(self, operation: Callable[[CatalogPlan], T]) -> T:
         """Plan an operation on local state and commit it; return the operation's result.
 
         Raises:
@@ -99,13 +99,13 @@ class Writer:
             result, book = await self._commit(operation)
             while book.remainder is not None or self._recheck:
                 _, book = await self._commit(book.remainder or (lambda _: None))
-        except (ClientError, Refusal) as error:
+        except (ClientError, ConsulError) as error:
             if self._has_effect:
                 raise OutcomeUnknown("a concurrent change interrupted the request: send it again") from error
             raise
         return result
 
-    async def _commit(self, operation: Callable[[Book], T]) -> tuple[T, Book]:
+    async def _commit(self, operation: Callable[[CatalogPlan], T]) -> tuple[T, CatalogPlan]:
         clock = asyncio.get_running_loop().time
         deadline, backoff_s = clock() + limits.WRITE_TIMEOUT_S, BACKOFF_S_MIN
         while True:
@@ -127,9 +127,9 @@ class Writer:
             backoff_s = min(2 * backoff_s, BACKOFF_S_MAX)
             await self._registry.barrier()
 
-    def _plan(self, operation: Callable[[Book], T], *, outputs: bool = True) -> tuple[T, Book, Batch]:
+    def _plan(self, operation: Callable[[CatalogPlan], T], *, outputs: bool = True) -> tuple[T, CatalogPlan, Batch]:
         """Plan and validate an operation. If the store is full, try again without outputs and with the reserve."""
-        book = Book(self._registry.store, self._access, outputs=outputs)
+        book = CatalogPlan(self._registry.store, self._access, outputs=outputs)
         book.affected |= self._recheck
         book.resume_after |= self._resume_after
         result = operation(book)
@@ -152,7 +152,7 @@ class Writer:
             fields = (FieldError(failure.field, failure.rule),) if failure.field else ()
             raise from_code(failure.code, failure.detail, fields)
 
-    async def _send(self, book: Book, batch: Batch) -> None:
+    async def _send(self, book: CatalogPlan, batch: Batch) -> None:
         """Write the batch, and note the instances whose status its guards do not cover."""
         self._dns_revision = max([self._dns_revision, *(guard[3] for guard in batch.guards.instances)])
         if book.plan.empty:
@@ -173,7 +173,7 @@ class Writer:
             raise PreconditionFailed("a key changed after it was read")
         self._has_effect = True
 
-    async def _renew(self, book: Book) -> None:
+    async def _renew(self, book: CatalogPlan) -> None:
         for lease in book.renewals - self._renewed:
             await self._registry.renew_lease(lease)
             self._renewed.add(lease)

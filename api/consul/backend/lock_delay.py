@@ -24,7 +24,7 @@ def start(plan: Plan, key: str, delay_ms: int) -> None:
     plan.use_reserve = True  # a lock cannot be released without its delay
     lease = new_lease_id()
     plan.grant(lease, max(limits.LEASE_TTL_MS_MIN, delay_ms))
-    plan.put(names.delay(key), b"%d" % delay_ms, lease)
+    plan.put(names.delay_key(key), b"%d" % delay_ms, lease)
 
 
 async def elapsed(delays: Sequence[KeyRecord], remaining: Remaining) -> set[int]:

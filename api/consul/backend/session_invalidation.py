@@ -22,11 +22,11 @@ from discovery.core import feature_levels, validation
 from discovery.errors import ClientError, Overloaded, PreconditionFailed, TooLarge
 from discovery.store import Store
 
-AT_ONCE: Final = 32
+BATCH_SIZE: Final = 32
 """Keys that are let go side by side."""
 
 
-class Ending:
+class SessionInvalidator:
     """Ends sessions through one node.
 
     Args:
@@ -42,14 +42,14 @@ class Ending:
 
     async def destroy(self, session: str) -> None:
         """End a session and release its locks, in one command if possible. The local state must be current."""
-        if self._level() >= feature_levels.ATOMIC and (plan := _destruction(self._store(), session)) is not None:
+        if self._level() >= feature_levels.ATOMIC and (plan := _plan_destroy(self._store(), session)) is not None:
             with contextlib.suppress(PreconditionFailed, TooLarge, Overloaded):
                 await self._write(plan.batch())
                 return
         await self.end(session)
         with contextlib.suppress(ClientError, Overloaded):  # the session has ended; the leader releases the rest
             for _ in range(limits.LEASE_ATTACHMENTS_MAX):
-                if await self.let_go(session):
+                if await self.release_locks(session):
                     return
 
     async def end(self, session: str) -> None:
@@ -58,43 +58,43 @@ class Ending:
         while (record := self._store().key(key)) is not None:  # a renewal may move it to another lease
             await self._write(Revoke(record.lease) if record.lease else Delete(key))
 
-    async def let_go(self, session: str) -> bool:
+    async def release_locks(self, session: str) -> bool:
         """Let go of some of what a dead session held; whether that was all."""
-        marks = self._store().keys(names.locks(session), None, AT_ONCE)
-        done = await asyncio.gather(*(self._let_go(session, mark) for mark, _ in marks))
-        return all(done) and len(marks) < AT_ONCE
+        marks = self._store().keys(names.locks_prefix(session), None, BATCH_SIZE)
+        done = await asyncio.gather(*(self._release_lock(session, mark) for mark, _ in marks))
+        return all(done) and len(marks) < BATCH_SIZE
 
-    async def _let_go(self, session: str, mark: str) -> bool:
+    async def _release_lock(self, session: str, mark: str) -> bool:
         """One key; False: it moved meanwhile."""
         plan = Plan(self._store())
         if plan.key(names.key(names.SESSIONS, session)) is not None:
             return False
-        _release(plan, mark)
+        _plan_release(plan, mark)
         return await commit_keys(plan, self._write, self._level())
 
 
-def _destruction(store: Store, session: str) -> Plan | None:
+def _plan_destroy(store: Store, session: str) -> Plan | None:
     """Plan the end of a session with all its locks; return ``None`` if it is gone or needs several commands."""
     plan, key = Plan(store), names.key(names.SESSIONS, session)
     record = plan.key(key)
-    if record is None or (record.lease and not store.lease_terms()[record.lease].own):
+    if record is None or (record.lease and not store.lease_terms()[record.lease].implicit):
         return None  # a separately granted lease would outlive the key and still accept renewals
-    if len(store.keys(names.locks(session), None, limits.TXN_OPS_MAX + 1)) > limits.TXN_OPS_MAX:
+    if len(store.keys(names.locks_prefix(session), None, limits.TXN_OPS_MAX + 1)) > limits.TXN_OPS_MAX:
         return None
     plan.delete(key)
-    for mark, _ in plan.keys(names.locks(session)):
+    for mark, _ in plan.keys(names.locks_prefix(session)):
         if plan.full:
             return None
-        _release(plan, mark)
+        _plan_release(plan, mark)
     return plan
 
 
-def _release(plan: Plan, mark: str) -> None:
+def _plan_release(plan: Plan, mark: str) -> None:
     """Remove a lock mark, and release or delete its key if the session still holds it."""
     record = plan.key(mark)
     plan.delete(mark)
     lock = None if record is None else decode(record.value, LockRecord)
-    if lock is None or not _plausible(mark, lock) or (stored := plan.key(lock.key)) is None:
+    if lock is None or not _is_valid_marker(mark, lock) or (stored := plan.key(lock.key)) is None:
         return
     held = kv_entry.read(stored)
     released = kv_entry.unlocked(held, lock.session, held.value, held.flags)
@@ -108,7 +108,7 @@ def _release(plan: Plan, mark: str) -> None:
         lock_delay.start(plan, lock.key, lock.delay_ms)
 
 
-def _plausible(mark: str, lock: LockRecord) -> bool:
+def _is_valid_marker(mark: str, lock: LockRecord) -> bool:
     """Whether this is what a lock leaves: the keys are public."""
     ours = lock.key.startswith(names.KV) and not validation.key(lock.key)
-    return ours and mark == names.lock(lock.session, lock.key)
+    return ours and mark == names.lock_key(lock.session, lock.key)

@@ -11,8 +11,8 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
-from discovery.api.consul.backend.catalog_reader import Directory
-from discovery.api.consul.backend.session_invalidation import Ending
+from discovery.api.consul.backend.catalog_reader import CatalogReader
+from discovery.api.consul.backend.session_invalidation import SessionInvalidator
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.records import SessionRecord, check_at, session_at
 from discovery.command import Command, TxnDone, Written
@@ -23,10 +23,10 @@ from discovery.store import Store
 log: Final = logging.getLogger(__name__)
 
 SERF: Final = "serfHealth"
-PAGE: Final = 1_000
+PAGE_SIZE: Final = 1_000
 
 
-class Wardship:
+class SessionReaper:
     """What the warden knows of sessions.
 
     Args:
@@ -43,12 +43,12 @@ class Wardship:
         self,
         store: Callable[[], Store],
         write: Callable[[Command], Awaitable[Written | TxnDone]],
-        look: Callable[[], Directory],
+        reader: Callable[[], CatalogReader],
         level: Callable[[], int],
     ) -> None:
         self._store = store
-        self._look = look
-        self._ending = Ending(store, write, level)
+        self._reader = reader
+        self._invalidator = SessionInvalidator(store, write, level)
         self._watchers: dict[str, set[str]] = {}
         self._watched: dict[str, tuple[str, ...]] = {}
         self._nodes: dict[str, str] = {}
@@ -56,22 +56,22 @@ class Wardship:
 
     # What happens
 
-    async def begin(self) -> None:
+    async def load(self) -> None:
         """Look at all there is: what happened before was another's to see; what happens meanwhile is noted."""
-        async for key, record in self._all(names.SESSIONS):
-            self._session(key, record)
-        async for key, _ in self._all(names.LOCKS):
+        async for key, record in self._scan(names.SESSIONS):
+            self._on_session_change(key, record)
+        async for key, _ in self._scan(names.LOCKS):
             self.due[names.parts(key, names.LOCKS)[0]] = None
 
-    async def _all(self, prefix: str) -> AsyncIterator[tuple[str, KeyRecord]]:
+    async def _scan(self, prefix: str) -> AsyncIterator[tuple[str, KeyRecord]]:
         last: str | None = None
-        while found := self._store().keys(prefix, last, PAGE):
+        while found := self._store().keys(prefix, last, PAGE_SIZE):
             for one in found:
                 yield one
             last = found[-1][0]
             await asyncio.sleep(0)
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Another leads."""
         for known in (self._watchers, self._watched, self._nodes, self.due):
             known.clear()
@@ -80,16 +80,16 @@ class Wardship:
         """A revision was applied; whether something is to be done."""
         for change in group.changes:
             if change.resource == "key":
-                self._changed(change)
+                self._on_key_change(change)
         return bool(self.due)
 
-    def _changed(self, change: Change) -> None:
+    def _on_key_change(self, change: Change) -> None:
         for id in self._watchers.get(change.name, ()):
             self.due[id] = None
         if change.name.startswith(names.SESSIONS):
-            self._session(change.name, change.record if isinstance(change.record, KeyRecord) else None)
+            self._on_session_change(change.name, change.record if isinstance(change.record, KeyRecord) else None)
 
-    def _session(self, key: str, record: KeyRecord | None) -> None:
+    def _on_session_change(self, key: str, record: KeyRecord | None) -> None:
         [id, *_] = names.parts(key, names.SESSIONS)
         session = session_at(key, record)
         self._unwatch(id)
@@ -114,7 +114,7 @@ class Wardship:
 
     # What is done about it
 
-    async def act(self) -> bool:
+    async def process_due(self) -> bool:
         """Do what is due, each a portion: whoever held thousands of keys does not hold up the others.
 
         Returns:
@@ -124,10 +124,10 @@ class Wardship:
             RegistryError: the registry cannot be written now.
         """
         well = True
-        for id in [*self.due, *self._failing()]:
+        for id in [*self.due, *self._sessions_on_failed_nodes()]:
             self.due.pop(id, None)  # before it is looked at: what changes meanwhile makes it due again
             try:
-                done = await self._judge(id)
+                done = await self._process_session(id)
             except ClientError as error:
                 log.info("session %s of Consul's API is looked at again: %s", id, error.detail)
                 done = well = False
@@ -141,15 +141,15 @@ class Wardship:
                 self.due[id] = None
         return well
 
-    def _failing(self) -> list[str]:
+    def _sessions_on_failed_nodes(self) -> list[str]:
         """Sessions at nodes of ours that are not there any more: no key says so."""
         if not self._nodes:
             return []
-        directory = self._look()
-        gone = {node.name for node in directory.servers() if directory.serf(node).status == "critical"}
+        directory = self._reader()
+        gone = {node.name for node in directory.servers() if directory.serf_check(node).status == "critical"}
         return [id for id, node in self._nodes.items() if node in gone]
 
-    async def _judge(self, id: str) -> bool:
+    async def _process_session(self, id: str) -> bool:
         """Whether nothing is left to do."""
         store = self._store()
         key = names.key(names.SESSIONS, id)
@@ -158,14 +158,14 @@ class Wardship:
         if session is None and found is not None:
             return True  # somebody wrote something else there: nobody locks by it
         if session is not None:
-            cause = self._trouble(session)
+            cause = self._invalidation_reason(session)
             if not cause:
                 return True
             log.info("session %s of Consul's API is ended: %s", id, cause)
-            await self._ending.end(id)
-        return await self._ending.let_go(id)
+            await self._invalidator.end(id)
+        return await self._invalidator.release_locks(id)
 
-    def _trouble(self, session: SessionRecord) -> str:
+    def _invalidation_reason(self, session: SessionRecord) -> str:
         """Why a session cannot go on; empty when it can."""
         store = self._store()
         for key in session.watched:
@@ -175,6 +175,6 @@ class Wardship:
             check = check_at(key, found) if key.startswith(names.CHECKS) else None
             if check is not None and check.status == "critical":
                 return f"check {check.id} is critical"
-        directory = self._look()
+        directory = self._reader()
         node = directory.node(session.node) if session.id in self._nodes else None
-        return "its node is not reachable" if node is not None and directory.serf(node).status == "critical" else ""
+        return "its node is not reachable" if node is not None and directory.serf_check(node).status == "critical" else ""

@@ -16,24 +16,24 @@ import msgspec
 
 from discovery import limits
 from discovery.api.consul.backend import lock_delay
-from discovery.api.consul.backend.txn_plan import Fault, Op, Run, Seen, Shown
-from discovery.api.consul.protocol.request import Ask, refuse
+from discovery.api.consul.backend.txn_plan import OpError, Op, TxnPlan, RecordedView, OpResult
+from discovery.api.consul.protocol.request import ConsulRequest, reject
 from discovery.command import Command, TxnDone, Written
 from discovery.errors import Unavailable
 from discovery.store import Store
 
-REPEATS_MAX: Final = 64
-_TURNS: Final[WeakValueDictionary[tuple[int, str], asyncio.Lock]] = WeakValueDictionary()
+ATTEMPTS_MAX: Final = 64
+_KEY_LOCKS: Final[WeakValueDictionary[tuple[int, str], asyncio.Lock]] = WeakValueDictionary()
 
 
-class Done(msgspec.Struct, frozen=True):
+class TxnOutcome(msgspec.Struct, frozen=True):
     """What came of it: ``shown``, or why nothing was done."""
 
-    shown: tuple[Shown, ...] = ()
-    faults: tuple[Fault, ...] = ()
+    results: tuple[OpResult, ...] = ()
+    errors: tuple[OpError, ...] = ()
 
 
-class Keeper:
+class TxnExecutor:
     """Writes keys through one node.
 
     Args:
@@ -55,7 +55,7 @@ class Keeper:
         self._barrier = barrier
         self._remaining = remaining
 
-    async def do(self, ops: Sequence[Op]) -> Done:
+    async def execute(self, ops: Sequence[Op]) -> TxnOutcome:
         """All of it, or nothing.
 
         Raises:
@@ -64,33 +64,33 @@ class Keeper:
         """
         fresh = False
         elapsed: set[int] = set()
-        for _ in range(REPEATS_MAX):
-            run = Run(ops, self._store(), elapsed)
-            change = None if run.faults else run.transaction()
+        for _ in range(ATTEMPTS_MAX):
+            run = TxnPlan(ops, self._store(), elapsed)
+            change = None if run.errors else run.transaction()
             if change is not None:
                 result = await self._write(change)
                 assert isinstance(result, TxnDone)
                 if result.succeeded:
-                    return _done(ops, run, result, elapsed)
+                    return _committed_outcome(ops, run, result, elapsed)
             elif fresh:
                 if leases := await lock_delay.elapsed(run.delays, self._remaining):
                     elapsed |= leases
                     continue
-                return Done(tuple(run.shown), tuple(run.faults))
+                return TxnOutcome(tuple(run.results), tuple(run.errors))
             await self._barrier()
             fresh = True
-        refuse("The keys change all the time; try again", 500)
+        reject("The keys change all the time; try again", 500)
 
 
-def _done(ops: Sequence[Op], run: Run, result: TxnDone, elapsed: set[int]) -> Done:
+def _committed_outcome(ops: Sequence[Op], run: TxnPlan, result: TxnDone, elapsed: set[int]) -> TxnOutcome:
     """What it answers, with the revision it got; a tree that was read may have grown since it was tried."""
-    if run.trees:
-        found = {prefix: one.items for prefix, one in zip(run.trees, result.results, strict=False)}
-        run = Run(ops, Seen(run.seen, found), elapsed)
-    return Done(tuple(_dated(one, result.revision) for one in run.shown))
+    if run.read_prefixes:
+        found = {prefix: one.items for prefix, one in zip(run.read_prefixes, result.results, strict=False)}
+        run = TxnPlan(ops, RecordedView(run.read_keys, found), elapsed)
+    return TxnOutcome(tuple(_with_revision(one, result.revision) for one in run.results))
 
 
-def _dated(shown: Shown, revision: int) -> Shown:
+def _with_revision(shown: OpResult, revision: int) -> OpResult:
     entry = shown.entry
     if entry is None or entry.modify:
         return shown
@@ -98,30 +98,30 @@ def _dated(shown: Shown, revision: int) -> Shown:
     return msgspec.structs.replace(shown, entry=dated)
 
 
-def keeper(ask: Ask) -> Keeper:
+def executor_for(ask: ConsulRequest) -> TxnExecutor:
     """The keeper of the node that was asked."""
     registry = ask.call.registry
 
     async def write(command: Command) -> Any:
         return await registry.write(command, actor=ask.call.actor)
 
-    return Keeper(lambda: ask.call.store, write, registry.barrier, registry.remaining)
+    return TxnExecutor(lambda: ask.call.store, write, registry.barrier, registry.remaining)
 
 
-async def carry_out(ask: Ask, ops: Sequence[Op]) -> Done:
+async def execute_txn(ask: ConsulRequest, ops: Sequence[Op]) -> TxnOutcome:
     """What a client asks for; those who write one key at one node do it one after the other."""
-    async with _turn(ask, sorted({op.key for op in ops})):
-        return await keeper(ask).do(ops)
+    async with _lock_keys(ask, sorted({op.key for op in ops})):
+        return await executor_for(ask).execute(ops)
 
 
 @contextlib.asynccontextmanager
-async def _turn(ask: Ask, keys: Sequence[str]) -> AsyncIterator[None]:
+async def _lock_keys(ask: ConsulRequest, keys: Sequence[str]) -> AsyncIterator[None]:
     node = id(ask.call.app)
     async with contextlib.AsyncExitStack() as held:
         try:
             async with asyncio.timeout(limits.WRITE_TIMEOUT_S):
                 for key in keys:
-                    await held.enter_async_context(_TURNS.setdefault((node, key), asyncio.Lock()))
+                    await held.enter_async_context(_KEY_LOCKS.setdefault((node, key), asyncio.Lock()))
         except TimeoutError:
             raise Unavailable("others who write the same key have waited for too long") from None
         yield

@@ -9,12 +9,12 @@ from collections.abc import Sequence
 from discovery import limits
 from discovery.api.http.problem import BadRequest
 from discovery.api.http.server import Connection
-from discovery.api.request.blocking import reach
+from discovery.api.request.blocking import wait_for_revision
 from discovery.api.request.coalescing import Key
 from discovery.api.request.context import Call
 from discovery.errors import Unavailable
 from discovery.registry.topics import Topic
-from discovery.registry.waiters import Waiter, Waiters
+from discovery.registry.waiters import Waiter, WaiterGroup
 
 
 async def catch_up(call: Call, index: int, wait_s: float) -> bool:
@@ -29,7 +29,7 @@ async def catch_up(call: Call, index: int, wait_s: float) -> bool:
     if _reached(call, index):
         return True
     try:
-        await reach(call, index, min(wait_s, limits.AHEAD_S_MAX))
+        await wait_for_revision(call, index, min(wait_s, limits.AHEAD_S_MAX))
     except Unavailable:
         await call.registry.barrier()
     return _reached(call, index)
@@ -39,7 +39,7 @@ def _reached(call: Call, index: int) -> bool:
     return index <= max(1, call.store.revision)  # 1 is said of a registry at 0
 
 
-async def changed(call: Call, about: Sequence[Topic], index: int, wait_s: float, key: Key | None = None) -> bool:
+async def wait_for_change(call: Call, about: Sequence[Topic], index: int, wait_s: float, key: Key | None = None) -> bool:
     """Whether one of ``about`` came to exceed ``index`` within the time; False, too, if one did already.
 
     Args:
@@ -61,19 +61,19 @@ async def changed(call: Call, about: Sequence[Topic], index: int, wait_s: float,
         raise BadRequest("the client went away")
     try:
         for topic in about:
-            waiter = waiting.enter(topic, index, future)
+            waiter = waiting.add_waiter(topic, index, future)
             if waiter is None:
                 return False
             waiters.append(waiter)
-        with app.followers.counted(connection.peer), app.sharing.seat(key, connection, index):
-            connection.follower = Waiters(waiters)
+        with app.long_polls.track(connection.peer), app.coalescer.subscribe(key, connection, index):
+            connection.long_poll = WaiterGroup(waiters)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
                     woken = await future
     finally:
-        connection.follower = None
+        connection.long_poll = None
         for one in waiters:
-            one.end()
+            one.close()
     if connection.transport is None:
         raise BadRequest("the client went away")
     if waiting.closed:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from discovery.api.consul.protocol.filter import MANY, MAP, TEXTS
+from discovery.api.consul.protocol.filter import OBJECT_LIST, STRING_MAP, STRING_LIST
 
 SERVICE: Final[dict[str, Any]] = {
     "ID": str,
     "Service": str,
-    "Tags": TEXTS,
+    "Tags": STRING_LIST,
     "Address": str,
-    "Meta": MAP,
+    "Meta": STRING_MAP,
     "Port": int,
     "Weights": {"Passing": int, "Warning": int},
     "EnableTagOverride": bool,
@@ -22,8 +22,8 @@ NODE: Final[dict[str, Any]] = {
     "Node": str,
     "Address": str,
     "Datacenter": str,
-    "TaggedAddresses": MAP,
-    "Meta": MAP,
+    "TaggedAddresses": STRING_MAP,
+    "Meta": STRING_MAP,
 }
 CHECK: Final[dict[str, Any]] = {
     "Node": str,
@@ -34,7 +34,7 @@ CHECK: Final[dict[str, Any]] = {
     "Output": str,
     "ServiceID": str,
     "ServiceName": str,
-    "ServiceTags": TEXTS,
+    "ServiceTags": STRING_LIST,
     "Type": str,
 }
 CATALOG: Final[dict[str, Any]] = {
@@ -42,15 +42,15 @@ CATALOG: Final[dict[str, Any]] = {
     "Node": str,
     "Address": str,
     "Datacenter": str,
-    "TaggedAddresses": MAP,
-    "NodeMeta": MAP,
+    "TaggedAddresses": STRING_MAP,
+    "NodeMeta": STRING_MAP,
     "ServiceID": str,
     "ServiceName": str,
-    "ServiceTags": TEXTS,
+    "ServiceTags": STRING_LIST,
     "ServiceAddress": str,
-    "ServiceMeta": MAP,
+    "ServiceMeta": STRING_MAP,
     "ServicePort": int,
     "ServiceWeights": {"Passing": int, "Warning": int},
     "ServiceEnableTagOverride": bool,
 }
-HEALTH: Final[dict[str, Any]] = {"Node": NODE, "Service": SERVICE, "Checks": MANY}
+HEALTH: Final[dict[str, Any]] = {"Node": NODE, "Service": SERVICE, "Checks": OBJECT_LIST}

@@ -13,13 +13,13 @@ import msgspec
 from discovery.model import KeyRecord
 
 
-class _Head(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class _Header(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     flags: int
     lock_index: int
     session: str
 
 
-class Entry(msgspec.Struct, frozen=True):
+class KVEntry(msgspec.Struct, frozen=True):
     """One key.
 
     Args:
@@ -35,22 +35,22 @@ class Entry(msgspec.Struct, frozen=True):
     create: int = 0
     modify: int = 0
 
-    def same(self, other: Entry) -> bool:
+    def same(self, other: KVEntry) -> bool:
         """Whether nothing is to be written."""
         return self.encoded() == other.encoded()
 
     def encoded(self) -> bytes:
         """The value of the registry's key."""
-        return _encode(_Head(self.flags, self.lock_index, self.session)) + b"\n" + self.value
+        return _encode(_Header(self.flags, self.lock_index, self.session)) + b"\n" + self.value
 
 
 _FLAGS_MAX: Final = 2**64 - 1
-_LOCKED_MAX: Final = 2**53
+_LOCK_INDEX_MAX: Final = 2**53
 _encode: Final = msgspec.json.Encoder().encode
-_decode: Final = msgspec.json.Decoder(_Head).decode
+_decode: Final = msgspec.json.Decoder(_Header).decode
 
 
-def read(record: KeyRecord) -> Entry:
+def read(record: KeyRecord) -> KVEntry:
     """What a key of the registry holds."""
     line, separator, value = record.value.partition(b"\n")
     revisions = record.create_revision, record.mod_revision
@@ -58,19 +58,19 @@ def read(record: KeyRecord) -> Entry:
         head = _decode(line) if separator else None
     except (msgspec.MsgspecError, ValueError, RecursionError):
         head = None
-    if head is None or not (0 <= head.flags <= _FLAGS_MAX and 0 <= head.lock_index <= _LOCKED_MAX):
-        return Entry(record.value, create=revisions[0], modify=revisions[1])
-    return Entry(value, head.flags, head.session, head.lock_index, *revisions)
+    if head is None or not (0 <= head.flags <= _FLAGS_MAX and 0 <= head.lock_index <= _LOCK_INDEX_MAX):
+        return KVEntry(record.value, create=revisions[0], modify=revisions[1])
+    return KVEntry(value, head.flags, head.session, head.lock_index, *revisions)
 
 
-def written(old: Entry | None, value: bytes, flags: int) -> Entry:
+def written(old: KVEntry | None, value: bytes, flags: int) -> KVEntry:
     """A plain write: whoever holds the key goes on to hold it, as locks are advice."""
     if old is None:
-        return Entry(value, flags)
+        return KVEntry(value, flags)
     return msgspec.structs.replace(old, value=value, flags=flags)
 
 
-def locked(old: Entry | None, session: str, value: bytes, flags: int) -> Entry | None:
+def locked(old: KVEntry | None, session: str, value: bytes, flags: int) -> KVEntry | None:
     """The key held by ``session``, which may hold it already; ``None`` when another does."""
     if old is not None and old.session not in ("", session):
         return None
@@ -79,7 +79,7 @@ def locked(old: Entry | None, session: str, value: bytes, flags: int) -> Entry |
     return msgspec.structs.replace(written(old, value, flags), session=session, lock_index=index)
 
 
-def unlocked(old: Entry | None, session: str, value: bytes, flags: int) -> Entry | None:
+def unlocked(old: KVEntry | None, session: str, value: bytes, flags: int) -> KVEntry | None:
     """The key let go by ``session``; ``None`` when that does not hold it."""
     if old is None or not session or old.session != session:
         return None

@@ -33,9 +33,9 @@ EVENTS: Final = "consul/event/"
 QUERIES: Final = consul_names.QUERIES
 QUERY_COUNT: Final = "consul/query-count"
 
-_UNFIT_ID: Final = re.compile(r"[^A-Za-z0-9._:-]+")
-_ESCAPED: Final = re.compile(r"[%/\x00]")
-_ESCAPE: Final = re.compile(r"%(25|2F|00|2E)")
+_INVALID_ID_CHARS: Final = re.compile(r"[^A-Za-z0-9._:-]+")
+_NEEDS_ESCAPE: Final = re.compile(r"[%/\x00]")
+_ESCAPE_SEQUENCE: Final = re.compile(r"%(25|2F|00|2E)")
 
 
 label: Final = consul_names.label
@@ -47,24 +47,24 @@ def instance_id(node: str, id: str) -> str:
         return id
     text = id if node == NODE else f"{node}.{id}"
     digest = consul_names.digest(f"{node}/{id}")
-    kept = _UNFIT_ID.sub("-", text)[: limits.INSTANCE_ID_CHARS_MAX - len(digest) - 1]
+    kept = _INVALID_ID_CHARS.sub("-", text)[: limits.INSTANCE_ID_CHARS_MAX - len(digest) - 1]
     return f"{kept}-{digest}"
 
 
-def service_ids(node: str) -> str:
+def service_ids_prefix(node: str) -> str:
     """Return a key prefix that covers the service IDs of a catalog node, and possibly those of similar node names."""
     return SERVICE_IDS + instance_id(node, "").rpartition("-")[0]
 
 
 def escape(part: str) -> str:
     """A text as one segment of a key: no slash, no NUL, no ``.`` or ``..``."""
-    text = _ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", part)
+    text = _NEEDS_ESCAPE.sub(lambda found: f"%{ord(found[0]):02X}", part)
     return f"%2E{text[1:]}" if text in (".", "..") else text
 
 
 def unescape(segment: str) -> str:
     """What :func:`escape` was given."""
-    return _ESCAPE.sub(lambda found: chr(int(found[1], 16)), segment) if "%" in segment else segment
+    return _ESCAPE_SEQUENCE.sub(lambda found: chr(int(found[1], 16)), segment) if "%" in segment else segment
 
 
 def key(prefix: str, *parts: str) -> str:
@@ -94,26 +94,26 @@ def kv_prefixes(prefix: str) -> list[str]:
     """
     *above, last = prefix.split("/")
     begin = KV + "".join(f"{escape(segment)}/" for segment in above)
-    plain = begin + _ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", last)
+    plain = begin + _NEEDS_ESCAPE.sub(lambda found: f"%{ord(found[0]):02X}", last)
     return [plain, begin + escape(last)] if last in (".", "..") else [plain]
 
 
-def output(check: str) -> str:
+def output_key(check: str) -> str:
     """Where the latest output of a check is kept, by the key of the check."""
     return OUTPUTS + check.removeprefix(CHECKS)
 
 
-def locks(session: str) -> str:
+def locks_prefix(session: str) -> str:
     """Where it stands what a session holds."""
     return f"{LOCKS}{escape(session)}/"
 
 
-def lock(session: str, stored: str) -> str:
+def lock_key(session: str, stored: str) -> str:
     """The key that says that a session holds the key ``stored``: what is to be looked at when it ends."""
-    return f"{locks(session)}{hashlib.sha256(stored.encode()).hexdigest()[:32]}"
+    return f"{locks_prefix(session)}{hashlib.sha256(stored.encode()).hexdigest()[:32]}"
 
 
-def delay(stored: str) -> str:
+def delay_key(stored: str) -> str:
     """The key that keeps ``stored`` from being locked for a while."""
     return f"{DELAYS}{hashlib.sha256(stored.encode()).hexdigest()[:32]}"
 

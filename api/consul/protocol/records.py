@@ -20,7 +20,7 @@ STATUSES: Final[tuple[Status, ...]] = ("passing", "warning", "critical")
 MAINTENANCE: Final = "maintenance"
 LOCK_DELAY_MS_MAX: Final = 60_000
 """Consul's own."""
-_WORST: Final[dict[str, int]] = {"passing": 0, "warning": 1, "critical": 2}
+_SEVERITY: Final[dict[str, int]] = {"passing": 0, "warning": 1, "critical": 2}
 
 
 class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -160,7 +160,7 @@ class QueryRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 _Record = TypeVar(
     "_Record", NodeRecord, ServiceRecord, CheckRecord, SessionRecord, LockRecord, EventRecord, QueryRecord
 )
-_Held = TypeVar("_Held", NodeRecord, CheckRecord, SessionRecord)
+_Versioned = TypeVar("_Versioned", NodeRecord, CheckRecord, SessionRecord)
 encode: Final = msgspec.json.Encoder(order="deterministic").encode
 
 
@@ -172,7 +172,7 @@ def decode(value: bytes, kind: type[_Record]) -> _Record | None:
         return None
 
 
-def read(found: KeyRecord, kind: type[_Held]) -> _Held | None:
+def read(found: KeyRecord, kind: type[_Versioned]) -> _Versioned | None:
     """The record of a key, with its revisions."""
     record = decode(found.value, kind)
     if record is None:
@@ -219,4 +219,4 @@ def instance_status(checks: Iterable[CheckRecord]) -> model.Status:
 
 def worst(statuses: list[Status]) -> Status:
     """The worst of several; passing when there is none."""
-    return max(statuses, key=_WORST.__getitem__, default="passing")
+    return max(statuses, key=_SEVERITY.__getitem__, default="passing")

@@ -22,25 +22,25 @@ from discovery.errors import InvalidInput
 if TYPE_CHECKING:
     from discovery.security.ca import Description, Pair, Subject
 
-FOLDER: Final = "discovery-certs"
+DEFAULT_DIRECTORY: Final = "discovery-certs"
 _DAY_S: Final = 24 * 3600
 
 
-def _folder(command: Callable[..., Any]) -> Callable[..., Any]:
+def _dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
     return click.option(
-        "--dir", "folder", type=click.Path(path_type=Path, file_okay=False), default=FOLDER, show_default=True,
+        "--dir", "folder", type=click.Path(path_type=Path, file_okay=False), default=DEFAULT_DIRECTORY, show_default=True,
         metavar="DIR", help="Where authority and certificates lie",
     )(command)  # fmt: skip
 
 
-def _days(default: int) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+def _days_option(default: int) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     return click.option(
         "--days", type=int, default=default, show_default=True, metavar="N", help="How long it is valid"
     )
 
 
-_names = click.option("--dns-name", "names", multiple=True, metavar="NAME", help="Host name of the node (repeat)")
-_addresses = click.option("--address", "addresses", multiple=True, metavar="IP", help="IP address of the node (repeat)")
+_names_option = click.option("--dns-name", "names", multiple=True, metavar="NAME", help="Host name of the node (repeat)")
+_addresses_option = click.option("--address", "addresses", multiple=True, metavar="IP", help="IP address of the node (repeat)")
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON")
 
 
@@ -66,7 +66,7 @@ def certs() -> None:
     """Make the certificates with which nodes prove to each other who they are."""
 
 
-class Files:
+class PairFiles:
     """The files of one name in the folder."""
 
     def __init__(self, folder: Path, name: str) -> None:
@@ -81,27 +81,27 @@ class Files:
 
 
 @certs.command()
-@_folder
+@_dir_option
 @click.option("--name", default="discovery cluster", show_default=True, help="What the authority is called")
-@_days(3650)
+@_days_option(3650)
 def init(folder: Path, name: str, days: int) -> None:
     """Make an authority for a cluster: ca.pem for every node, ca-key.pem to keep safe."""
     from discovery.security import ca as authority
 
-    with _problems():
+    with _exit_on_error():
         pair = authority.new_authority(name, days, time.time())
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        files = Files(folder, "ca")
+        files = PairFiles(folder, "ca")
         _create(files, pair)
     click.echo(f"{files.cert} is the authority, for every node; whoever has {files.key} can let nodes in: keep it safe")
 
 
 @certs.command()
 @click.argument("node")
-@_folder
-@_names
-@_addresses
-@_days(365)
+@_dir_option
+@_names_option
+@_addresses_option
+@_days_option(365)
 def issue(node: str, folder: Path, names: tuple[str, ...], addresses: tuple[str, ...], days: int) -> None:
     """Make key and certificate for the node NODE, which is its id.
 
@@ -109,19 +109,19 @@ def issue(node: str, folder: Path, names: tuple[str, ...], addresses: tuple[str,
     """
     from discovery.security.ca import Subject
 
-    with _problems(f"; `discovery certs renew {node}` makes the next one, with --address for another address"):
-        pair = _issued(folder, Subject(node, names, addresses), days)
-        files = Files(folder, node)
+    with _exit_on_error(f"; `discovery certs renew {node}` makes the next one, with --address for another address"):
+        pair = _issue(folder, Subject(node, names, addresses), days)
+        files = PairFiles(folder, node)
         _create(files, pair)
-    _tell(files, pair)
+    _print_issued(files, pair)
 
 
 @certs.command()
 @click.argument("node")
-@_folder
-@_names
-@_addresses
-@_days(365)
+@_dir_option
+@_names_option
+@_addresses_option
+@_days_option(365)
 def renew(node: str, folder: Path, names: tuple[str, ...], addresses: tuple[str, ...], days: int) -> None:
     """Make a new key and certificate for NODE with the names and addresses of the one before, which is kept aside.
 
@@ -129,17 +129,17 @@ def renew(node: str, folder: Path, names: tuple[str, ...], addresses: tuple[str,
     """
     from discovery.security import ca as authority
 
-    with _problems():
-        files = Files(folder, node)
+    with _exit_on_error():
+        files = PairFiles(folder, node)
         before = files.cert.read_bytes()
-        with _about(files.cert):
+        with _prefix_errors(files.cert):
             former = authority.subject_of(before, node)
             serial = authority.describe(before)[0].serial
         subject = authority.Subject(node, names or former.names, addresses or former.addresses)
-        pair = _issued(folder, subject, days)
-        aside = Files(folder, f"{node}-{serial[:16]}")
+        pair = _issue(folder, subject, days)
+        aside = PairFiles(folder, f"{node}-{serial[:16]}")
         _replace(files, pair, aside)
-    _tell(files, pair)
+    _print_issued(files, pair)
     click.echo(f"the one before is {aside.cert} with {aside.key}")
 
 
@@ -152,17 +152,17 @@ def show(files: tuple[Path, ...], as_json: bool) -> None:
 
     found: list[tuple[Path, Description]] = []
     for file in files:
-        with _problems(), _about(file):
+        with _exit_on_error(), _prefix_errors(file):
             found += [(file, one) for one in authority.describe(file.read_bytes())]
     if as_json:
-        output.show_json([{"file": str(file), **msgspec.to_builtins(one)} for file, one in found])
+        output.print_json([{"file": str(file), **msgspec.to_builtins(one)} for file, one in found])
         return
-    click.echo("\n\n".join(_shown(file, one) for file, one in found))
+    click.echo("\n\n".join(_format_description(file, one) for file, one in found))
 
 
 @certs.command()
 @click.argument("node")
-@_folder
+@_dir_option
 @click.option("--cert", type=click.Path(path_type=Path), metavar="FILE", help="Its certificate  [DIR/NODE.pem]")
 @click.option("--key", type=click.Path(path_type=Path), metavar="FILE", help="Its key  [DIR/NODE-key.pem]")
 @click.option("--ca", type=click.Path(path_type=Path), metavar="FILE", help="The authorities  [DIR/ca.pem]")
@@ -171,31 +171,31 @@ def verify(node: str, folder: Path, cert: Path | None, key: Path | None, ca: Pat
     """Judge the files of NODE as the node itself and its peers do; exit code 1 when they would refuse them."""
     from discovery.security import server_tls
 
-    files = Files(folder, node)
-    paths = server_tls.Files(str(cert or files.cert), str(key or files.key), str(ca or folder / "ca.pem"))
+    files = PairFiles(folder, node)
+    paths = server_tls.TlsFiles(str(cert or files.cert), str(key or files.key), str(ca or folder / "ca.pem"))
     try:
         loaded = server_tls.load(paths, node)
-    except server_tls.Unfit as problem:
+    except server_tls.InvalidCertificate as problem:
         output.fail(str(problem))
     now = time.time()
-    if not loaded.begins <= now < loaded.expires:
-        output.fail(f"{paths.cert} {loaded.trouble(now)}")
+    if not loaded.not_before <= now < loaded.expires:
+        output.fail(f"{paths.cert} {loaded.validity_warning(now)}")
     days = int((loaded.expires - now) / _DAY_S)
     if days < within_days:
-        output.fail(f"{paths.cert} expires in {days} days, on {server_tls.moment(loaded.expires)}")
-    click.echo(f"{paths.cert} is good for node {node} for {days} days, until {server_tls.moment(loaded.expires)}")
+        output.fail(f"{paths.cert} expires in {days} days, on {server_tls.format_time(loaded.expires)}")
+    click.echo(f"{paths.cert} is good for node {node} for {days} days, until {server_tls.format_time(loaded.expires)}")
 
 
-def _issued(folder: Path, subject: Subject, days: int) -> Pair:
+def _issue(folder: Path, subject: Subject, days: int) -> Pair:
     from discovery.security import ca as authority
 
-    files = Files(folder, "ca")
+    files = PairFiles(folder, "ca")
     if not files.cert.exists() and not files.key.exists():
         raise InvalidInput(f"{folder} holds no authority: make one with `discovery certs init --dir {folder}`")
     return authority.issue(files.read(), subject, days, time.time())
 
 
-def _create(files: Files, pair: Pair) -> None:
+def _create(files: PairFiles, pair: Pair) -> None:
     """Write both, or neither. Raises OSError: one of them exists, or cannot be written."""
     _write(files.key, pair.key, 0o600)
     try:
@@ -203,12 +203,12 @@ def _create(files: Files, pair: Pair) -> None:
     except OSError:
         files.key.unlink()
         raise
-    _sync(files.cert.parent)
+    _sync_directory(files.cert.parent)
 
 
-def _replace(files: Files, pair: Pair, aside: Files) -> None:
+def _replace(files: PairFiles, pair: Pair, aside: PairFiles) -> None:
     """Put a pair in the place of one, which gets other names first: at no moment is a file missing or unfinished."""
-    parts = Files(files.cert.parent, f".{files.cert.stem}-{os.getpid()}")
+    parts = PairFiles(files.cert.parent, f".{files.cert.stem}-{os.getpid()}")
     _create(parts, pair)
     try:
         os.link(files.cert, aside.cert)  # its name is unique, like its serial number
@@ -218,7 +218,7 @@ def _replace(files: Files, pair: Pair, aside: Files) -> None:
     finally:
         parts.key.unlink(missing_ok=True)
         parts.cert.unlink(missing_ok=True)
-    _sync(files.cert.parent)
+    _sync_directory(files.cert.parent)
 
 
 def _write(path: Path, data: bytes, mode: int) -> None:
@@ -234,7 +234,7 @@ def _write(path: Path, data: bytes, mode: int) -> None:
             raise
 
 
-def _sync(folder: Path) -> None:
+def _sync_directory(folder: Path) -> None:
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -243,7 +243,7 @@ def _sync(folder: Path) -> None:
 
 
 @contextlib.contextmanager
-def _problems(when_made: str = "") -> Iterator[None]:
+def _exit_on_error(when_made: str = "") -> Iterator[None]:
     """What can go wrong ends the program with a sentence: 2 for what was asked for, 1 for the files of this machine.
 
     ``when_made``: the way out where the files exist already.
@@ -260,22 +260,22 @@ def _problems(when_made: str = "") -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _about(file: Path) -> Iterator[None]:
+def _prefix_errors(file: Path) -> Iterator[None]:
     try:
         yield
     except InvalidInput as problem:
         raise InvalidInput(f"{file} {problem.detail}") from problem
 
 
-def _tell(files: Files, pair: Pair) -> None:
+def _print_issued(files: PairFiles, pair: Pair) -> None:
     from discovery.security import ca as authority
 
     made = authority.describe(pair.cert)[0]
     for_whom = ", ".join((*made.names, *made.addresses))
-    click.echo(f"{files.cert} with {files.key} is for {for_whom}, until {output.moment(made.expires)}")
+    click.echo(f"{files.cert} with {files.key} is for {for_whom}, until {output.timestamp(made.expires)}")
 
 
-def _shown(file: Path, one: Description) -> str:
+def _format_description(file: Path, one: Description) -> str:
     days = int((one.expires - time.time()) // _DAY_S)
     left = f"in {days} days" if days >= 0 else "expired"
     return output.fields(
@@ -286,8 +286,8 @@ def _shown(file: Path, one: Description) -> str:
             ("issuer", one.issuer),
             ("names", ", ".join(one.names)),
             ("addresses", ", ".join(one.addresses)),
-            ("from", output.moment(one.begins)),
-            ("until", f"{output.moment(one.expires)} ({left})"),
+            ("from", output.timestamp(one.begins)),
+            ("until", f"{output.timestamp(one.expires)} ({left})"),
             ("serial", one.serial),
             ("sha256", one.sha256),
         ]

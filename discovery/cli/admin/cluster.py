@@ -14,7 +14,7 @@ from discovery.cli.common import options, output
 from discovery.client import http as client
 
 PATH: Final = client.API + "cluster"
-LOOK_S: Final = 0.2
+POLL_INTERVAL_S: Final = 0.2
 
 
 @click.group(
@@ -33,12 +33,12 @@ with the same id and --peer for the others, add it.""",
 def members(context: click.Context, /, as_json: bool, **connection: Any) -> None:
     """List the members of the cluster; add, update or remove one."""
     if context.invoked_subcommand is None:
-        _list(as_json, connection)
+        _list_members(as_json, connection)
     else:
-        _refuse_options(context)
+        _reject_group_options(context)
 
 
-def _refuse_options(context: click.Context) -> None:
+def _reject_group_options(context: click.Context) -> None:
     """An option before ``add`` or ``remove`` is not theirs: without it they would change another cluster."""
     for option in context.command.params:
         if option.name and context.get_parameter_source(option.name) is ParameterSource.COMMANDLINE:
@@ -59,13 +59,13 @@ def add(id: str, raft: str, http: str, wait_s: float, as_json: bool, **connectio
 
     Start the node on an empty data directory with --peer for the members there are: it waits until it is added.
     """
-    body = options.ask("POST", f"{PATH}/members", {"id": id, "raft": raft, "http": http}, **connection).json()
+    body = options.request("POST", f"{PATH}/members", {"id": id, "raft": raft, "http": http}, **connection).json()
     deadline = time.monotonic() + wait_s
     while _role(body, id) in (None, "learner") and time.monotonic() < deadline:
-        time.sleep(LOOK_S)
-        body = options.ask_cluster(**connection).json()
+        time.sleep(POLL_INTERVAL_S)
+        body = options.get_cluster(**connection).json()
     if as_json:
-        output.show_json({"members": body["members"]})
+        output.print_json({"members": body["members"]})
     elif _role(body, id) in (None, "learner"):
         click.echo(f"{id} is added; it votes once it is started, connected and has caught up")
     else:
@@ -86,9 +86,9 @@ def remove(id: str, as_json: bool, **connection: Any) -> None:
 
     Its data directory may not be used again before it was emptied.
     """
-    options.ask("DELETE", client.path("cluster", "members", id), **connection)
+    options.request("DELETE", client.path("cluster", "members", id), **connection)
     if as_json:
-        output.show_json({"removed": id})
+        output.print_json({"removed": id})
     else:
         click.echo(f"{id} is no member any more")
 
@@ -103,17 +103,17 @@ def update(id: str, raft: str, http: str, as_json: bool, **connection: Any) -> N
 
     This needs a quorum. If most nodes have moved, first restart all of them with the new --peer list.
     """
-    body = options.ask("PUT", client.path("cluster", "members", id), {"raft": raft, "http": http}, **connection).json()
+    body = options.request("PUT", client.path("cluster", "members", id), {"raft": raft, "http": http}, **connection).json()
     if as_json:
-        output.show_json({"members": body["members"]})
+        output.print_json({"members": body["members"]})
     else:
         click.echo(f"the Raft address of {id} is now {raft}")
 
 
-def _list(as_json: bool, connection: Mapping[str, Any]) -> None:
-    body = options.ask_cluster(**connection).json()
+def _list_members(as_json: bool, connection: Mapping[str, Any]) -> None:
+    body = options.get_cluster(**connection).json()
     if as_json:
-        output.show_json({"members": body["members"]})
+        output.print_json({"members": body["members"]})
         return
     rows = [
         (
@@ -145,11 +145,11 @@ def _last_contact(member: Mapping[str, Any]) -> str | None:
 def leader(to: str | None, as_json: bool, **connection: Any) -> None:
     """Name the leader, or hand leadership over; exit code 1 when there is none."""
     if to is None:
-        body = options.ask_cluster(**connection).json()
+        body = options.get_cluster(**connection).json()
     else:
-        body = options.ask("POST", f"{PATH}/leader", {"to": to}, **connection).json()
+        body = options.request("POST", f"{PATH}/leader", {"to": to}, **connection).json()
     if as_json:
-        output.show_json({"leader": body["leader"], "term": body["term"]})
+        output.print_json({"leader": body["leader"], "term": body["term"]})
     elif body["leader"]:
         click.echo(body["leader"])
     if not body["leader"]:

@@ -51,7 +51,7 @@ def recover(config: Path | None, data_dir: str | None, copy_to: Path | None, unf
     Every log entry on the node is kept, and the data directory is copied first. If interrupted, run it again.
     """
     from discovery.raft.recovery import open_survivor
-    from discovery.raft.storage.data_dir import InUse  # imported late to keep the client commands quick to start
+    from discovery.raft.storage.data_dir import DirectoryInUse  # imported late to keep the client commands quick to start
 
     if unfence and copy_to:
         raise click.UsageError("--unfence makes no copy; omit --copy-to")
@@ -66,7 +66,7 @@ def recover(config: Path | None, data_dir: str | None, copy_to: Path | None, unf
             if not yes:
                 _confirm(WARNING, "Recover?")
             survivor.recover(copy)
-    except InUse:
+    except DirectoryInUse:
         output.fail(f"{path} is in use by a running node or another recovery; stop it first")
     except ConfigError as error:
         click.echo(f"discovery recover: {error.detail}", err=True)
@@ -105,7 +105,7 @@ def _describe(survivor: Survivor, path: Path, copy: Path) -> None:
         "copy": copy,
         "members": ", ".join(sorted(survivor.configuration.members)),
         "revision": survivor.store.revision,
-        "last write": output.moment(survivor.store.time_ms / 1000),
+        "last write": output.timestamp(survivor.store.time_ms / 1000),
         "contents": f"{totals.instances} instance(s), {totals.keys} key(s), {totals.leases} lease(s)",
         "uncommitted entries": f"{survivor.uncommitted} (kept)",
     }

@@ -16,7 +16,7 @@ import msgspec
 
 from discovery.cli.common import options, output
 from discovery.client import http as client
-from discovery.client.http import Answer, Client, Unreachable
+from discovery.client.http import Response, Client, Unreachable
 from discovery.errors import CorruptData
 from discovery.store.snapshot import backup
 from discovery.store.snapshot.backup import Header
@@ -40,7 +40,7 @@ def snapshot() -> None:
     """Back up the whole state, put it back, look into a file."""
 
 
-class LocalError(Exception):
+class LocalFileError(Exception):
     """The file cannot be written here, whatever the server sends."""
 
 
@@ -54,25 +54,25 @@ def save(file: Path, stale: bool, as_json: bool, servers: list[str], token: str,
     taken: list[Header] = []
 
     def take(response: http.client.HTTPResponse) -> bytes:
-        taken[:] = [_write(part, file, response)]
+        taken[:] = [_download(part, file, response)]
         return b""
 
     try:
-        with _beside(file) as part:
+        with _temporary_file(file) as part:
             with Client(servers, token, timeout_s) as node:
-                answer = node.send("GET", client.with_query(PATH, query), take=take)
-            output.checked(answer)
-            with _local(file):
+                answer = node.send("GET", client.with_query(PATH, query), read_body=take)
+            output.require_success(answer)
+            with _local_errors(file):
                 publish(Path(part.name), file)
-    except (Unreachable, LocalError, CorruptData) as problem:
+    except (Unreachable, LocalFileError, CorruptData) as problem:
         output.fail(str(problem))
-    _show(file, taken[0], as_json)
+    _print_header(file, taken[0], as_json)
 
 
 @contextlib.contextmanager
-def _beside(file: Path) -> Iterator[IO[bytes]]:
+def _temporary_file(file: Path) -> Iterator[IO[bytes]]:
     """A private file in the folder of ``file``, gone at the end unless it was renamed; another ``save`` has its own."""
-    with _local(file):
+    with _local_errors(file):
         part = tempfile.NamedTemporaryFile(  # noqa: SIM115 -- closed below, whatever comes
             dir=file.parent, prefix=f"{file.name}.", suffix=".part", delete=False
         )
@@ -84,30 +84,30 @@ def _beside(file: Path) -> Iterator[IO[bytes]]:
             part.close()
 
 
-def _write(part: IO[bytes], file: Path, response: http.client.HTTPResponse) -> Header:
+def _download(part: IO[bytes], file: Path, response: http.client.HTTPResponse) -> Header:
     """Fill ``part``, which becomes ``file``, from its beginning: a server before may have broken off."""
     reader = backup.Reader()
-    with _local(file):
+    with _local_errors(file):
         part.seek(0)
         part.truncate()
     while data := response.read(BLOCK_BYTES):
         reader.push(data)
-        with _local(file):
+        with _local_errors(file):
             part.write(data)
     header = reader.finish()
-    with _local(file):
+    with _local_errors(file):
         part.flush()
         os.fsync(part.fileno())
     return header
 
 
 @contextlib.contextmanager
-def _local(file: Path) -> Iterator[None]:
+def _local_errors(file: Path) -> Iterator[None]:
     """Tell errors of this machine's files from those of the connection."""
     try:
         yield
     except OSError as problem:
-        raise LocalError(f"{file}: {problem.strerror or problem}") from problem
+        raise LocalFileError(f"{file}: {problem.strerror or problem}") from problem
 
 
 @snapshot.command("restore")
@@ -116,17 +116,17 @@ def _local(file: Path) -> Iterator[None]:
 @options.client
 def restore(file: Path, force: bool, as_json: bool, servers: list[str], token: str, timeout_s: float) -> None:
     """Restore FILE into a running cluster, which must be empty unless --force is given."""
-    header = _checked(file)
+    header = _verify_file(file)
     try:
-        with _local(file):
+        with _local_errors(file):
             source = file.open("rb")
         with source, Client(servers, token, timeout_s) as node:
-            answer = _send(node, source, force)
-    except (Unreachable, LocalError) as problem:
+            answer = _upload(node, source, force)
+    except (Unreachable, LocalFileError) as problem:
         output.fail(str(problem))
-    body = output.checked(answer).json()
+    body = output.require_success(answer).json()
     if as_json:
-        output.show_json(body)
+        output.print_json(body)
         return
     click.echo(
         f"restored revision {header.revision} of history {header.history}; "
@@ -134,7 +134,7 @@ def restore(file: Path, force: bool, as_json: bool, servers: list[str], token: s
     )
 
 
-def _send(node: Client, source: Any, force: bool) -> Answer:
+def _upload(node: Client, source: Any, force: bool) -> Response:
     size = os.fstat(source.fileno()).st_size
     headers = {"Content-Length": str(size), "Idempotency-Key": uuid.uuid4().hex}
     return node.send("PUT", client.with_query(PATH, {"force": "true" if force else None}), source, headers)
@@ -145,31 +145,31 @@ def _send(node: Client, source: Any, force: bool) -> Answer:
 @click.option("--json", "as_json", is_flag=True, help="Print JSON")
 def inspect(file: Path, as_json: bool) -> None:
     """Say what FILE holds, after its checksum was found right; asks no server."""
-    _show(file, _checked(file), as_json)
+    _print_header(file, _verify_file(file), as_json)
 
 
-def _checked(file: Path) -> Header:
+def _verify_file(file: Path) -> Header:
     """The header of a file that was read whole, or the end of the program."""
     reader = backup.Reader()
     try:
-        with _local(file):
+        with _local_errors(file):
             for data in read_blocks(file):
                 reader.push(data)
         return reader.finish()
-    except (LocalError, CorruptData) as problem:
+    except (LocalFileError, CorruptData) as problem:
         text = str(problem)
         output.fail(text if text.startswith(str(file)) else f"{file}: {text}")
 
 
-def _show(file: Path, header: Header, as_json: bool) -> None:
+def _print_header(file: Path, header: Header, as_json: bool) -> None:
     size = file.stat().st_size
     if as_json:
-        output.show_json({"file": str(file), "bytes": size, "format": header.format, **msgspec.to_builtins(header)})
+        output.print_json({"file": str(file), "bytes": size, "format": header.format, **msgspec.to_builtins(header)})
         return
     pairs: list[tuple[str, object]] = [
         ("file", f"{file}, {size:,} bytes, checksum right"),
         ("format", f"{header.format}, written by {header.node} with version {header.version}"),
-        ("taken", output.moment(header.time_ms / 1000)),
+        ("taken", output.timestamp(header.time_ms / 1000)),
         ("zone", header.zone),
         ("history", header.history),
         ("revision", header.revision),

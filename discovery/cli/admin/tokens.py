@@ -19,13 +19,13 @@ from discovery.client.http import Client, Unreachable
 
 PATH: Final = http.API + "tokens"
 FILE: Final = "operator-token"
-_DIRECTORIES: Final = ("discovery-data", "/var/lib/discovery")
+_DEFAULT_DATA_DIRS: Final = ("discovery-data", "/var/lib/discovery")
 
-allow = click.option(
+allow_option = click.option(
     "--allow", multiple=True, metavar="RULE",
     help="read, register or operate; of a namespace or service register:NS/SERVICE, of keys read:key:KEY; * at an end",
 )  # fmt: skip
-ttl = click.option("--ttl", type=options.Duration(), metavar="S", help="How long it is good  [for ever]")
+ttl_option = click.option("--ttl", type=options.Duration(), metavar="S", help="How long it is good  [for ever]")
 
 
 @click.group(
@@ -56,13 +56,13 @@ def bootstrap(
     """
     if context.get_parameter_source("token") is not ParameterSource.COMMANDLINE:
         token = ""  # that of the environment may be the one that was lost or revoked
-    _create({"name": name, "allow": ["operate"]}, as_json, servers=servers, token=token or _own(data_dir), **rest)
+    _create({"name": name, "allow": ["operate"]}, as_json, servers=servers, token=token or _read_local_token(data_dir), **rest)
 
 
-def _own(data_dir: Path | None) -> str:
+def _read_local_token(data_dir: Path | None) -> str:
     """The token that the node on this host has written for us."""
     places = (
-        [data_dir] if data_dir else [Path(one) for one in (os.environ.get("STATE_DIRECTORY"), *_DIRECTORIES) if one]
+        [data_dir] if data_dir else [Path(one) for one in (os.environ.get("STATE_DIRECTORY"), *_DEFAULT_DATA_DIRS) if one]
     )
     for place in places:
         try:
@@ -81,8 +81,8 @@ def _own(data_dir: Path | None) -> str:
 
 @tokens.command()
 @click.argument("name")
-@allow
-@ttl
+@allow_option
+@ttl_option
 @options.client
 def create(name: str, allow: Sequence[str], ttl: float | None, as_json: bool, **connection: Any) -> None:
     """Make a token and print it, this once."""
@@ -95,16 +95,16 @@ def _create(body: object, as_json: bool, *, servers: Sequence[str], token: str, 
     """Asked of one server after the other only while none took it: the answer to a repeated request has no secret."""
     with Client(servers, token, timeout_s) as node:
         try:
-            answer = output.checked(node.send("POST", PATH, json.dumps(body).encode(), pass_on=frozenset({503})))
+            answer = output.require_success(node.send("POST", PATH, json.dumps(body).encode(), failover_on=frozenset({503})))
         except Unreachable as problem:
             output.fail(str(problem))
     made = answer.json()
-    output.show_json(made) if as_json else click.echo(made["token"])
-    if _is_read_by_others(sys.stdout):
+    output.print_json(made) if as_json else click.echo(made["token"])
+    if _is_world_readable(sys.stdout):
         click.echo("warning: every user of this host can read the file with this token: chmod 600 it", err=True)
 
 
-def _is_read_by_others(out: TextIO) -> bool:
+def _is_world_readable(out: TextIO) -> bool:
     try:
         mode = os.fstat(out.fileno()).st_mode
     except (OSError, ValueError):  # it has no descriptor, or none that is open
@@ -116,9 +116,9 @@ def _is_read_by_others(out: TextIO) -> bool:
 @options.client
 def show(as_json: bool, **connection: Any) -> None:
     """List the tokens there are, without their secrets."""
-    body = options.ask("GET", f"{PATH}?limit=10000", **connection).json()
+    body = options.request("GET", f"{PATH}?limit=10000", **connection).json()
     if as_json:
-        output.show_json(body)
+        output.print_json(body)
         return
     rows = [(one["name"], ", ".join(one["allow"]), one["created"], one["expires"] or "never") for one in body["tokens"]]
     click.echo(output.table(("NAME", "ALLOW", "CREATED", "EXPIRES"), rows))
@@ -129,6 +129,6 @@ def show(as_json: bool, **connection: Any) -> None:
 @options.client
 def revoke(name: str, as_json: bool, **connection: Any) -> None:
     """Make a token worthless."""
-    options.ask("DELETE", http.path("tokens", name), **connection)
+    options.request("DELETE", http.path("tokens", name), **connection)
     if as_json:
-        output.show_json({"revoked": name})
+        output.print_json({"revoked": name})

@@ -13,8 +13,8 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-BEHIND_MAX: Final = 1_000  # entries of the log; those of a moment are in flight
-CLOCK_S_MAX: Final = 5.0  # HTTP tells whole seconds, and an answer takes its time
+LAG_ENTRIES_MAX: Final = 1_000  # entries of the log; those of a moment are in flight
+CLOCK_SKEW_S_MAX: Final = 5.0  # HTTP tells whole seconds, and an answer takes its time
 BACKUP_OVERDUE_S_MAX: Final = 600.0
 STARTS_MAX: Final = 3  # an upgrade makes two
 SYNC_S_MAX: Final = 0.1
@@ -23,20 +23,20 @@ CERTIFICATE_S_SOON: Final = 30 * 24 * 3600.0
 CERTIFICATE_S_URGENT: Final = 7 * 24 * 3600.0
 CERTIFICATE_EXPIRED: Final = "certificate has expired"  # OpenSSL's message
 CERTIFICATE_USES: Final = {"peers": "Raft", "clients": "HTTPS"}
-RENEW: Final = (
+RENEW_REMEDY: Final = (
     "run `discovery certs renew` and replace the files; no restart is needed. "
     "If it is the CA that expires: docs/recovery.md, Certificates have expired"
 )
 QUOTA_PERCENT_ADVICE: Final = 80
 QUOTA_PERCENT_PROBLEM: Final = 95
-VOTERS_USEFUL: Final = 5
-BROKEN: Final = "BROKEN: no writes and no expiry; DNS answers what it knew last"
-CUT_OFF: Final = "BROKEN as seen from here, where most nodes do not answer"
+VOTERS_RECOMMENDED_MAX: Final = 5
+SUMMARY_NO_LEADER: Final = "BROKEN: no writes and no expiry; DNS answers what it knew last"
+SUMMARY_PARTITIONED: Final = "BROKEN as seen from here, where most nodes do not answer"
 
 Samples = Mapping[str, Sequence[tuple[Mapping[str, str], float]]]
 
 
-class Seen(msgspec.Struct, frozen=True):
+class NodeReport(msgspec.Struct, frozen=True):
     """What one member said about itself.
 
     Args:
@@ -55,11 +55,11 @@ class Seen(msgspec.Struct, frozen=True):
     id: str
     url: str = ""
     error: str = ""
-    missing: tuple[tuple[str, str], ...] = ()
+    readiness_failures: tuple[tuple[str, str], ...] = ()
     cluster: Mapping[str, Any] = {}
     metrics: Samples = {}
-    refused: int = 0
-    clock_s: float | None = None
+    error_status: int = 0
+    clock_offset_s: float | None = None
     now: float = 0.0
     quotas: Sequence[Mapping[str, Any]] = ()
 
@@ -70,7 +70,7 @@ class Seen(msgspec.Struct, frozen=True):
     @property
     def removed(self) -> bool:
         """Whether the node was removed from its cluster or fenced off by a recovery."""
-        return any(name == "member" for name, _ in self.missing)
+        return any(name == "member" for name, _ in self.readiness_failures)
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -82,11 +82,11 @@ class Finding(msgspec.Struct, frozen=True):
     remedy: str
 
 
-class View(msgspec.Struct, frozen=True):
+class ClusterView(msgspec.Struct, frozen=True):
     """The cluster as the node sees it that was asked first, and what each member said of itself."""
 
     cluster: Mapping[str, Any]
-    nodes: Sequence[Seen]
+    nodes: Sequence[NodeReport]
 
     @property
     def members(self) -> Sequence[Mapping[str, Any]]:
@@ -94,50 +94,50 @@ class View(msgspec.Struct, frozen=True):
         return self.cluster["members"]  # type: ignore[no-any-return]
 
     @property
-    def answering(self) -> Sequence[Seen]:
+    def reachable(self) -> Sequence[NodeReport]:
         """Those that gave an answer."""
         return [node for node in self.nodes if not node.error]
 
     @property
-    def founded(self) -> bool:
+    def bootstrapped(self) -> bool:
         """Whether any node belongs to a cluster."""
-        return any((node.cluster or self.cluster).get("history") for node in self.answering)
+        return any((node.cluster or self.cluster).get("history") for node in self.reachable)
 
     @property
-    def writes(self) -> bool:
+    def has_leader(self) -> bool:
         """Whether any node knows a leader."""
-        return any((node.cluster or self.cluster).get("leader") for node in self.answering)
+        return any((node.cluster or self.cluster).get("leader") for node in self.reachable)
 
     @property
-    def most_answer(self) -> bool:
+    def half_reachable(self) -> bool:
         """Whether those that are silent could not go on without the others."""
-        return len(self.answering) * 2 >= len(self.nodes)
+        return len(self.reachable) * 2 >= len(self.nodes)
 
 
-def findings(view: View) -> list[Finding]:
+def diagnose(view: ClusterView) -> list[Finding]:
     """All that is found, problems first."""
-    found = [one for rule in RULES for one in rule(view)] if view.founded else [_unfounded(view)]
+    found = [one for rule in RULES for one in rule(view)] if view.bootstrapped else [_not_bootstrapped(view)]
     return sorted(found, key=lambda one: one.kind != "problem")
 
 
-def verdict(view: View, found: Sequence[Finding]) -> str:
+def summarize(view: ClusterView, found: Sequence[Finding]) -> str:
     """One sentence: what works, and what is to be done."""
     problems = [one for one in found if one.kind == "problem"]
     if not problems:
-        return "healthy" + (f", with {_count(len(found), 'piece')} of advice" if found else "")
-    if not view.founded:
+        return "healthy" + (f", with {_plural(len(found), 'piece')} of advice" if found else "")
+    if not view.bootstrapped:
         return "not in use yet"
-    works = "works, but needs a hand" if view.writes else BROKEN if view.most_answer else CUT_OFF
-    return f"{works}: {_count(len(problems), 'problem')}"
+    works = "works, but needs a hand" if view.has_leader else SUMMARY_NO_LEADER if view.half_reachable else SUMMARY_PARTITIONED
+    return f"{works}: {_plural(len(problems), 'problem')}"
 
 
-def _count(number: int, what: str) -> str:
+def _plural(number: int, what: str) -> str:
     return f"{number} {what}{'' if number == 1 else 's'}"
 
 
-def _unfounded(view: View) -> Finding:
+def _not_bootstrapped(view: ClusterView) -> Finding:
     """Before it began nothing else is wrong with a cluster; to a node that was emptied it looks like that too."""
-    if reason := next((text for node in view.answering for name, text in node.missing if name == "bootstrap"), ""):
+    if reason := next((text for node in view.reachable for name, text in node.readiness_failures if name == "bootstrap"), ""):
         return Finding("problem", "", f"is not founded yet: {reason}", "see docs/recovery.md, All are lost")
     away = ", ".join(str(member["id"]) for member in view.members if not member["alive"])
     way = "start them, with the same peers everywhere (docs/recovery.md, The peer list is wrong)"
@@ -147,14 +147,14 @@ def _unfounded(view: View) -> Finding:
     )
 
 
-def _leader(view: View) -> Iterator[Finding]:
-    if not view.writes:
+def _check_leader(view: ClusterView) -> Iterator[Finding]:
+    if not view.has_leader:
         away = ", ".join(node.id for node in view.nodes if node.error)
         way = f"start {away}" if away else "look at what the nodes lack, below, and at the network between them"
-        if any(node.removed for node in view.answering):  # a recovery on this side could bring back an old state
+        if any(node.removed for node in view.reachable):  # a recovery on this side could bring back an old state
             remedy = "see the removed or fenced nodes below; the cluster may be running on other nodes"
             yield Finding("problem", "", "has no leader that is known here", remedy)
-        elif view.most_answer:
+        elif view.half_reachable:
             yield Finding("problem", "", "has no leader", f"{way}; docs/recovery.md, A majority is lost")
         else:
             seen = "has no leader that is known here"
@@ -162,13 +162,13 @@ def _leader(view: View) -> Iterator[Finding]:
             yield Finding("problem", "", seen, f"{ask}. If they are away: {way}; docs/recovery.md, A majority is lost")
 
 
-def _away(view: View) -> Iterator[Finding]:
+def _check_reachability(view: ClusterView) -> Iterator[Finding]:
     alive = {str(member["id"]): bool(member["alive"]) for member in view.members}
     for node in view.nodes:
         if not node.error:
             continue
         if CERTIFICATE_EXPIRED in node.error:
-            yield Finding("problem", node.id, "has a certificate that has expired (HTTPS)", RENEW)
+            yield Finding("problem", node.id, "has a certificate that has expired (HTTPS)", RENEW_REMEDY)
         elif alive.get(node.id):
             what = f"is in touch with the others, but not with us: {node.error}"
             way = "ask on its own host too, or let its API be reached (--http, --http-advertise)"
@@ -180,17 +180,17 @@ def _away(view: View) -> Iterator[Finding]:
             yield Finding("problem", node.id, f"is away: {node.error}", way)
 
 
-def _not_ready(view: View) -> Iterator[Finding]:
-    for node in view.answering:
-        for name, detail in node.missing:
+def _check_readiness(view: ClusterView) -> Iterator[Finding]:
+    for node in view.reachable:
+        for name, detail in node.readiness_failures:
             if name == "member":
-                yield Finding("problem", node.id, "was removed from the cluster, or fenced off", WAYS[name])
-            elif name != "leader" or view.writes:  # else it is said of the cluster
+                yield Finding("problem", node.id, "was removed from the cluster, or fenced off", REMEDIES[name])
+            elif name != "leader" or view.has_leader:  # else it is said of the cluster
                 what = f"cannot write: {detail}" if name == "disk" else f"is not ready ({name}): {detail}"
-                yield Finding("problem", node.id, what, WAYS.get(name, WAYS[""]))
+                yield Finding("problem", node.id, what, REMEDIES.get(name, REMEDIES[""]))
 
 
-WAYS: Final = {
+REMEDIES: Final = {
     "": "its log says more",
     "leader": "start the members that are away; if none is, look at network and certificates (docs/security.md)",
     "history": "the cluster is founded once all its members are there and list the same peers",
@@ -204,8 +204,8 @@ WAYS: Final = {
 }
 
 
-def _strangers(view: View) -> Iterator[Finding]:
-    for node in view.answering:
+def _check_identities(view: ClusterView) -> Iterator[Finding]:
+    for node in view.reachable:
         said = node.cluster.get("node", node.id)
         if said != node.id:
             way = f"correct --http-advertise of {node.id}"
@@ -215,7 +215,7 @@ def _strangers(view: View) -> Iterator[Finding]:
             yield Finding("problem", node.id, "has another history than the others", way)
 
 
-def _addresses(view: View) -> Iterator[Finding]:
+def _check_addresses(view: ClusterView) -> Iterator[Finding]:
     """Report mismatches as advice: the member is connected, and NAT or a host alias looks the same as a move."""
     for member in view.members:
         if advertised := member.get("raft_mismatch"):
@@ -227,35 +227,35 @@ def _addresses(view: View) -> Iterator[Finding]:
             yield Finding("advice", str(member["id"]), what, remedy)
 
 
-def _disks(view: View) -> Iterator[Finding]:
-    told = {detail for node in view.answering for _, detail in node.missing}
+def _check_disks(view: ClusterView) -> Iterator[Finding]:
+    told = {detail for node in view.reachable for _, detail in node.readiness_failures}
     for member in view.members:
         if (trouble := member.get("problem")) and trouble not in told:
-            yield Finding("problem", str(member["id"]), f"cannot write: {trouble}", WAYS["disk"])
-    for node in view.answering:
+            yield Finding("problem", str(member["id"]), f"cannot write: {trouble}", REMEDIES["disk"])
+    for node in view.reachable:
         syncs, seconds = sum(node.values("disk_syncs_total")), sum(node.values("disk_sync_seconds_total"))
         if syncs and seconds / max(syncs, SYNCS_MIN) > SYNC_S_MAX:
             what = f"needs {seconds / syncs:.2f} s for a write to its disk"
             yield Finding("advice", node.id, what, "every write waits for a majority of disks: give it another")
 
 
-def _behind(view: View) -> Iterator[Finding]:
+def _check_replication_lag(view: ClusterView) -> Iterator[Finding]:
     newest = max((member.get("applied") or 0 for member in view.members), default=0)
     for member in view.members:
         behind = newest - (member.get("applied") or newest)
-        if member["alive"] and behind > BEHIND_MAX:
+        if member["alive"] and behind > LAG_ENTRIES_MAX:
             way = "it catches up by itself; if it does not, look at its CPU, disk and network"
             yield Finding("advice", str(member["id"]), f"is {behind:,} entries behind", way)
 
 
-def _stale(view: View) -> Iterator[Finding]:
-    for node in view.answering:
-        if any(node.values("dns_stale")) and not any(name == "leader" for name, _ in node.missing):
+def _check_stale_dns(view: ClusterView) -> Iterator[Finding]:
+    for node in view.reachable:
+        if any(node.values("dns_stale")) and not any(name == "leader" for name, _ in node.readiness_failures):
             yield Finding("problem", node.id, "marks its DNS answers as stale", "its log says whom it hears")
 
 
-def _certificates(view: View) -> Iterator[Finding]:
-    for node in view.answering:
+def _check_certificates(view: ClusterView) -> Iterator[Finding]:
+    for node in view.reachable:
         if any(node.values("tls_certificate_unfit")):
             way = "its log says what is wrong with the files; the old ones are in use until they end"
             yield Finding("problem", node.id, "has new certificate files that do not fit", way)
@@ -263,10 +263,10 @@ def _certificates(view: View) -> Iterator[Finding]:
             left_s = expires - node.now
             if left_s < CERTIFICATE_S_SOON:
                 what = f"has a certificate that {_expiry_text(left_s)} ({' and '.join(sorted(uses))})"
-                yield Finding("problem" if left_s <= CERTIFICATE_S_URGENT else "advice", node.id, what, RENEW)
+                yield Finding("problem" if left_s <= CERTIFICATE_S_URGENT else "advice", node.id, what, RENEW_REMEDY)
 
 
-def _expiries(node: Seen) -> list[tuple[float, list[str]]]:
+def _expiries(node: NodeReport) -> list[tuple[float, list[str]]]:
     """Group a node's certificates by expiry time, because Raft and HTTPS often use the same one."""
     uses: dict[float, list[str]] = {}
     for labels, expires in node.metrics.get("discovery_tls_certificate_expiry_timestamp_seconds", ()):
@@ -279,13 +279,13 @@ def _expiry_text(left_s: float) -> str:
     if left_s <= 0:
         return "has expired"
     days = int(left_s / 86_400)
-    return f"expires in {_count(days, 'day') if days else 'less than a day'}"
+    return f"expires in {_plural(days, 'day') if days else 'less than a day'}"
 
 
-def _refused(view: View) -> Iterator[Finding]:
-    for node in view.answering:
-        if node.refused:
-            what = f"refuses to tell all ({node.refused}): its certificate, disk and DNS were not looked at"
+def _check_access(view: ClusterView) -> Iterator[Finding]:
+    for node in view.reachable:
+        if node.error_status:
+            what = f"refuses to tell all ({node.error_status}): its certificate, disk and DNS were not looked at"
             yield Finding(
                 "advice",
                 node.id,
@@ -294,8 +294,8 @@ def _refused(view: View) -> Iterator[Finding]:
             )
 
 
-def _processes(view: View) -> Iterator[Finding]:
-    for node in view.answering:
+def _check_processes(view: ClusterView) -> Iterator[Finding]:
+    for node in view.reachable:
         for child in node.cluster.get("processes", ()):
             if child["held"]:
                 what = f"has a {child['name']} that ends again and again: next start in {child['held']:g} s"
@@ -305,9 +305,9 @@ def _processes(view: View) -> Iterator[Finding]:
                 yield Finding("advice", node.id, what, "its log says what ended it; SIGKILL: often a want of memory")
 
 
-def _backups(view: View) -> Iterator[Finding]:
+def _check_backups(view: ClusterView) -> Iterator[Finding]:
     remedy = "check its log and its backup directory; docs/recovery.md, Have a backup"
-    for node in view.answering:
+    for node in view.reachable:
         overdue_s = max(node.values("backup_overdue_seconds"), default=0.0)
         if any(node.values("backup_failing")):
             yield Finding("problem", node.id, "failed its last scheduled backup", remedy)
@@ -315,21 +315,21 @@ def _backups(view: View) -> Iterator[Finding]:
             yield Finding("problem", node.id, f"has a backup that is {overdue_s / 60:.0f} minutes overdue", remedy)
 
 
-def _clocks(view: View) -> Iterator[Finding]:
-    clocks = {node.id: node.clock_s for node in view.answering if node.clock_s is not None}
+def _check_clocks(view: ClusterView) -> Iterator[Finding]:
+    clocks = {node.id: node.clock_offset_s for node in view.reachable if node.clock_offset_s is not None}
     middle = median_low(clocks.values()) if len(clocks) > 1 else 0.0
     for id, clock in clocks.items():
         apart = clock - middle
-        if len(clocks) > 1 and abs(apart) > CLOCK_S_MAX:
+        if len(clocks) > 1 and abs(apart) > CLOCK_SKEW_S_MAX:
             what = f"has a clock that is {abs(apart):.0f} s {'ahead of' if apart > 0 else 'behind'} the others'"
             yield Finding("advice", id, what, "leases do not mind, certificates and times in events do: set up NTP")
 
 
-def _versions(view: View) -> Iterator[Finding]:
+def _check_versions(view: ClusterView) -> Iterator[Finding]:
     versions = {str(member["id"]): str(member.get("version") or "") for member in view.members}
     if len(known := Counter(filter(None, versions.values()))) > 1:
         what = "runs several versions: " + ", ".join(f"{id} {version}" for id, version in versions.items() if version)
-        yield Finding("advice", "", what, f"go on with the upgrade ({_count(len(known), 'version')}): docs/upgrade.md")
+        yield Finding("advice", "", what, f"go on with the upgrade ({_plural(len(known), 'version')}): docs/upgrade.md")
     levels = {str(member["id"]): int(member.get("level") or 0) for member in view.members}
     highest = max(levels.values(), default=0)
     if view.cluster.get("level") is not None and view.cluster["level"] < highest:
@@ -339,7 +339,7 @@ def _versions(view: View) -> Iterator[Finding]:
             yield Finding("advice", "", what, "upgrade them, start them, or remove them")
 
 
-def _size(view: View) -> Iterator[Finding]:
+def _check_cluster_size(view: ClusterView) -> Iterator[Finding]:
     voters = [member for member in view.members if member["role"] != "learner"]
     alive, majority = sum(bool(member["alive"]) for member in voters), len(voters) // 2 + 1
     if len(voters) > 2 and alive == majority:
@@ -353,18 +353,18 @@ def _size(view: View) -> Iterator[Finding]:
     elif len(voters) % 2 == 0:
         what = f"has {len(voters)} voters, which outlive no more losses than {len(voters) - 1}"
         yield Finding("advice", "", what, "discovery members add one more, or remove one")
-    elif len(voters) > VOTERS_USEFUL:
+    elif len(voters) > VOTERS_RECOMMENDED_MAX:
         what = f"has {len(voters)} voters: each write goes to all of them"
-        yield Finding("advice", "", what, f"{VOTERS_USEFUL} outlive the loss of two, which is enough for most")
+        yield Finding("advice", "", what, f"{VOTERS_RECOMMENDED_MAX} outlive the loss of two, which is enough for most")
     for member in view.members:
         if member["role"] == "learner":
             what = "is a learner: it does not vote yet"
             yield Finding("advice", str(member["id"]), what, "it does once it runs and has caught up")
 
 
-def _quotas(view: View) -> Iterator[Finding]:
+def _check_quotas(view: ClusterView) -> Iterator[Finding]:
     """Report each quota once, from the node with the newest state."""
-    nodes = [node for node in view.answering if node.quotas]
+    nodes = [node for node in view.reachable if node.quotas]
     newest = max(nodes, key=lambda node: node.cluster.get("revision", 0), default=None)
     for quota in newest.quotas if newest else ():
         resource = quota["resource"]
@@ -383,22 +383,22 @@ def _quotas(view: View) -> Iterator[Finding]:
             yield Finding("advice", "", what, remedy)
 
 
-def _services(view: View) -> Iterator[Finding]:
+def _check_brakes(view: ClusterView) -> Iterator[Finding]:
     if braked := view.cluster.get("braked"):
-        what = f"holds back {_count(braked, 'expired lease')}, by the brake of their services"
+        what = f"holds back {_plural(braked, 'expired lease')}, by the brake of their services"
         yield Finding("advice", "", what, "discovery services shows whose; see whether they are dead")
 
 
-def _forwarding(view: View) -> Iterator[Finding]:
-    for node in view.answering:
+def _check_upstreams(view: ClusterView) -> Iterator[Finding]:
+    for node in view.reachable:
         samples = node.metrics.get("discovery_dns_upstream_up", ())
         for silent in sorted({labels.get("upstream", "") for labels, up in samples if not up}):
             what = f"gets no answer from {silent} for names outside the zone"
             yield Finding("advice", node.id, what, "look at that server, or take it out of dns.forward")
 
 
-RULES: Final[tuple[Callable[[View], Iterator[Finding]], ...]] = (
-    _addresses,
-    _leader, _away, _strangers, _not_ready, _disks, _stale, _refused, _certificates, _processes, _size,
-    _behind, _backups, _clocks, _quotas, _services, _forwarding, _versions,
+RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
+    _check_addresses,
+    _check_leader, _check_reachability, _check_identities, _check_readiness, _check_disks, _check_stale_dns, _check_access, _check_certificates, _check_processes, _check_cluster_size,
+    _check_replication_lag, _check_backups, _check_clocks, _check_quotas, _check_brakes, _check_upstreams, _check_versions,
 )  # fmt: skip

@@ -11,8 +11,8 @@ from typing import Any, Final, TypeVar
 import click
 
 from discovery.cli.common import output
-from discovery.cli.common.diagnosis import CERTIFICATE_EXPIRED, RENEW
-from discovery.client.http import API, DEFAULT_SERVER, TIMEOUT_S, Answer, BadServer, Client, Unreachable
+from discovery.cli.common.diagnosis import CERTIFICATE_EXPIRED, RENEW_REMEDY
+from discovery.client.http import API, DEFAULT_SERVER, TIMEOUT_S, Response, InvalidServer, Client, Unreachable
 from discovery.security import client_tls
 
 Command = TypeVar("Command", bound=Callable[..., Any])
@@ -80,17 +80,17 @@ class Pair(click.ParamType[Any]):
         return key, rest
 
 
-def _servers(ctx: click.Context, param: click.Parameter, value: tuple[str, ...]) -> list[str]:
+def _parse_servers(ctx: click.Context, param: click.Parameter, value: tuple[str, ...]) -> list[str]:
     """Several servers by repeated flags or, as the variable has them, by comma."""
     urls = [url.strip() for text in value for url in text.split(",") if url.strip()]
     try:
         Client(urls)
-    except BadServer as problem:
+    except InvalidServer as problem:
         raise click.BadParameter(str(problem)) from problem
     return urls
 
 
-def _token(ctx: click.Context, param: click.Parameter, value: Path | None) -> str:
+def _read_token(ctx: click.Context, param: click.Parameter, value: Path | None) -> str:
     if value is None:
         return ""
     try:
@@ -102,32 +102,32 @@ def _token(ctx: click.Context, param: click.Parameter, value: Path | None) -> st
     return token
 
 
-def _token_file(ctx: click.Context, param: click.Parameter, value: Path | None) -> Path | None:
+def _validate_token_file(ctx: click.Context, param: click.Parameter, value: Path | None) -> Path | None:
     """Judged now, and read again later."""
-    _token(ctx, param, value)
+    _read_token(ctx, param, value)
     return value
 
 
-def _trust(ctx: click.Context, param: click.Parameter, value: str | None) -> None:
+def _set_ca_file(ctx: click.Context, param: click.Parameter, value: str | None) -> None:
     """For all connections of this process, whichever module opens them."""
     if value is not None:
-        os.environ[client_tls.CA] = value
+        os.environ[client_tls.CA_VARIABLE] = value
 
 
 ca_file = click.option(
-    "--ca-file", type=click.Path(exists=True, dir_okay=False), callback=_trust, expose_value=False, metavar="FILE",
-    envvar=client_tls.CA, help=f"Authorities of servers by HTTPS, instead of the system's  [{client_tls.CA}]",
+    "--ca-file", type=click.Path(exists=True, dir_okay=False), callback=_set_ca_file, expose_value=False, metavar="FILE",
+    envvar=client_tls.CA_VARIABLE, help=f"Authorities of servers by HTTPS, instead of the system's  [{client_tls.CA_VARIABLE}]",
 )  # fmt: skip
 
 
 def servers(command: Command) -> Command:
     """``--server`` and ``--token-file``, as the parameters ``servers`` and ``token``; and ``--ca-file``."""
-    return _servers_and_token(command, "token", _token)
+    return _servers_and_token(command, "token", _read_token)
 
 
-def servers_for_long(command: Command) -> Command:
+def servers_with_token_file(command: Command) -> Command:
     """The same for a process that may outlive a token: instead of that it has the parameter ``token_file``."""
-    return _servers_and_token(command, "token_file", _token_file)
+    return _servers_and_token(command, "token_file", _validate_token_file)
 
 
 def _servers_and_token(command: Command, name: str, callback: Callable[..., Any]) -> Command:
@@ -137,7 +137,7 @@ def _servers_and_token(command: Command, name: str, callback: Callable[..., Any]
     )(command)  # fmt: skip
     command = ca_file(command)
     return click.option(
-        "--server", "servers", multiple=True, callback=_servers, envvar="DISCOVERY_SERVER", metavar="URL",
+        "--server", "servers", multiple=True, callback=_parse_servers, envvar="DISCOVERY_SERVER", metavar="URL",
         help="Server (repeat: tried in turn)  [DISCOVERY_SERVER or http://127.0.0.1:8500]",
     )(command)  # fmt: skip
 
@@ -164,7 +164,7 @@ limit = click.option("--limit", type=int, metavar="N", help="Most entries of one
 after = click.option("--after", metavar="LAST", help="Continue after this entry of the answer before")
 
 
-def ask(
+def request(
     method: str,
     path: str,
     body: object = None,
@@ -172,8 +172,8 @@ def ask(
     servers: list[str],
     token: str,
     timeout_s: float,
-    also: int | None = None,
-) -> Answer:
+    allow_status: int | None = None,
+) -> Response:
     """Send one request and return the answer when it succeeded; else say why on stderr and end with 1.
 
     ``servers``, ``token`` and ``timeout_s`` are the parameters of :func:`client`, which commands pass on as
@@ -184,20 +184,20 @@ def ask(
             answer = client.get(path) if method == "GET" else client.write(method, path, body)
         except Unreachable as problem:
             output.fail(str(problem))
-    return answer if answer.status == also else output.checked(answer)
+    return answer if answer.status == allow_status else output.require_success(answer)
 
 
-def ask_cluster(*, servers: list[str], token: str, timeout_s: float) -> Answer:
+def get_cluster(*, servers: list[str], token: str, timeout_s: float) -> Response:
     """The cluster as the first server sees it that knows a leader, or as any does, when none knows one.
 
-    A node that is cut off takes the others for dead, and must not speak for them. Parameters as of :func:`ask`.
+    A node that is cut off takes the others for dead, and must not speak for them. Parameters as of :func:`request`.
     """
-    found: Answer | None = None
+    found: Response | None = None
     reasons = []
     for server in servers or [DEFAULT_SERVER]:
         with Client([server], token, timeout_s) as client:
             try:
-                answer = client.send("GET", f"{API}cluster", pass_on=frozenset())
+                answer = client.send("GET", f"{API}cluster", failover_on=frozenset())
             except Unreachable as problem:
                 reasons.append(str(problem).partition("\n")[2])
                 continue
@@ -207,6 +207,6 @@ def ask_cluster(*, servers: list[str], token: str, timeout_s: float) -> Answer:
             found = answer
     if found is None:
         if any(CERTIFICATE_EXPIRED in reason for reason in reasons):
-            reasons.append(f"a server's HTTPS certificate has expired: {RENEW}")
+            reasons.append(f"a server's HTTPS certificate has expired: {RENEW_REMEDY}")
         output.fail("\n".join(["no server answered", *reasons]))
-    return output.checked(found)
+    return output.require_success(found)

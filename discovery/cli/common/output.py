@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 
 import click
 
-from discovery.client.http import Answer
+from discovery.client.http import Response
 from discovery.client.problem import format_problem, printable
 
 
@@ -51,19 +51,19 @@ def ports(ports: Sequence[dict[str, Any]]) -> str:
     )
 
 
-def moment(value: object) -> str | None:
+def timestamp(value: object) -> str | None:
     """A time of the API (RFC 3339, or Unix seconds) for a table."""
     if isinstance(value, int | float):
         return f"{datetime.fromtimestamp(value, UTC):%Y-%m-%dT%H:%M:%S}Z"
     return None if value is None else str(value)
 
 
-def show_json(value: object) -> None:
+def print_json(value: object) -> None:
     """One JSON document on a line."""
     click.echo(json.dumps(value, ensure_ascii=False))
 
 
-def checked(answer: Answer) -> Answer:
+def require_success(answer: Response) -> Response:
     """``answer`` when the request succeeded; else its problem goes to stderr and the program ends with 1."""
     if not answer.ok:
         fail(format_problem(answer))

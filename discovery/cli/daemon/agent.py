@@ -12,7 +12,7 @@ import click
 
 from discovery.cli.common import options
 from discovery.client.http import DEFAULT_SERVER
-from discovery.containers.model.settings import Settings, check
+from discovery.containers.model.settings import Settings, validate_settings
 from discovery.system import log, sd_notify
 
 MACHINE_ID = Path("/etc/machine-id")
@@ -57,7 +57,7 @@ registered: the next one finds it again, else the leases run out."""
     "--log-level", type=click.Choice(["debug", "info", "warning", "error"]), default="info", show_default=True,
     help="Least level that is logged",
 )  # fmt: skip
-@options.servers_for_long
+@options.servers_with_token_file
 def agent(
     engines: Sequence[str], host: str | None, host_address: str, network: str, namespace: str, ttl_s: float | None,
     listen: str, log_format: str, log_level: str, servers: Sequence[str], token_file: Path | None,
@@ -71,13 +71,13 @@ def agent(
         host_address=host_address, network=network, namespace=namespace, ttl_s=ttl_s, listen=listen,
         token_file=str(token_file or ""), log_format=log_format, log_level=log_level,
     )  # fmt: skip
-    if faults := check(settings):
+    if faults := validate_settings(settings):
         raise click.UsageError("; ".join(faults))
     log.setup(log_format, log_level, process="agent")
 
     def ready() -> None:
         line = f"ready host={settings.host} engines={','.join(urls)}"
-        sd_notify.Manager().ready(line)
+        sd_notify.Notifier().ready(line)
         click.echo(line)
 
     sys.exit(running.run(settings, ready))

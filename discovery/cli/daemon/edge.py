@@ -10,7 +10,7 @@ from typing import Any, Final
 import click
 
 from discovery.cli.common import options
-from discovery.cli.daemon.serve import CONFIG, flag
+from discovery.cli.daemon.serve import CONFIG_OPTION, to_click_option
 from discovery.config.schema import OPTIONS
 from discovery.errors import ConfigError
 
@@ -25,7 +25,7 @@ answers on from what it knows, marked stale; started then, from what it saved. W
 sent on to a node (307). Configuration as of `discovery serve`; [edge] follow = [...] in
 the file. Prints `ready id=… http=… dns=…` once DNS answers. SIGTERM ends it."""
 
-NODES_ONLY: Final = (
+NODE_ONLY_KEYS: Final = (
     "peers",
     "restore",
     "backup.",
@@ -59,6 +59,6 @@ edge = options.ca_file(
         callback=_edge,
         help=_edge.__doc__,
         epilog=EPILOG,
-        params=[CONFIG, *(flag(option) for option in OPTIONS if not option.key.startswith(NODES_ONLY))],
+        params=[CONFIG_OPTION, *(to_click_option(option) for option in OPTIONS if not option.key.startswith(NODE_ONLY_KEYS))],
     )
 )

@@ -39,11 +39,11 @@ def health(config: Path | None, data_dir: str | None) -> None:
     try:
         place = Path(data_dir or load(config, os.environ, {}).data_dir)
         found = upgrade_status.find(place)
-        if found.asks:
-            _greet(found.http)
+        if found.requires_client_cert:
+            _tls_handshake(found.http)
             click.echo(f"{found.http}: it wants a certificate")
             return
-        with Client([found.http], timeout_s=TIMEOUT_S, trusting=client_tls.anybody) as client:
+        with Client([found.http], timeout_s=TIMEOUT_S, tls_context=client_tls.unverified_context) as client:
             answer = client.get("/healthz")
     except ConfigError as problem:
         click.echo(f"discovery health: {problem.detail}", err=True)
@@ -55,7 +55,7 @@ def health(config: Path | None, data_dir: str | None) -> None:
     sys.exit(0 if answer.ok else 1)
 
 
-def _greet(url: str) -> None:
+def _tls_handshake(url: str) -> None:
     """Begin to speak TLS with a node that answers only who shows a certificate: that its loop turns is seen by then.
 
     Raises:
@@ -64,6 +64,6 @@ def _greet(url: str) -> None:
     parts = urlsplit(url)
     with (
         socket.create_connection((parts.hostname, parts.port), TIMEOUT_S) as plain,
-        client_tls.anybody().wrap_socket(plain),
+        client_tls.unverified_context().wrap_socket(plain),
     ):
         pass

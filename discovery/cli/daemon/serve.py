@@ -33,7 +33,7 @@ of the file and the variable DISCOVERY_DNS_WORKERS; lists by comma in variables.
 Prints `ready id=… http=… dns=… raft=…` once it serves. SIGTERM drains and ends it."""
 
 
-def flag(option: Option) -> click.Option:
+def to_click_option(option: Option) -> click.Option:
     """The flag of one option. Values stay text: :mod:`discovery.config` parses all layers alike."""
     if option.kind == "boolean":
         return click.Option([*option.flags, option.name], is_flag=True, default=None, help=option.help)
@@ -61,11 +61,11 @@ def _serve(config: Path | None, **flags: Any) -> None:
     sys.exit(main.serve(loaded, lambda: load(config, os.environ, flags)))
 
 
-CONFIG: Final = click.Option(["--config"], type=click.Path(path_type=Path), metavar="FILE", help="TOML file of options")
+CONFIG_OPTION: Final = click.Option(["--config"], type=click.Path(path_type=Path), metavar="FILE", help="TOML file of options")
 serve = click.Command(
     "serve",
     callback=_serve,
     help=_serve.__doc__,
     epilog=EPILOG,
-    params=[CONFIG, *(flag(option) for option in OPTIONS if not option.key.startswith("edge."))],
+    params=[CONFIG_OPTION, *(to_click_option(option) for option in OPTIONS if not option.key.startswith("edge."))],
 )

@@ -16,10 +16,10 @@ from discovery.cli.common import options
 from discovery.client.http import Client, Unreachable
 from discovery.core import validation
 from discovery.kubernetes import kubeconfig as access
-from discovery.kubernetes.cache import Store
-from discovery.kubernetes.convert import ANSWERS, Answer
+from discovery.kubernetes.cache import ObjectCache
+from discovery.kubernetes.convert import ANSWER_MODES, AnswerMode
 from discovery.kubernetes.objects import Resource
-from discovery.kubernetes.reflector import Follower
+from discovery.kubernetes.reflector import Reflector
 from discovery.kubernetes.sync import Sync
 
 TTL_S: Final = 60.0
@@ -31,13 +31,13 @@ def sync() -> None:
     """Carry other registries over into this one."""
 
 
-def _label(ctx: click.Context, param: click.Parameter, value: str) -> str:
+def _validate_label(ctx: click.Context, param: click.Parameter, value: str) -> str:
     if not model.is_label(value):
         raise click.BadParameter(f"{value!r} {validation.LABEL_RULE}")
     return value
 
 
-def _ttl(ctx: click.Context, param: click.Parameter, value: float) -> float:
+def _validate_ttl(ctx: click.Context, param: click.Parameter, value: float) -> float:
     if faults := validation.ttl(round(value * 1000)):
         raise click.BadParameter(validation.summary(faults))
     return value
@@ -71,7 +71,7 @@ it is gone from Kubernetes. Run two for availability; they share leases and writ
     "--cluster",
     default="kubernetes",
     show_default=True,
-    callback=_label,
+    callback=_validate_label,
     metavar="NAME",
     help="Name of the cluster: begins every instance id, so that two clusters keep apart",
 )
@@ -82,7 +82,7 @@ it is gone from Kubernetes. Run two for availability; they share leases and writ
 @click.option("--selector", default="", metavar="LABELS", help="Only Services with these labels, as kubectl takes them")
 @click.option(
     "--answer",
-    type=click.Choice(ANSWERS),
+    type=click.Choice(ANSWER_MODES),
     default="endpoints",
     show_default=True,
     help="Where a Service's name leads: to its pods, its cluster IP, or its load balancer",
@@ -93,35 +93,35 @@ it is gone from Kubernetes. Run two for availability; they share leases and writ
     type=options.Duration(),
     default=TTL_S,
     show_default=True,
-    callback=_ttl,
+    callback=_validate_ttl,
     metavar="S",
     help="Lease of all that is registered",
 )
-@options.servers_for_long
+@options.servers_with_token_file
 def kubernetes(
     api: str | None, kubeconfig: Path | None, api_token_file: Path | None, api_ca: Path | None, cluster: str,
-    namespaces: Sequence[str], exclude: Sequence[str], selector: str, answer: Answer, ttl_s: float,
+    namespaces: Sequence[str], exclude: Sequence[str], selector: str, answer: AnswerMode, ttl_s: float,
     servers: Sequence[str], token_file: Path | None,
 ) -> None:  # fmt: skip
     """Keep the registry in step with the Services and EndpointSlices of a Kubernetes cluster."""
     try:
         way = access.find(api, kubeconfig, api_token_file, api_ca)
-    except access.NoAccess as problem:
+    except access.KubeconfigError as problem:
         raise click.UsageError(str(problem)) from problem
     scopes = tuple(dict.fromkeys(namespaces)) or ("",)
-    store = Store(scopes, set(exclude) - set(namespaces))
+    store = ObjectCache(scopes, set(exclude) - set(namespaces))
     for scope in scopes:
         for resource in RESOURCES:
             chosen = selector if resource == "services" else ""
-            Follower(way, resource, store, _say, namespace=scope, selector=chosen).start()
+            Reflector(way, resource, store, _log, namespace=scope, selector=chosen).start()
     stopped = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stopped.set())
-    _say(f"following {way.url} as cluster {cluster}")
+    _log(f"following {way.url} as cluster {cluster}")
     with Client(servers, token_file=token_file) as client:
-        Sync(client, store, cluster, answer, ttl_s, _say, unreachable=Unreachable).run(stopped.is_set)
+        Sync(client, store, cluster, answer, ttl_s, _log, unreachable=Unreachable).run(stopped.is_set)
     sys.exit(0)
 
 
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     click.echo(f"discovery sync kubernetes: {text}", err=True)

@@ -16,10 +16,10 @@ from discovery.cli.common import options, output
 from discovery.config.loader import load
 from discovery.errors import ConfigError, NotFound, RegistryError, Unavailable
 from discovery.supervisor import upgrade_status
-from discovery.supervisor.upgrade_status import Found, Progress
+from discovery.supervisor.upgrade_status import Daemon, Progress
 
-LOOK_S: Final = 0.05
-FIND_S: Final = 3.0  # a node process that just ended is started again in this time
+POLL_INTERVAL_S: Final = 0.05
+FIND_TIMEOUT_S: Final = 3.0  # a node process that just ended is started again in this time
 EPILOG: Final = """\b
 After installing another version (pip install …), on each node, one after the other:
   discovery upgrade --data-dir /var/lib/discovery && discovery status
@@ -62,14 +62,14 @@ def upgrade(config: Path | None, data_dir: str | None, wait_s: float, as_json: b
         output.fail(problem.detail)
     took_s = time.monotonic() - begun
     if as_json:
-        output.show_json(_told(before, after, took_s))
+        output.print_json(_to_json(before, after, took_s))
     else:
         click.echo(f"done in {took_s:.1f} s: version {before.version}, now {after.version}")
 
 
 def _upgrade(place: Path, deadline: float, say: Callable[[str], None]) -> tuple[Progress, Progress]:
     """What was and what is; raises RegistryError when it was refused or failed."""
-    found = _find(place)
+    found = _find_daemon(place)
     before = upgrade_status.read(found)
     try:
         os.kill(found.supervisor, signal.SIGUSR2)
@@ -80,8 +80,8 @@ def _upgrade(place: Path, deadline: float, say: Callable[[str], None]) -> tuple[
         raise NotFound(f"the supervisor (process {found.supervisor}) has just ended") from error
     last = before
     while time.monotonic() < deadline:
-        now = _look(found, last)
-        _say_changes(last, now, say)
+        now = _poll(found, last)
+        _report_changes(last, now, say)
         last = now
         if now.refused > before.refused or now.failed > before.failed:
             raise Unavailable(f"{now.said}; nothing has changed")
@@ -89,22 +89,22 @@ def _upgrade(place: Path, deadline: float, say: Callable[[str], None]) -> tuple[
             if now.node == before.node:
                 raise Unavailable("the daemon was told to end meanwhile; nothing has changed")
             return before, now
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)
     raise Unavailable(f"not done in time, it is at: {last.step}; its log says more")
 
 
-def _find(place: Path) -> Found:
-    deadline = time.monotonic() + FIND_S
+def _find_daemon(place: Path) -> Daemon:
+    deadline = time.monotonic() + FIND_TIMEOUT_S
     while True:
         try:
             return upgrade_status.find(place)
         except NotFound:
             if time.monotonic() >= deadline:
                 raise
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
-def _look(found: Found, last: Progress) -> Progress:
+def _poll(found: Daemon, last: Progress) -> Progress:
     try:
         os.kill(found.supervisor, 0)
         return upgrade_status.read(found)
@@ -112,7 +112,7 @@ def _look(found: Found, last: Progress) -> Progress:
         raise Unavailable(f"the supervisor (process {found.supervisor}) has ended; its log says why") from error
 
 
-def _say_changes(last: Progress, now: Progress, say: Callable[[str], None]) -> None:
+def _report_changes(last: Progress, now: Progress, say: Callable[[str], None]) -> None:
     """A line for each thing that is another one than at the last look."""
     if now.step == "trying" != last.step:
         say("the installed version tries itself")
@@ -125,7 +125,7 @@ def _say_changes(last: Progress, now: Progress, say: Callable[[str], None]) -> N
             say(f"DNS worker {index}, process {new}, is started")
 
 
-def _told(before: Progress, after: Progress, took_s: float) -> dict[str, Any]:
+def _to_json(before: Progress, after: Progress, took_s: float) -> dict[str, Any]:
     return {
         "from": before.version,
         "to": after.version,

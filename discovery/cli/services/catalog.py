@@ -13,7 +13,7 @@ from discovery.client import http
 from discovery.model import STATUSES
 
 
-def _more(body: Mapping[str, Any]) -> None:
+def _print_next_page_hint(body: Mapping[str, Any]) -> None:
     """Say that a list goes on."""
     if body.get("next"):
         click.echo(f"there is more: --after {body['next']}", err=True)
@@ -34,14 +34,14 @@ def services(
     """
     query = {"limit": limit, "after": after, "consistency": "strong" if strong else None}
     path = http.with_query(http.path("namespaces", namespace, "services"), query)
-    body = options.ask("GET", path, **connection).json()
+    body = options.request("GET", path, **connection).json()
     if as_json:
-        output.show_json(body)
+        output.print_json(body)
         return
     shown = body["services"]
     rows = [(one["name"], one["instances"], one["ready"], one.get("braked") or None) for one in shown]
     click.echo(output.table(("SERVICE", "INSTANCES", "READY", "HELD BACK"), rows))
-    _more(body)
+    _print_next_page_hint(body)
 
 
 @click.command(
@@ -66,14 +66,14 @@ def instances(
     query = {"status": status, "tag": tag, "limit": limit, "after": after}
     query["consistency"] = "strong" if strong else None
     path = http.path("namespaces", namespace, "services", service, "instances") if service else http.API + "instances"
-    body = options.ask("GET", http.with_query(path, query), **connection).json()
+    body = options.request("GET", http.with_query(path, query), **connection).json()
     if as_json:
-        output.show_json(body)
+        output.print_json(body)
         return
     click.echo(
         output.table(("INSTANCE", "ADDRESSES", "PORTS", "STATUS", "LEASE", "LEFT"), map(_row, body["instances"]))
     )
-    _more(body)
+    _print_next_page_hint(body)
 
 
 def _row(instance: Mapping[str, Any]) -> tuple[object, ...]:
@@ -103,12 +103,12 @@ Examples:
 def resolve(name: str, type: str, client_ip: str | None, as_json: bool, **connection: Any) -> None:
     """Ask a node what its DNS answers for NAME and TYPE (A when not given)."""
     path = http.with_query(http.API + "resolve", {"name": name, "type": type.upper(), "client": client_ip})
-    body = options.ask("GET", path, **connection).json()
+    body = options.request("GET", path, **connection).json()
     if as_json:
-        output.show_json(body)
+        output.print_json(body)
     else:
         for answer in body["answers"]:
-            click.echo(_record(answer))
+            click.echo(_format_record(answer))
         if body.get("stale"):
             click.echo("warning: stale, the node has lost its leader", err=True)
         if not body["answers"]:
@@ -117,7 +117,7 @@ def resolve(name: str, type: str, client_ip: str | None, as_json: bool, **connec
         sys.exit(1)
 
 
-def _record(answer: Mapping[str, Any]) -> str:
+def _format_record(answer: Mapping[str, Any]) -> str:
     """A record as in a zone file (RFC 1035 section 5.1)."""
     return f"{answer['name']} {answer['ttl']} IN {answer['type']} {answer['data']}"
 
@@ -134,17 +134,17 @@ Example:
 def events(namespace: str | None, service: str | None, since: int | None, as_json: bool, **connection: Any) -> None:
     """Show what happened to instances: registered, expired, drained and why."""
     query = {"namespace": namespace, "service": service, "since": since}
-    body = options.ask("GET", http.with_query(http.API + "events", query), **connection).json()
+    body = options.request("GET", http.with_query(http.API + "events", query), **connection).json()
     if as_json:
-        output.show_json(body)
+        output.print_json(body)
         return
     rows = [
         (
             event["revision"],
-            output.moment(event["time"]),
+            output.timestamp(event["time"]),
             event["kind"],
             f"{event['namespace']}/{event['service']}/{event['id']}",
-            output.moment(event["last_heartbeat"]),
+            output.timestamp(event["last_heartbeat"]),
             event["actor"],
             event["detail"],
         )

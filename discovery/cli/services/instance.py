@@ -1,6 +1,6 @@
 """``register``, ``deregister`` and ``heartbeat``: one request each about one instance.
 
-:func:`registration` gives ``register`` and ``run`` the same options; :func:`body` makes the request's body of them.
+:func:`registration_options` gives ``register`` and ``run`` the same options; :func:`registration_body` makes the request's body of them.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from discovery.model import STATUSES
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
-OPTIONAL: Final = ("hostname", "weight", "priority", "dns_ttl", "status")
+OPTIONAL_FIELDS: Final = ("hostname", "weight", "priority", "dns_ttl", "status")
 
 
-def registration(command: Command) -> Command:
+def registration_options(command: Command) -> Command:
     """The options that describe an instance."""
     for option in reversed(
         (
@@ -52,7 +52,7 @@ def default_id(ports: Sequence[Mapping[str, Any]], host: str = "") -> str:
     return (name[: limits.LABEL_CHARS_MAX - len(suffix)] or "host") + suffix
 
 
-def body(
+def registration_body(
     addresses: Sequence[str | Mapping[str, str]],
     ports: Sequence[Mapping[str, Any]],
     tags: Sequence[str],
@@ -65,7 +65,7 @@ def body(
         found["tags"] = list(tags)
     if meta:
         found["meta"] = dict(meta)
-    found.update((name, optional[name]) for name in OPTIONAL if optional.get(name) is not None)
+    found.update((name, optional[name]) for name in OPTIONAL_FIELDS if optional.get(name) is not None)
     return found
 
 
@@ -84,7 +84,7 @@ Examples:
 Without heartbeats it leaves when its TTL is over; `discovery run` sends them for you."""
 )
 @click.argument("service")
-@registration
+@registration_options
 @click.option("--ttl", type=options.Duration(none=True), metavar="S", help="Lease, or none for ever  [15]")
 @click.option("--join", metavar="LEASE", help="Join this lease instead of having one")
 @options.lease
@@ -97,15 +97,15 @@ def register(
 ) -> None:  # fmt: skip
     """Register an instance of SERVICE, or replace it."""
     connection = {name: given.pop(name) for name in ("servers", "token", "timeout_s")}
-    content = body(**given)
+    content = registration_body(**given)
     if ttl is not None:
         content["ttl"] = None if ttl == "none" else ttl
     if join is not None:
         content["lease"] = join
     path = instance_path(namespace, service, instance_id or default_id(given["ports"]))
-    query = {"lease": lease, "if_revision": if_revision, "visible": _wide(visible)}
-    answer = options.ask("PUT", http.with_query(path, query), content, **connection)
-    output.show_json(answer.json()) if as_json else click.echo(describe(answer.json()))
+    query = {"lease": lease, "if_revision": if_revision, "visible": _visible_parameter(visible)}
+    answer = options.request("PUT", http.with_query(path, query), content, **connection)
+    output.print_json(answer.json()) if as_json else click.echo(describe(answer.json()))
 
 
 def describe(instance: Mapping[str, Any]) -> str:
@@ -125,7 +125,7 @@ def describe(instance: Mapping[str, Any]) -> str:
     )
 
 
-def _wide(visible: str) -> str | None:
+def _visible_parameter(visible: str) -> str | None:
     return "cluster" if visible == "cluster" else None
 
 
@@ -146,10 +146,10 @@ def deregister(
     as_json: bool, **connection: Any,
 ) -> None:  # fmt: skip
     """Remove the instance ID of SERVICE; fine when it was gone already."""
-    query = {"lease": lease, "if_revision": if_revision, "visible": _wide(visible)}
-    answer = options.ask("DELETE", http.with_query(instance_path(namespace, service, instance_id), query), **connection)
+    query = {"lease": lease, "if_revision": if_revision, "visible": _visible_parameter(visible)}
+    answer = options.request("DELETE", http.with_query(instance_path(namespace, service, instance_id), query), **connection)
     if as_json:
-        output.show_json({"revision": int(answer.headers.get("x-registry-revision", "0"))})
+        output.print_json({"revision": int(answer.headers.get("x-registry-revision", "0"))})
 
 
 @click.command(
@@ -167,9 +167,9 @@ def heartbeat(
 ) -> None:
     """Renew the lease of the instance ID of SERVICE."""
     path = http.with_query(instance_path(namespace, service, instance_id, "heartbeat"), {"lease": lease})
-    answer = options.ask("PUT", path, **connection)
+    answer = options.request("PUT", path, **connection)
     body = answer.json()
     if as_json:
-        output.show_json(body)
+        output.print_json(body)
     else:
         click.echo("permanent, nothing to renew" if body["ttl"] is None else f"renewed for {body['ttl']:g} s")

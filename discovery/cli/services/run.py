@@ -13,19 +13,19 @@ import click
 
 from discovery.cli.common import options
 from discovery.cli.services import instance, run_check
-from discovery.cli.services.run_process import ENDING, CannotStart, Child
+from discovery.cli.services.run_process import TERMINATION_SIGNALS, StartError, Child
 from discovery.client.http import Client
-from discovery.client.registration import LEAVE_S_MAX, Keeper, Registration
+from discovery.client.registration import LEAVE_TIMEOUT_S, KeepAlive, Registration
 from discovery.core import validation
 from discovery.model import Instance, Port
 
-LEAVING_S_MAX: Final = 3 * LEAVE_S_MAX  # no server answers: the signal must not wait for ever
+DEREGISTER_TIMEOUT_S: Final = 3 * LEAVE_TIMEOUT_S  # no server answers: the signal must not wait for ever
 POLL_S: Final = 0.02  # while leaving only
-FOREVER_S: Final = 3600.0
+WAIT_S_MAX: Final = 3600.0
 NEVER: Final = float("inf")
 
 
-def checks(command: Callable[..., Any]) -> Callable[..., Any]:
+def check_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """The options ``--check-…``."""
     for option in reversed(
         (
@@ -69,7 +69,7 @@ Exit code  That of CMD; 128+n when signal n ended it; 126, 127: it cannot be sta
 PID 1      As the first process of a container it collects orphans; elsewhere too."""
 )
 @click.argument("service")
-@instance.registration
+@instance.registration_options
 @click.option("--ttl", type=options.Duration(), metavar="S", help="Lease; a heartbeat is sent every third of it  [15]")
 @click.option(
     "--drain",
@@ -86,8 +86,8 @@ PID 1      As the first process of a container it collects orphans; elsewhere to
     metavar="S",
     help="Time for CMD to end after that, then SIGKILL  [as long as it takes]",
 )
-@checks
-@options.servers_for_long
+@check_options
+@options.servers_with_token_file
 @click.argument("command", nargs=-1, required=True, metavar="-- CMD [ARG…]", type=click.UNPROCESSED)
 def run(
     service: str, command: Sequence[str], namespace: str, instance_id: str | None, ttl: float | None, drain_s: float,
@@ -96,42 +96,42 @@ def run(
 ) -> None:  # fmt: skip
     """Run CMD, registered as an instance of SERVICE while it runs."""
     name = instance_id or instance.default_id(given["ports"])
-    _check(service, namespace, name, ttl, given)
-    asked = _checks(http_checks, tcp_checks, given)
+    _validate_instance(service, namespace, name, ttl, given)
+    asked = _parse_checks(http_checks, tcp_checks, given)
     try:
         child = Child(command)
-    except CannotStart as problem:
-        _say(str(problem))
+    except StartError as problem:
+        _log(str(problem))
         sys.exit(problem.code)
-    if child.trouble:
-        _say(child.trouble)
+    if child.subreaper_error:
+        _log(child.subreaper_error)
     path = instance.instance_path(namespace, service, name)
-    registration = Registration(Client(servers, token_file=token_file), path, instance.body(**given), ttl, _say)
-    keeper = Keeper(registration, drain_s)
+    registration = Registration(Client(servers, token_file=token_file), path, instance.registration_body(**given), ttl, _log)
+    keeper = KeepAlive(registration, drain_s)
     if asked:
-        keeper.ready(False)
+        keeper.set_ready(False)
         run_check.Checker(
-            asked, max(interval_s, 0.05), timeout_s, run_check.Gate(rise, fall), keeper.ready, _say
+            asked, max(interval_s, 0.05), timeout_s, run_check.Readiness(rise, fall), keeper.set_ready, _log
         ).start()
     keeper.start()
-    ending = Ending(LEAVING_S_MAX + drain_s, NEVER if grace_s is None else grace_s)
+    ending = Shutdown(DEREGISTER_TIMEOUT_S + drain_s, NEVER if grace_s is None else grace_s)
     sys.exit(_supervise(child, keeper, ending))
 
 
-def _checks(http: Sequence[str], tcp: Sequence[str], given: dict[str, Any]) -> list[run_check.Check]:
+def _parse_checks(http: Sequence[str], tcp: Sequence[str], given: dict[str, Any]) -> list[run_check.Check]:
     """The checks that the options ask for. Raises :class:`click.UsageError`."""
     address, ports = validation.canonical_address(given["addresses"][0]), given["ports"]
     try:
-        found: list[run_check.Check] = [run_check.http(text, address, ports) for text in http]
-        found += [run_check.tcp(text, address, ports) for text in tcp]
-    except run_check.BadCheck as problem:
+        found: list[run_check.Check] = [run_check.parse_http(text, address, ports) for text in http]
+        found += [run_check.parse_tcp(text, address, ports) for text in tcp]
+    except run_check.InvalidCheck as problem:
         raise click.UsageError(str(problem)) from problem
     if found and given["status"] is not None:
         raise click.UsageError("--status and a check exclude each other: the check decides whether it is ready")
     return found
 
 
-def _check(service: str, namespace: str, name: str, ttl: float | None, given: dict[str, Any]) -> None:
+def _validate_instance(service: str, namespace: str, name: str, ttl: float | None, given: dict[str, Any]) -> None:
     """Refuse before CMD starts what every server would refuse. Raises :class:`click.UsageError`."""
     places = [(one["address"], one["network"].lower()) if isinstance(one, dict) else (one, None)
               for one in given["addresses"]]  # fmt: skip
@@ -149,7 +149,7 @@ def _check(service: str, namespace: str, name: str, ttl: float | None, given: di
         raise click.UsageError(validation.summary(faults))
 
 
-class Ending:
+class Shutdown:
     """How a command ends that is asked to: which signal it gets, and when. Pure; times are of one monotonic clock.
 
     A signal that ends CMD is held back until the instance has left, or could not in time; a second one is not. From the
@@ -160,65 +160,65 @@ class Ending:
         grace_s: until CMD is killed, or infinity.
     """
 
-    def __init__(self, leaving_s_max: float, grace_s: float) -> None:
-        self._leaving_s_max = leaving_s_max
+    def __init__(self, deregister_timeout_s: float, grace_s: float) -> None:
+        self._deregister_timeout_s = deregister_timeout_s
         self._grace_s = grace_s
-        self._held: int | None = None
-        self._asked = False
-        self._pass_on_at = NEVER
+        self._deferred_signal: int | None = None
+        self._requested = False
+        self._forward_at = NEVER
         self.kill_at = NEVER
 
-    def asked(self, number: int, had_it: bool, now: float) -> tuple[bool, bool]:
+    def on_signal(self, number: int, delivered: bool, now: float) -> tuple[bool, bool]:
         """A signal that ends CMD has come. Returns whether to pass it on at once, and whether to leave in a hurry."""
-        first, self._asked = not self._asked, True
-        if first and not had_it:
-            self._held, self._pass_on_at = number, now + self._leaving_s_max
+        first, self._requested = not self._requested, True
+        if first and not delivered:
+            self._deferred_signal, self._forward_at = number, now + self._deregister_timeout_s
             return False, False
         self.kill_at = min(self.kill_at, now + self._grace_s)
-        return not had_it, True
+        return not delivered, True
 
-    def release(self, left: bool, now: float) -> int | None:
+    def release(self, deregistered: bool, now: float) -> int | None:
         """The signal that was held back, once it is time for it."""
-        if self._held is None or not (left or now >= self._pass_on_at):
+        if self._deferred_signal is None or not (deregistered or now >= self._forward_at):
             return None
-        number, self._held = self._held, None
+        number, self._deferred_signal = self._deferred_signal, None
         self.kill_at = min(self.kill_at, now + self._grace_s)
         return number
 
-    def patience_s(self, now: float) -> float:
+    def timeout_s(self, now: float) -> float:
         """Seconds until there is something to look at, if no signal comes before."""
-        if self._held is not None:
+        if self._deferred_signal is not None:
             return POLL_S
-        return max(0.0, min(FOREVER_S, self.kill_at - now))
+        return max(0.0, min(WAIT_S_MAX, self.kill_at - now))
 
 
-def _supervise(child: Child, keeper: Keeper, ending: Ending) -> int:
+def _supervise(child: Child, keeper: KeepAlive, ending: Shutdown) -> int:
     """Wait for CMD and for signals. Returns the exit code."""
     while child.exit_code is None:
-        event = child.wait(ending.patience_s(time.monotonic()))
+        event = child.wait(ending.timeout_s(time.monotonic()))
         now = time.monotonic()
         if event is not None:
-            _signalled(child, keeper, ending, *event)
-        if (number := ending.release(keeper.left.is_set(), now)) is not None:
+            _handle_signal(child, keeper, ending, *event)
+        if (number := ending.release(keeper.finished.is_set(), now)) is not None:
             child.send(number)
         if now >= ending.kill_at and child.exit_code is None:
-            _say("the command did not end within --grace: killed")
+            _log("the command did not end within --grace: killed")
             child.kill_all()
-    keeper.leave(hurry=True)
-    keeper.left.wait(LEAVING_S_MAX)
+    keeper.leave(skip_drain=True)
+    keeper.finished.wait(DEREGISTER_TIMEOUT_S)
     return child.exit_code
 
 
-def _signalled(child: Child, keeper: Keeper, ending: Ending, number: int, had_it: bool) -> None:
+def _handle_signal(child: Child, keeper: KeepAlive, ending: Shutdown, number: int, had_it: bool) -> None:
     """Pass a signal on, now or later, or not when CMD has had it already."""
     pass_on = not had_it
-    if number in ENDING:
-        pass_on, hurry = ending.asked(number, had_it, time.monotonic())
-        keeper.leave(hurry=hurry)
+    if number in TERMINATION_SIGNALS:
+        pass_on, hurry = ending.on_signal(number, had_it, time.monotonic())
+        keeper.leave(skip_drain=hurry)
     if pass_on:
         child.send(number)
 
 
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     with suppress(OSError):  # the terminal may be gone, and the command go on
         click.echo(f"discovery run: {text}", err=True)

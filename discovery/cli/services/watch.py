@@ -11,7 +11,7 @@ import click
 from discovery.cli.common import options, output
 from discovery.client.http import Unreachable
 from discovery.client.problem import format_problem
-from discovery.client.watch import Follow, Refused
+from discovery.client.watch import Watch, WatchRejected
 
 
 @click.command(
@@ -39,26 +39,26 @@ def watch(
     if key_prefix is not None and (service or namespace):
         raise click.UsageError("--key-prefix watches keys: give no SERVICE and no --namespace beside it")
     query = {"namespace": (namespace or "default") if service else namespace, "service": service}
-    follow = Follow(servers, token, {**query, "key_prefix": key_prefix}, since, _json if as_json else _people)
+    follow = Watch(servers, token, {**query, "key_prefix": key_prefix}, since, _print_json if as_json else _print_text)
     try:
         follow.run()
     except Unreachable as problem:
         output.fail(str(problem))
-    except Refused as refusal:
-        output.fail(format_problem(refusal.answer))
+    except WatchRejected as refusal:
+        output.fail(format_problem(refusal.response))
     except KeyboardInterrupt:
         return
 
 
-def _json(group: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
+def _print_json(group: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
     for line, _ in group:
         click.echo(line, nl=False)
 
 
-def _people(group: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
+def _print_text(group: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
     for _, told in group:
         if told["kind"] in ("put", "delete"):
-            click.echo(output.row((f"{told['revision']:>8}", f"{told['kind']:<6}", _name(told), *_shown(told))))
+            click.echo(output.row((f"{told['revision']:>8}", f"{told['kind']:<6}", _name(told), *_details(told))))
 
 
 def _name(told: Mapping[str, Any]) -> str:
@@ -67,7 +67,7 @@ def _name(told: Mapping[str, Any]) -> str:
     return "/".join(told[part] for part in ("namespace", "service", "id") if part in told)
 
 
-def _shown(told: Mapping[str, Any]) -> tuple[object, ...]:
+def _details(told: Mapping[str, Any]) -> tuple[object, ...]:
     """What it is now, or why it is gone."""
     if told["kind"] == "delete":
         return (told["reason"],)

@@ -21,17 +21,17 @@ from aiodocker.exceptions import DockerError
 from discovery.containers.model import container, services
 from discovery.containers.model.container import Container
 
-REQUEST_S_MAX: Final = 5.0
+REQUEST_TIMEOUT_S: Final = 5.0
 LINE_BYTES_MAX: Final = 1024 * 1024  # of an event; labels are among its attributes
 CONNECTIONS_MAX: Final = 12
-NAMESPACES_DEEP: Final = 4  # a container may share the network of one that shares it again
+SHARED_NETWORK_DEPTH_MAX: Final = 4  # a container may share the network of one that shares it again
 SCHEME: Final = "unix://"
-_ENDED: Final = frozenset({"created", "exited", "dead", "configured", "initialized"})
-_ODD: Final = (TypeError, LookupError, AttributeError, OverflowError)
+_NOT_RUNNING_STATES: Final = frozenset({"created", "exited", "dead", "configured", "initialized"})
+_MALFORMED_RESPONSE_ERRORS: Final = (TypeError, LookupError, AttributeError, OverflowError)
 """What an answer in another shape raises: whoever owns the socket decides what comes, and other engines go on."""
 
 
-class EngineAway(Exception):
+class EngineUnavailable(Exception):
     """The engine cannot be reached, does not answer in time or in its own form, or says that it cannot."""
 
 
@@ -48,28 +48,28 @@ class Event(msgspec.Struct, frozen=True):
 
     action: str
     id: str
-    labelled: bool | None
+    has_labels: bool | None
     signal: int = 0
     at: float = 0.0
 
 
-def of_line(line: bytes) -> Event | None:
+def parse_event(line: bytes) -> Event | None:
     """The event in a line of the stream; ``None`` for what is no matter of a container."""
     try:
         tree = json.loads(line)
         actor = tree.get("Actor") or {}
-        attributes = container.labels_of(actor.get("Attributes"))
+        attributes = container.parse_labels(actor.get("Attributes"))
         kind, action = str(tree.get("Type")), str(tree.get("Action"))
         id = str(actor.get("ID") or tree.get("id") or "")
         at = int(tree.get("timeNano") or 0) / 1e9
-    except (*_ODD, ValueError, RecursionError):
+    except (*_MALFORMED_RESPONSE_ERRORS, ValueError, RecursionError):
         return None
     if kind == "network":
         id = attributes.get("container") or id  # Docker's actor is the network, Podman's the container
         return Event(f"network {action}", id, None) if id else None
     if kind != "container" or not id:
         return None
-    return Event(action, id, services.ours(attributes), container.signal_number(attributes.get("signal", "")), at)
+    return Event(action, id, services.has_discovery_labels(attributes), container.signal_number(attributes.get("signal", "")), at)
 
 
 class Engine:
@@ -85,7 +85,7 @@ class Engine:
         self._docker: Docker | None = None
 
     async def __aenter__(self) -> Self:
-        timeout = aiohttp.ClientTimeout(total=REQUEST_S_MAX)
+        timeout = aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S)
         connector = aiohttp.UnixConnector(self.path, limit=CONNECTIONS_MAX)
         session = aiohttp.ClientSession(connector=connector, timeout=timeout, read_bufsize=LINE_BYTES_MAX)
         self._docker = Docker(url=self.url, connector=connector, session=session, timeout=timeout)
@@ -95,23 +95,23 @@ class Engine:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._docker_.session.close()
+        await self._client.session.close()
 
     @property
-    def _docker_(self) -> Docker:
+    def _client(self) -> Docker:
         assert self._docker is not None
         return self._docker
 
     async def ping(self) -> None:
-        """Ask whether it is there. Raises :class:`EngineAway`."""
-        async with _away_is_said(), self._docker_.session.get(f"{self._docker_.docker_host}/_ping") as response:
+        """Ask whether it is there. Raises :class:`EngineUnavailable`."""
+        async with _translate_errors(), self._client.session.get(f"{self._client.docker_host}/_ping") as response:
             if response.status != 200:
-                raise EngineAway(f"_ping: {response.status}")
+                raise EngineUnavailable(f"_ping: {response.status}")
 
     async def version(self) -> str:
         """What it calls itself. Also fixes the version of the API that is spoken from now on. Raises EngineAway."""
-        async with _away_is_said():
-            told = await self._docker_.version()
+        async with _translate_errors():
+            told = await self._client.version()
             components = told.get("Components") or [{}]
             return f"{components[0].get('Name', 'engine')} {told.get('Version', '')}".strip()
 
@@ -122,65 +122,65 @@ class Engine:
         Raises:
             EngineAway: it cannot be established.
         """
-        docker = self._docker_
+        docker = self._client
         url = f"{docker.docker_host}/{docker.api_version}/events"
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=REQUEST_S_MAX, sock_read=None)
-        async with _away_is_said():
-            async with asyncio.timeout(REQUEST_S_MAX):
+        timeout = aiohttp.ClientTimeout(total=None, sock_connect=REQUEST_TIMEOUT_S, sock_read=None)
+        async with _translate_errors():
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 response = await docker.session.get(url, params={"stream": "true"}, timeout=timeout)
         try:
             if response.status != 200:
-                raise EngineAway(f"events: {response.status}")
-            yield _events(response)
+                raise EngineUnavailable(f"events: {response.status}")
+            yield _read_events(response)
         finally:
             response.close()
 
     async def inspect(self, id: str) -> Container | None:
-        """The container as it is now, ``None`` when there is none. Raises :class:`EngineAway`."""
+        """The container as it is now, ``None`` when there is none. Raises :class:`EngineUnavailable`."""
         found = await self._inspect(id)
         other, deep = found, 0
         while (
-            found is not None and other is not None and not found.networks and other.shares and deep < NAMESPACES_DEEP
+            found is not None and other is not None and not found.networks and other.network_owner and deep < SHARED_NETWORK_DEPTH_MAX
         ):
-            other, deep = await self._inspect(other.shares), deep + 1
+            other, deep = await self._inspect(other.network_owner), deep + 1
             if other is not None and (other.networks or other.network_mode == "host"):
                 mode = other.network_mode if other.network_mode == "host" else found.network_mode
                 found = msgspec.structs.replace(found, networks=other.networks, network_mode=mode)
         return found
 
     async def _inspect(self, id: str) -> Container | None:
-        async with _away_is_said():
+        async with _translate_errors():
             try:
-                found = await self._docker_.containers.get(id)
+                found = await self._client.containers.get(id)
             except DockerError as problem:
                 if problem.status == 404:
                     return None
                 raise
-            return container.of_inspection(self.path, found._container)
+            return container.parse_inspection(self.path, found._container)
 
-    async def listed(self) -> list[str]:
-        """Ids of the containers with a label of ours that are not surely dead. Raises :class:`EngineAway`."""
-        async with _away_is_said():
-            found = await self._docker_.containers.list(all=True)
-            return [str(one._container["Id"]) for one in found if _wanted(one._container)]
-
-
-def _wanted(one: dict[str, Any]) -> bool:
-    return services.ours(container.labels_of(one.get("Labels"))) and str(one.get("State", "")).lower() not in _ENDED
+    async def list_ids(self) -> list[str]:
+        """Ids of the containers with a label of ours that are not surely dead. Raises :class:`EngineUnavailable`."""
+        async with _translate_errors():
+            found = await self._client.containers.list(all=True)
+            return [str(one._container["Id"]) for one in found if _is_candidate(one._container)]
 
 
-async def _events(response: aiohttp.ClientResponse) -> AsyncIterator[Event]:
+def _is_candidate(one: dict[str, Any]) -> bool:
+    return services.has_discovery_labels(container.parse_labels(one.get("Labels"))) and str(one.get("State", "")).lower() not in _NOT_RUNNING_STATES
+
+
+async def _read_events(response: aiohttp.ClientResponse) -> AsyncIterator[Event]:
     try:
         while line := await response.content.readline():
-            event = of_line(line)
+            event = parse_event(line)
             if event is not None:
                 yield event
     except (aiohttp.ClientError, OSError, ValueError) as problem:  # ValueError: a line too long
-        raise EngineAway(f"events: {problem or type(problem).__name__}") from None
+        raise EngineUnavailable(f"events: {problem or type(problem).__name__}") from None
 
 
 @asynccontextmanager
-async def _away_is_said() -> AsyncIterator[None]:
+async def _translate_errors() -> AsyncIterator[None]:
     """What is raised when the engine is not there, refuses, or answers something else, as one error.
 
     RuntimeError: the session was closed meanwhile. ValueError: no JSON, or no container.
@@ -188,8 +188,8 @@ async def _away_is_said() -> AsyncIterator[None]:
     try:
         yield
     except TimeoutError:
-        raise EngineAway("no answer in time") from None
+        raise EngineUnavailable("no answer in time") from None
     except (DockerError, aiohttp.ClientError, OSError, ValueError, RuntimeError) as problem:
-        raise EngineAway(str(problem) or type(problem).__name__) from None
-    except _ODD as problem:
-        raise EngineAway(f"an answer that is none of an engine: {problem!r}") from None
+        raise EngineUnavailable(str(problem) or type(problem).__name__) from None
+    except _MALFORMED_RESPONSE_ERRORS as problem:
+        raise EngineUnavailable(f"an answer that is none of an engine: {problem!r}") from None

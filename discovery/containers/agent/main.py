@@ -16,18 +16,18 @@ from typing import Final
 
 from aiohttp import web
 
-from discovery.client.async_http import Registrar
-from discovery.containers.agent.reconciler import FAILURES, Desk, pause_s, told
-from discovery.containers.agent.tasks import Tasks
-from discovery.containers.agent.telemetry import Teller
-from discovery.containers.agent.watcher import Watcher
+from discovery.client.async_http import AsyncClient
+from discovery.containers.agent.reconciler import REGISTRY_ERRORS, Reconciler, backoff_s, describe_error
+from discovery.containers.agent.tasks import BackgroundTasks
+from discovery.containers.agent.telemetry import Telemetry
+from discovery.containers.agent.watcher import EngineWatcher
 from discovery.containers.model import address, desired
 from discovery.containers.model.settings import Settings
 from discovery.system import process
 
 logger: Final = logging.getLogger(__name__)
 
-SWEEP_EVERY_S: Final = 600.0
+SWEEP_INTERVAL_S: Final = 600.0
 
 
 class Agent:
@@ -43,21 +43,21 @@ class Agent:
     def __init__(self, settings: Settings, ready: Callable[[], None] = lambda: None) -> None:
         self._settings = settings
         self._ready = ready
-        self._told_ready = False
-        self._teller = Teller()
-        self._registrar = Registrar(settings.servers, settings.token, settings.token_file)
-        self._tasks = Tasks()
-        self._desk = Desk(self._registrar, settings.host, self._teller, self._tasks)
+        self._ready_reported = False
+        self._telemetry = Telemetry()
+        self._client = AsyncClient(settings.servers, settings.token, settings.token_file)
+        self._tasks = BackgroundTasks()
+        self._reconciler = Reconciler(self._client, settings.host, self._telemetry, self._tasks)
         options = desired.Options(
             settings.host,
             address.Options(settings.host_address, settings.network),
             settings.namespace,
             None if settings.ttl_s is None else round(settings.ttl_s * 1000),
         )
-        self.listens: tuple[str, int] | None = None
-        self._listed = asyncio.Event()
+        self.listen_address: tuple[str, int] | None = None
+        self._resynced = asyncio.Event()
         self._watchers = [
-            Watcher(url, self._desk, options, self._teller, self._tasks, self._on_listed) for url in settings.engines
+            EngineWatcher(url, self._reconciler, options, self._telemetry, self._tasks, self._on_resync) for url in settings.engines
         ]
 
     async def run(self) -> None:
@@ -66,10 +66,10 @@ class Agent:
         stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop.set)
-        async with self._registrar:
+        async with self._client:
             runner = await self._listen()
             try:
-                await self._until(stop)
+                await self._run_tasks(stop)
             finally:
                 self._tasks.close()
                 for watcher in self._watchers:
@@ -78,19 +78,19 @@ class Agent:
                     await runner.cleanup()
         logger.info("ended; what is registered stays until its leases run out or an agent comes back")
 
-    async def _until(self, stop: asyncio.Event) -> None:
+    async def _run_tasks(self, stop: asyncio.Event) -> None:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(watcher.run()) for watcher in self._watchers]
-            tasks += [group.create_task(self._desk.beat()), group.create_task(self._sweep())]
-            tasks.append(group.create_task(self._tasks.broken()))
+            tasks += [group.create_task(self._reconciler.run_heartbeats()), group.create_task(self._sweep())]
+            tasks.append(group.create_task(self._tasks.wait_for_failure()))
             await stop.wait()
             for task in tasks:
                 task.cancel()
 
-    def _on_listed(self) -> None:
-        self._listed.set()
-        if not self._told_ready and all(watcher.complete for watcher in self._watchers):
-            self._told_ready = True
+    def _on_resync(self) -> None:
+        self._resynced.set()
+        if not self._ready_reported and all(watcher.synced for watcher in self._watchers):
+            self._ready_reported = True
             self._ready()
 
     async def _sweep(self) -> None:
@@ -98,27 +98,27 @@ class Agent:
         swept: set[str] = set()
         failures = 0
         while True:
-            complete = [watcher for watcher in self._watchers if watcher.complete]
+            complete = [watcher for watcher in self._watchers if watcher.synced]
             paths = [watcher.engine.path for watcher in complete]
             if not set(paths) - swept:
-                await self._next_sweep(swept)
+                await self._wait_for_next_sweep(swept)
                 continue
             try:
-                await self._desk.sweep(paths, [one.short for watcher in complete for one in watcher.living.values()])
+                await self._reconciler.sweep(paths, [one.short_id for watcher in complete for one in watcher.running.values()])
                 swept.update(paths)
                 failures = 0
-            except FAILURES as problem:
+            except REGISTRY_ERRORS as problem:
                 failures += 1
-                self._teller.unreachable(told(problem))
-                await asyncio.sleep(pause_s(failures))
+                self._telemetry.registry_unreachable(describe_error(problem))
+                await asyncio.sleep(backoff_s(failures))
 
-    async def _next_sweep(self, swept: set[str]) -> None:
+    async def _wait_for_next_sweep(self, swept: set[str]) -> None:
         """Wait for an engine that was listed, or for the time to begin anew."""
-        self._listed.clear()
+        self._resynced.clear()
         if len(swept) < len(self._watchers):
-            await self._listed.wait()
+            await self._resynced.wait()
         else:
-            await asyncio.sleep(SWEEP_EVERY_S)
+            await asyncio.sleep(SWEEP_INTERVAL_S)
             swept.clear()
 
     # The listener
@@ -134,22 +134,22 @@ class Agent:
         await runner.setup()
         host, _, port = self._settings.listen.rpartition(":")
         await web.TCPSite(runner, host.strip("[]"), int(port)).start()
-        self.listens = runner.addresses[0][:2]
+        self.listen_address = runner.addresses[0][:2]
         return runner
 
     async def _metrics(self, request: web.Request) -> web.Response:
-        return web.Response(body=self._teller.exposition(), headers={"Content-Type": "text/plain; version=0.0.4"})
+        return web.Response(body=self._telemetry.exposition(), headers={"Content-Type": "text/plain; version=0.0.4"})
 
     async def _healthz(self, request: web.Request) -> web.Response:
         """200 while the process lives, with what it sees: an engine that is away is no reason to restart the agent."""
         seen = {
-            watcher.engine.path: {"listed": watcher.complete, "living": len(watcher.living)}
+            watcher.engine.path: {"listed": watcher.synced, "living": len(watcher.running)}
             for watcher in self._watchers
         }
-        return _json({"engines": seen, "registered": len(self._desk.book.held), "registry": self._registrar.reachable})
+        return _json({"engines": seen, "registered": len(self._reconciler.planner.registered), "registry": self._client.reachable})
 
     async def _events(self, request: web.Request) -> web.Response:
-        return _json({"events": list(self._teller.recent)})
+        return _json({"events": list(self._telemetry.recent_events)})
 
 
 def _json(value: object) -> web.Response:

@@ -16,20 +16,20 @@ from discovery.containers.model.desired import Claim, Key
 from discovery.model import Status
 
 DIED: Final = "container_died"
-WITHDRAWN: Final = "deregistered"
+DEREGISTERED: Final = "deregistered"
 
 
 class Cause(msgspec.Struct, frozen=True):
     """Why the claims of a container ended: the reason and detail of the registry's event."""
 
-    reason: str = WITHDRAWN
+    reason: str = DEREGISTERED
     detail: str = ""
 
 
 NO_CAUSE: Final = Cause()
 
 
-class Held(msgspec.Struct, frozen=True):
+class Registered(msgspec.Struct, frozen=True):
     """A registration of ours.
 
     Args:
@@ -57,38 +57,38 @@ class Update(msgspec.Struct, frozen=True):
     """Register a claim in the place of what we hold."""
 
     claim: Claim
-    held: Held
+    current: Registered
 
 
 class SetStatus(msgspec.Struct, frozen=True):
     """Change nothing but the status."""
 
     claim: Claim
-    held: Held
+    current: Registered
 
 
 class Remove(msgspec.Struct, frozen=True):
     """Deregister what we hold."""
 
-    held: Held
+    current: Registered
     cause: Cause
 
 
 Action = Register | Update | SetStatus | Remove
 
 
-class Book:
+class Planner:
     """The claims and holdings of an agent."""
 
     def __init__(self) -> None:
-        self.held: dict[Key, Held] = {}
+        self.registered: dict[Key, Registered] = {}
         self._claims: dict[Key, dict[str, Claim]] = {}
         self._keys: dict[str, frozenset[Key]] = {}
         self._causes: dict[str, Cause] = {}
-        self._underway: dict[Key, str] = {}  # the container that is being registered
+        self._registering: dict[Key, str] = {}  # the container that is being registered
         self._lost_leases: dict[tuple[Key, str], str | None] = {}  # by id and container, while it claims the id
 
-    def claim(self, container: str, claims: Sequence[Claim], cause: Cause = NO_CAUSE) -> set[Key]:
+    def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause = NO_CAUSE) -> set[Key]:
         """What a container claims from now on, instead of what it claimed before.
 
         Args:
@@ -121,8 +121,8 @@ class Book:
             self._claims.pop(key, None)
 
     def _forget_cause(self, container: str) -> None:
-        held = (one.container for one in self.held.values())
-        if container in self._causes and container not in self._underway.values() and container not in held:
+        held = (one.container for one in self.registered.values())
+        if container in self._causes and container not in self._registering.values() and container not in held:
             del self._causes[container]
 
     def owner(self, key: Key) -> Claim | None:
@@ -130,17 +130,17 @@ class Book:
         claims = self._claims.get(key)
         if not claims:
             return None
-        held = self.held.get(key)
+        held = self.registered.get(key)
         if held is not None and held.container in claims:
             return claims[held.container]
         return min(claims.values(), key=lambda claim: (claim.started_at, claim.container))
 
-    def losers(self, key: Key) -> list[Claim]:
+    def rejected_claims(self, key: Key) -> list[Claim]:
         """The claims of other living containers on the same id: they are refused."""
         owner = self.owner(key)
         return [claim for claim in self._claims.get(key, {}).values() if claim is not owner]
 
-    def claims_of(self, container: str) -> frozenset[Key]:
+    def keys_of(self, container: str) -> frozenset[Key]:
         """The ids that a container claims."""
         return self._keys.get(container, frozenset())
 
@@ -148,25 +148,25 @@ class Book:
         """Return the lease that the container last lost for this id since it started, if any."""
         return self._lost_leases.get((claim.key, claim.container))
 
-    def claimed(self) -> Iterable[Key]:
+    def claimed_keys(self) -> Iterable[Key]:
         """Every id that a living container claims."""
         return tuple(self._claims)
 
-    def next(self, key: Key) -> Action | None:
+    def next_action(self, key: Key) -> Action | None:
         """What has to be done for an id, ``None`` when all is as it should be.
 
         Why a container died is remembered while it is being registered: it may be held before that is known.
         """
-        action = self._next(key)
-        before = self._underway.pop(key, None)
+        action = self._decide(key)
+        before = self._registering.pop(key, None)
         if isinstance(action, Register):
-            self._underway[key] = action.claim.container
+            self._registering[key] = action.claim.container
         if before is not None:
             self._forget_cause(before)
         return action
 
-    def _next(self, key: Key) -> Action | None:
-        owner, held = self.owner(key), self.held.get(key)
+    def _decide(self, key: Key) -> Action | None:
+        owner, held = self.owner(key), self.registered.get(key)
         if held is None:
             return None if owner is None else Register(owner)
         if owner is None or owner.container != held.container:
@@ -177,17 +177,17 @@ class Book:
 
     # Outcomes
 
-    def hold(self, key: Key, held: Held) -> None:
+    def mark_registered(self, key: Key, held: Registered) -> None:
         """It is registered so."""
-        self.held[key] = held
+        self.registered[key] = held
 
-    def lost(self, key: Key, lease: str | None) -> bool:
+    def mark_lost(self, key: Key, lease: str | None) -> bool:
         """It is not ours any more: it was evicted, removed, or another holder has the id. Whether that was news."""
-        held = self.held.get(key)
+        held = self.registered.get(key)
         if held is None or held.lease != lease:
             return False
-        del self.held[key]
-        if key in self.claims_of(held.container):
+        del self.registered[key]
+        if key in self.keys_of(held.container):
             self._lost_leases[key, held.container] = lease
         self._forget_cause(held.container)
         return True

@@ -20,16 +20,16 @@ from discovery import limits
 from discovery.containers.model import labels, services
 
 VERSIONS: Final = ("0.4.0", "1.0.0")
-INCOMPATIBLE, UNSUPPORTED, ENVIRONMENT, UNDECODABLE, INVALID, LATER, OURS = 1, 2, 4, 6, 7, 11, 100
+ERR_INCOMPATIBLE_VERSION, ERR_UNSUPPORTED_FIELD, ERR_INVALID_ENVIRONMENT, ERR_DECODING_FAILURE, ERR_INVALID_CONFIG, ERR_TRY_AGAIN_LATER, ERR_PLUGIN = 1, 2, 4, 6, 7, 11, 100
 KEYS: Final = frozenset(
     {"cniVersion", "name", "type", "prevResult", "args", "runtimeConfig", "capabilities", "ipMasq", "ipam", "dns",
      "servers", "token_file", "directory", "wait", "required", "service", "namespace", "ports", "ttl", "tags", "meta",
      "weight", "priority", "dns_ttl"}
 )  # fmt: skip
-WAIT_S: Final = 1.0
-_PLAIN: Final = ("namespace", "ttl", "weight", "priority", "dns_ttl", "service")
-_FROM_ARGS: Final = {"DISCOVERY_SERVICE": "service", "DISCOVERY_NAMESPACE": "namespace", "DISCOVERY_ID": "id"}
-_WAIT: Final = re.compile(r"(\d{1,6}(?:\.\d{1,6})?)(ms|s)?")
+DEFAULT_WAIT_S: Final = 1.0
+_SCALAR_KEYS: Final = ("namespace", "ttl", "weight", "priority", "dns_ttl", "service")
+_ARG_LABELS: Final = {"DISCOVERY_SERVICE": "service", "DISCOVERY_NAMESPACE": "namespace", "DISCOVERY_ID": "id"}
+_WAIT_PATTERN: Final = re.compile(r"(\d{1,6}(?:\.\d{1,6})?)(ms|s)?")
 
 
 class CniError(Exception):
@@ -40,13 +40,13 @@ class CniError(Exception):
         self.code = code
         self.details = details
 
-    def result(self, version: str) -> dict[str, Any]:
+    def to_json(self, version: str) -> dict[str, Any]:
         """The error as JSON."""
         found: dict[str, Any] = {"cniVersion": version, "code": self.code, "msg": str(self)}
         return found | ({"details": self.details} if self.details else {})
 
 
-class Network(NamedTuple):
+class NetworkConfig(NamedTuple):
     """What the configuration says beside the instance itself."""
 
     servers: list[str]
@@ -60,23 +60,23 @@ def check_version(config: Mapping[str, Any]) -> str:
     """The version the configuration is written for. Raises :class:`CniError`."""
     version = config.get("cniVersion")
     if version not in VERSIONS:
-        raise CniError(INCOMPATIBLE, f"cniVersion {version!r} is not supported", f"supported: {', '.join(VERSIONS)}")
+        raise CniError(ERR_INCOMPATIBLE_VERSION, f"cniVersion {version!r} is not supported", f"supported: {', '.join(VERSIONS)}")
     return str(version)
 
 
-def network(config: Mapping[str, Any]) -> Network:
+def parse_network(config: Mapping[str, Any]) -> NetworkConfig:
     """Judge the configuration. Raises :class:`CniError` that names the key."""
     unknown = sorted(set(config) - KEYS)
     if unknown:
-        raise CniError(INVALID, f"unknown key {unknown[0]}", f"known: {', '.join(sorted(KEYS))}")
+        raise CniError(ERR_INVALID_CONFIG, f"unknown key {unknown[0]}", f"known: {', '.join(sorted(KEYS))}")
     servers = _value(config, "servers", list, [])
     if not all(isinstance(url, str) and url.startswith(("http://", "https://")) for url in servers):
-        raise CniError(INVALID, "servers must be URLs: http://HOST:PORT")
-    match = _WAIT.fullmatch(str(config.get("wait", WAIT_S)))
+        raise CniError(ERR_INVALID_CONFIG, "servers must be URLs: http://HOST:PORT")
+    match = _WAIT_PATTERN.fullmatch(str(config.get("wait", DEFAULT_WAIT_S)))
     wait_s = float(match[1]) * (0.001 if match[2] == "ms" else 1.0) if match else -1.0
     if not 0 <= wait_s <= limits.CNI_WAIT_S_MAX:
-        raise CniError(INVALID, f"wait must be 0 to {limits.CNI_WAIT_S_MAX:g} s")
-    return Network(
+        raise CniError(ERR_INVALID_CONFIG, f"wait must be 0 to {limits.CNI_WAIT_S_MAX:g} s")
+    return NetworkConfig(
         servers,
         _value(config, "token_file", str, ""),
         _value(config, "directory", str, ""),
@@ -88,11 +88,11 @@ def network(config: Mapping[str, Any]) -> Network:
 def _value(config: Mapping[str, Any], key: str, kind: type, default: Any) -> Any:
     found = config.get(key, default)
     if not isinstance(found, kind):
-        raise CniError(INVALID, f"{key} must be of type {kind.__name__}")
+        raise CniError(ERR_INVALID_CONFIG, f"{key} must be of type {kind.__name__}")
     return found
 
 
-def arguments(text: str) -> dict[str, str]:
+def parse_args(text: str) -> dict[str, str]:
     """``CNI_ARGS``: ``KEY=VALUE;KEY=VALUE``. What is no pair is left out."""
     pairs = (part.partition("=") for part in text.split(";"))
     return {key.strip(): value for key, equals, value in pairs if equals}
@@ -104,51 +104,51 @@ def instance_labels(config: Mapping[str, Any], args: Mapping[str, str]) -> dict[
     Raises:
         CniError: naming every label that breaks a rule.
     """
-    found = {labels.PREFIX + key: _text(key, config[key]) for key in _PLAIN if key in config}
-    found |= _ports(config.get("ports", {}))
+    found = {labels.PREFIX + key: _text(key, config[key]) for key in _SCALAR_KEYS if key in config}
+    found |= _port_labels(config.get("ports", {}))
     if "tags" in config:
         found[f"{labels.PREFIX}tags"] = ",".join(_text("tags", tag) for tag in _value(config, "tags", list, []))
     meta = _value(config, "meta", dict, {})
     found |= {f"{labels.PREFIX}meta.{key}": _text("meta", value) for key, value in meta.items()}
-    found |= _conventional(config)
-    found |= {labels.PREFIX + name: args[key] for key, name in _FROM_ARGS.items() if args.get(key)}
+    found |= _args_labels(config)
+    found |= {labels.PREFIX + name: args[key] for key, name in _ARG_LABELS.items() if args.get(key)}
     pod = args.get("K8S_POD_NAME", "")
     if pod and labels.SERVICE not in found:
         found[labels.SERVICE] = pod
     try:
-        services.read(found)
-    except labels.BadLabels as problem:
-        raise CniError(INVALID, f"the instance breaks a rule: {problem}") from problem
+        services.parse_services(found)
+    except labels.InvalidLabels as problem:
+        raise CniError(ERR_INVALID_CONFIG, f"the instance breaks a rule: {problem}") from problem
     return found
 
 
-def _ports(ports: Any) -> dict[str, str]:
+def _port_labels(ports: Any) -> dict[str, str]:
     """``{"http": 8080, "dns": "53/udp"}``, or a list of ports without names."""
     if isinstance(ports, list):
         return {f"{labels.PREFIX}port": ",".join(_text("ports", port) for port in ports)} if ports else {}
     if not isinstance(ports, dict):
-        raise CniError(INVALID, 'ports must be {"NAME": PORT} or [PORT]')
+        raise CniError(ERR_INVALID_CONFIG, 'ports must be {"NAME": PORT} or [PORT]')
     return {f"{labels.PREFIX}port.{name}": _text("ports", port) for name, port in ports.items()}
 
 
-def _conventional(config: Mapping[str, Any]) -> dict[str, str]:
+def _args_labels(config: Mapping[str, Any]) -> dict[str, str]:
     """``args.cni.labels`` of the CNI conventions, as far as they are ours."""
     args = config.get("args") or {}
     given = (args.get("cni") or {}).get("labels") or [] if isinstance(args, dict) else []
     try:
         pairs = {pair["key"]: pair["value"] for pair in given}
     except (TypeError, KeyError) as problem:
-        raise CniError(INVALID, 'args.cni.labels must be [{"key": KEY, "value": VALUE}]') from problem
+        raise CniError(ERR_INVALID_CONFIG, 'args.cni.labels must be [{"key": KEY, "value": VALUE}]') from problem
     return {key: _text(key, value) for key, value in pairs.items() if str(key).startswith(labels.PREFIX)}
 
 
 def _text(key: str, value: Any) -> str:
     if isinstance(value, bool) or not isinstance(value, str | int | float):
-        raise CniError(INVALID, f"{key} must be a text or a number")
+        raise CniError(ERR_INVALID_CONFIG, f"{key} must be a text or a number")
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
-def addresses(previous: Any) -> list[str]:
+def result_addresses(previous: Any) -> list[str]:
     """The addresses that the plugins before ours gave, without their prefix length."""
     ips = previous.get("ips") if isinstance(previous, dict) else None
     found = [ip.get("address") for ip in ips or () if isinstance(ip, dict)] if isinstance(ips, list) else []

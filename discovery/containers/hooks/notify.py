@@ -4,38 +4,38 @@ from __future__ import annotations
 
 import sys
 
-from discovery.containers.hooks.records import Folder, Record
+from discovery.containers.hooks.records import RecordDirectory, Record
 
-ATTENDANT = "discovery.cli.attend"
+HOOK_AGENT_MODULE = "discovery.cli.attend"
 
 
-def tell(folder: Folder, key: str, record: Record) -> None:
+def report_started(folder: RecordDirectory, key: str, record: Record) -> None:
     """There is a container. Raises :class:`OSError`."""
     folder.write(key, record)
-    _rouse(folder, key)
+    _wake_agent(folder, key)
 
 
-def part(folder: Folder, key: str) -> bool:
+def report_stopped(folder: RecordDirectory, key: str) -> bool:
     """It is gone. Returns whether it was known. Raises :class:`OSError`."""
-    known = folder.part(key)
+    known = folder.mark_gone(key)
     if known:
-        _rouse(folder, key)
+        _wake_agent(folder, key)
     return known
 
 
-def _rouse(folder: Folder, key: str) -> None:
-    if not folder.poke(key):
-        start(folder)
+def _wake_agent(folder: RecordDirectory, key: str) -> None:
+    if not folder.notify(key):
+        start_agent(folder)
 
 
-def start(folder: Folder) -> None:
+def start_agent(folder: RecordDirectory) -> None:
     """Start the attendant, in a session of its own and with nothing open whose end anybody waits for.
 
     One too many ends by itself.
     """
     import subprocess  # only here: most hooks find one that runs
 
-    line = [sys.executable, "-P", "-m", ATTENDANT, folder.path]
+    line = [sys.executable, "-P", "-m", HOOK_AGENT_MODULE, folder.path]
     null = subprocess.DEVNULL
     process = subprocess.Popen(line, stdin=null, stdout=null, stderr=null, cwd="/", start_new_session=True)  # noqa: S603
     process.returncode = 0  # nobody waits for it

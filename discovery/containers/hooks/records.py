@@ -18,19 +18,19 @@ import socket
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-DIRECTORY: Final = "/run/discovery-attend"
-VARIABLE: Final = "DISCOVERY_CONTAINERS_DIR"
+DEFAULT_DIRECTORY: Final = "/run/discovery-attend"
+DIRECTORY_ENV: Final = "DISCOVERY_CONTAINERS_DIR"
 PATH_BYTES_MAX: Final = 107 - len("/attend.sock")  # unix(7)
 KEY_CHARS_MAX: Final = 128
 RECORD_BYTES_MAX: Final = 1024 * 1024
-SAID_CHARS_MAX: Final = 4096
-POKE_BYTES_MAX: Final = 256
-_ODD: Final = re.compile(r"[^A-Za-z0-9_.:-]")
-_KINDS: Final = {"id": str, "labels": dict, "servers": list, "token_file": str, "addresses": list, "pid": int,
+MESSAGE_CHARS_MAX: Final = 4096
+NOTIFICATION_BYTES_MAX: Final = 256
+_UNSAFE_CHARS: Final = re.compile(r"[^A-Za-z0-9_.:-]")
+_FIELD_TYPES: Final = {"id": str, "labels": dict, "servers": list, "token_file": str, "addresses": list, "pid": int,
                  "began": int, "netns": str, "space": list}  # fmt: skip
-_BEGAN: Final = "began"  # beside the leases, whose names are paths
+_START_TIME_KEY: Final = "began"  # beside the leases, whose names are paths
 # In order of deletion. A record without its ".gone" marker would be registered again.
-_ENDINGS: Final = (".lease", ".said", ".json", ".gone")
+_SUFFIXES: Final = (".lease", ".said", ".json", ".gone")
 
 
 class Record(NamedTuple):
@@ -42,7 +42,7 @@ class Record(NamedTuple):
         servers: to register with, in turn.
         addresses: as told, or empty: to be found in its network namespace.
         pid: of its main process, 0 when it is not known.
-        began: when that began (:func:`discovery.containers.linux.liveness.began`); without a process, when it was told. One of
+        began: when that began (:func:`discovery.containers.linux.liveness.start_time`); without a process, when it was told. One of
             the same name that began at another time is another container.
         netns: file of its network namespace, or empty.
         space: device and inode of that, so that another one in its place is not taken for it.
@@ -59,14 +59,14 @@ class Record(NamedTuple):
     space: tuple[int, ...] = ()
 
 
-class BadRecord(ValueError):
+class InvalidRecord(ValueError):
     """A file that is no record of ours."""
 
 
-def key_of(kind: str, *names: str) -> str:
+def record_key(kind: str, *names: str) -> str:
     """A file name for a container: ``oci-ID``, ``cni-ID-eth0``."""
     exact = "-".join((kind, *names))
-    plain = _ODD.sub("_", exact)
+    plain = _UNSAFE_CHARS.sub("_", exact)
     if plain == exact and len(exact) <= KEY_CHARS_MAX:
         return exact
     import hashlib  # hardly ever
@@ -80,16 +80,16 @@ def default_directory() -> str:
     Raises:
         OSError: the user has no place that others cannot write to.
     """
-    if given := os.environ.get(VARIABLE):
+    if given := os.environ.get(DIRECTORY_ENV):
         return given
     if os.geteuid() == 0 and os.access("/run", os.W_OK):
-        return DIRECTORY
+        return DEFAULT_DIRECTORY
     if own := os.environ.get("XDG_RUNTIME_DIR"):
         return os.path.join(own, "discovery")
-    raise FileNotFoundError(errno.ENOENT, f"neither {VARIABLE} nor XDG_RUNTIME_DIR says where records may lie")
+    raise FileNotFoundError(errno.ENOENT, f"neither {DIRECTORY_ENV} nor XDG_RUNTIME_DIR says where records may lie")
 
 
-class Folder:
+class RecordDirectory:
     """The records of a host. Raises :class:`OSError` when the folder cannot be made or is another user's."""
 
     def __init__(self, path: str = "") -> None:
@@ -110,16 +110,16 @@ class Folder:
         """Tell a container, or tell it anew."""
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self.file(f"{key}.gone"))
-        self._put(f"{key}.json", json.dumps(record._asdict()))
+        self._write_file(f"{key}.json", json.dumps(record._asdict()))
 
-    def part(self, key: str) -> bool:
+    def mark_gone(self, key: str) -> bool:
         """Tell that a container is gone. Returns whether there was one."""
         known = os.path.exists(self.file(f"{key}.json"))
         if known:
-            self._put(f"{key}.gone", "")
+            self._write_file(f"{key}.gone", "")
         return known
 
-    def poke(self, key: str) -> bool:
+    def notify(self, key: str) -> bool:
         """Have the attendant look at a record; false when nobody attends."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
             sock.setblocking(False)
@@ -166,58 +166,58 @@ class Folder:
                 yield name.removesuffix(".json")
 
     def read(self, key: str) -> Record | None:
-        """A record, ``None`` when there is none. Raises :class:`BadRecord`."""
-        text = self._get(f"{key}.json")
+        """A record, ``None`` when there is none. Raises :class:`InvalidRecord`."""
+        text = self._read_file(f"{key}.json")
         if text is None:
             return None
         try:
-            return _record(json.loads(text))
+            return _parse_record(json.loads(text))
         except (ValueError, TypeError) as problem:
-            raise BadRecord(f"{key}.json is no record: {problem}") from problem
+            raise InvalidRecord(f"{key}.json is no record: {problem}") from problem
 
-    def parted(self, key: str) -> bool:
+    def is_gone(self, key: str) -> bool:
         """Whether it was told to be gone."""
         return os.path.exists(self.file(f"{key}.gone"))
 
-    def leases(self, key: str, began: int | None = None) -> dict[str, str]:
+    def read_leases(self, key: str, began: int | None = None) -> dict[str, str]:
         """The leases under which it is registered, by path of the API; empty when it is not.
 
         Args:
             began: of the record that is meant; without it those of one before, of the same name, count as well.
         """
         try:
-            found = json.loads(self._get(f"{key}.lease") or "{}")
+            found = json.loads(self._read_file(f"{key}.lease") or "{}")
         except ValueError:
             return {}
-        if not isinstance(found, dict) or began not in (None, found.pop(_BEGAN, began)):
+        if not isinstance(found, dict) or began not in (None, found.pop(_START_TIME_KEY, began)):
             return {}
         return {str(path): str(lease) for path, lease in found.items()}
 
-    def note_leases(self, key: str, leases: Mapping[str, str], began: int) -> None:
+    def write_leases(self, key: str, leases: Mapping[str, str], began: int) -> None:
         """The one that began then is registered now."""
-        self._put(f"{key}.lease", json.dumps({**leases, _BEGAN: began}))
+        self._write_file(f"{key}.lease", json.dumps({**leases, _START_TIME_KEY: began}))
 
-    def note(self, key: str, text: str) -> None:
+    def write_message(self, key: str, text: str) -> None:
         """What was said about it last."""
-        self._put(f"{key}.said", text[:SAID_CHARS_MAX])
+        self._write_file(f"{key}.said", text[:MESSAGE_CHARS_MAX])
 
-    def said(self, key: str) -> str:
+    def read_message(self, key: str) -> str:
         """What was said about it last."""
-        return self._get(f"{key}.said") or ""
+        return self._read_file(f"{key}.said") or ""
 
-    def forget(self, key: str) -> None:
+    def remove(self, key: str) -> None:
         """Remove all about it."""
-        for ending in _ENDINGS:
+        for ending in _SUFFIXES:
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(self.file(key + ending))
 
-    def _put(self, name: str, text: str) -> None:
+    def _write_file(self, name: str, text: str) -> None:
         partial = self.file(f".{name}.{os.getpid()}")
         with open(partial, "w", encoding="utf-8") as file:
             file.write(text)
         os.replace(partial, self.file(name))
 
-    def _get(self, name: str) -> str | None:
+    def _read_file(self, name: str) -> str | None:
         try:
             with open(self.file(name), encoding="utf-8", errors="replace") as file:
                 return file.read(RECORD_BYTES_MAX)
@@ -225,9 +225,9 @@ class Folder:
             return None
 
 
-def _record(fields: Any) -> Record:
+def _parse_record(fields: Any) -> Record:
     record = Record(**fields)
-    for name, kind in _KINDS.items():
+    for name, kind in _FIELD_TYPES.items():
         if not isinstance(getattr(record, name), kind):
             raise TypeError(f"{name} must be of type {kind.__name__}")
     texts = [*record.labels.items(), record.servers, record.addresses]

@@ -11,11 +11,11 @@ import errno
 import os
 from contextlib import suppress
 
-Space = tuple[int, int]  # st_dev and st_ino of a namespace
-_SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)  # ours or the host's: they say nothing of the process
+NamespaceId = tuple[int, int]  # st_dev and st_ino of a namespace
+_RESOURCE_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)  # ours or the host's: they say nothing of the process
 
 
-def began(pid: int) -> int | None:
+def start_time(pid: int) -> int | None:
     """When a process began, in clock ticks since boot (proc(5), field 22); ``None`` when it does not live.
 
     Raises :class:`OSError` when that cannot be told for want of descriptors or memory.
@@ -24,26 +24,26 @@ def began(pid: int) -> int | None:
         with open(f"/proc/{pid}/stat", "rb") as file:
             state, *fields = file.read().rpartition(b")")[2].split()
     except OSError as problem:
-        if problem.errno in _SHORTAGES:
+        if problem.errno in _RESOURCE_ERRORS:
             raise
         return None
     return None if state in (b"Z", b"X") else int(fields[18])
 
 
-def watch(pid: int, began_at: int | None = None) -> int | None:
+def open_pidfd(pid: int, began_at: int | None = None) -> int | None:
     """A pidfd of the process that began then; ``None`` when that one does not live any more.
 
-    Raises :class:`OSError` as :func:`began`.
+    Raises :class:`OSError` as :func:`start_time`.
     """
     try:
         fd = os.pidfd_open(pid)
     except OSError as problem:  # also EINVAL: the number is that of a mere thread now
-        if problem.errno in _SHORTAGES:
+        if problem.errno in _RESOURCE_ERRORS:
             raise
         return None
     meant = False
     try:
-        now = began(pid)  # after the fd is there: it cannot become another's any more
+        now = start_time(pid)  # after the fd is there: it cannot become another's any more
         meant = now is not None and began_at in (None, now)
     finally:
         if not meant:
@@ -51,7 +51,7 @@ def watch(pid: int, began_at: int | None = None) -> int | None:
     return fd if meant else None
 
 
-def network(path: str) -> Space | None:
+def netns_id(path: str) -> NamespaceId | None:
     """The network namespace behind a file, ``/proc/PID/ns/net`` for instance; ``None`` when there is no such file."""
     try:
         found = os.stat(path)
@@ -60,13 +60,13 @@ def network(path: str) -> Space | None:
     return found.st_dev, found.st_ino
 
 
-def inhabitants(wanted: set[Space]) -> dict[Space, int]:
+def oldest_processes(wanted: set[NamespaceId]) -> dict[NamespaceId, int]:
     """The eldest process of each wanted network namespace that has one, as far as descriptors suffice to look."""
-    eldest: dict[Space, tuple[int, int]] = {}
+    eldest: dict[NamespaceId, tuple[int, int]] = {}
     with suppress(OSError):
         for pid in [int(name) for name in os.listdir("/proc") if name.isdecimal()]:
-            space = network(f"/proc/{pid}/ns/net")
-            if space is None or space not in wanted or (at := began(pid)) is None:
+            space = netns_id(f"/proc/{pid}/ns/net")
+            if space is None or space not in wanted or (at := start_time(pid)) is None:
                 continue
             eldest[space] = min(eldest.get(space, (at, pid)), (at, pid))
     return {space: pid for space, (_, pid) in eldest.items()}

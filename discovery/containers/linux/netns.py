@@ -22,7 +22,7 @@ _SCOPE_UNIVERSE: Final = 0
 _HEADER: Final = struct.Struct("=IHHII")  # struct nlmsghdr
 _ADDRESS: Final = struct.Struct("=BBBBI")  # struct ifaddrmsg
 _ATTRIBUTE: Final = struct.Struct("=HH")
-_RECEIVED_BYTES: Final = 65_536
+_RECV_BYTES: Final = 65_536
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
@@ -42,7 +42,7 @@ def addresses(path: str, interface: str | None = None) -> list[str]:
     def inside() -> None:  # a thread of its own, for it does not come back
         try:
             _enter(path)
-            found.extend(_listed())
+            found.extend(_dump_addresses())
         except OSError as problem:
             trouble.append(problem)
 
@@ -51,10 +51,10 @@ def addresses(path: str, interface: str | None = None) -> list[str]:
     thread.join()
     if trouble:
         raise trouble[0]
-    return order(address for name, address in found if interface in (None, name))
+    return usable_addresses(address for name, address in found if interface in (None, name))
 
 
-def order(found: Iterator[str]) -> list[str]:
+def usable_addresses(found: Iterator[str]) -> list[str]:
     """Those that can be registered, each once: IPv4 before IPv6, else as they came."""
     usable = [text for text in dict.fromkeys(found) if not ip_address(text).is_loopback]
     return sorted(usable, key=lambda text: ":" in text)
@@ -67,7 +67,7 @@ def _enter(path: str) -> None:
             raise OSError(number, os.strerror(number), path)
 
 
-def _listed() -> Iterator[tuple[str, str]]:
+def _dump_addresses() -> Iterator[tuple[str, str]]:
     """Interface and address, of the namespace this thread is in."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as sock:
         sock.settimeout(1)
@@ -76,9 +76,9 @@ def _listed() -> Iterator[tuple[str, str]]:
             + _ADDRESS.pack(*[0] * 5)
         )
         while True:
-            for index, address in parse(data := sock.recv(_RECEIVED_BYTES)):
+            for index, address in parse_addresses(data := sock.recv(_RECV_BYTES)):
                 yield socket.if_indextoname(index), address
-            if over(data):
+            if is_last_message(data):
                 return
 
 
@@ -92,7 +92,7 @@ def messages(data: bytes) -> Iterator[tuple[int, bytes]]:
         data = data[(length + 3) & ~3 :]
 
 
-def over(data: bytes) -> bool:
+def is_last_message(data: bytes) -> bool:
     """Whether a list ends here. Raises :class:`OSError` when the kernel refuses."""
     kinds = [(kind, payload) for kind, payload in messages(data) if kind in (_NLMSG_ERROR, _NLMSG_DONE)]
     for kind, payload in kinds:
@@ -104,7 +104,7 @@ def over(data: bytes) -> bool:
     return bool(kinds)
 
 
-def parse(data: bytes) -> Iterator[tuple[int, str]]:
+def parse_addresses(data: bytes) -> Iterator[tuple[int, str]]:
     """Index of the interface and address, of each message about an address of global scope that works."""
     for kind, payload in messages(data):
         if kind != 20 or len(payload) < _ADDRESS.size:  # RTM_NEWADDR
@@ -127,7 +127,7 @@ def _attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
         data = data[(length + 3) & ~3 :]
 
 
-def own_address(towards: str, port: int) -> str | None:
+def source_address(towards: str, port: int) -> str | None:
     """The address of this host towards another one; ``None`` when that is this host itself, or is not reached."""
     try:
         family, kind, number, _, target = socket.getaddrinfo(towards, port, type=socket.SOCK_DGRAM)[0]

@@ -10,11 +10,11 @@ import os
 from pathlib import Path
 from typing import Final
 
-ROOT: Final = Path("/sys/fs/cgroup")
-_BYTES: Final = 4096
+CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
+_READ_BYTES: Final = 4096
 
 
-class Kills:
+class OomKillCounter:
     """The counter of one process's memory control group. ``count()`` is ``None`` where nobody knows."""
 
     def __init__(self, pid: int) -> None:
@@ -25,7 +25,7 @@ class Kills:
         if self._fd < 0:
             return None
         try:
-            text = os.pread(self._fd, _BYTES, 0).decode("ascii", "replace")
+            text = os.pread(self._fd, _READ_BYTES, 0).decode("ascii", "replace")
         except OSError:  # the group is gone
             return None
         return next((int(line.split()[1]) for line in text.splitlines() if line.startswith("oom_kill ")), None)
@@ -42,7 +42,7 @@ def _open(pid: int) -> int:
         groups = Path(f"/proc/{pid}/cgroup").read_text()
     except OSError:
         return -1
-    for path in candidates(groups):
+    for path in counter_paths(groups):
         try:
             return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError:
@@ -50,7 +50,7 @@ def _open(pid: int) -> int:
     return -1
 
 
-def candidates(groups: str) -> list[Path]:
+def counter_paths(groups: str) -> list[Path]:
     """Where the counter may be: in version 1 of control groups, then in version 2 (cgroups(7)). Pure.
 
     Args:
@@ -62,7 +62,7 @@ def candidates(groups: str) -> list[Path]:
         controllers, _, path = rest.partition(":")
         inner = path.lstrip("/")
         if "memory" in controllers.split(","):
-            found.insert(0, ROOT / "memory" / inner / "memory.oom_control")
+            found.insert(0, CGROUP_ROOT / "memory" / inner / "memory.oom_control")
         elif number == "0" and not controllers and inner:
-            found.append(ROOT / inner / "memory.events")
+            found.append(CGROUP_ROOT / inner / "memory.events")
     return found

@@ -23,15 +23,15 @@ _GET_INFO: Final = 0xC040FF0B  # _IOWR(0xFF, 11, struct pidfd_info) of the first
 _INFO: Final = struct.Struct("<QQ11Ii")  # mask, cgroup id, eleven ids of process and owner, exit code
 _INFO_EXIT: Final = 1 << 3
 _SIZE: Final = 64
-REUSE_S_MIN: Final = 60.0  # a container's process begins about when the engine says; clocks are set now and then
+PID_REUSE_MARGIN_S: Final = 60.0  # a container's process begins about when the engine says; clocks are set now and then
 _PEER: Final = struct.Struct("3i")  # struct ucred
 
 
-class Gone(Exception):
+class ProcessGone(Exception):
     """There is no such process (any more)."""
 
 
-def see_processes_of(path: str) -> bool:
+def shares_pid_namespace(path: str) -> bool:
     """Whether the process that listens at a Unix socket is one of our PID namespace, so that its pids mean the same.
 
     The kernel translates the peer's pid into our namespace, and says 0 when it is not in there (``SO_PEERCRED``,
@@ -48,7 +48,7 @@ def exit_code(fd: int) -> int | None:
 
     ``None`` while it lives, or when the kernel does not tell.
     """
-    if fd < 0 or not _ended(fd):
+    if fd < 0 or not _has_exited(fd):
         return None
     for ask in (_status_of_zombie, _status_of_reaped):  # in this order: it may be reaped between the two
         if (status := ask(fd)) is not None:
@@ -59,20 +59,20 @@ def exit_code(fd: int) -> int | None:
 def _status_of_zombie(fd: int) -> int | None:
     """Field 52 of its ``stat`` (proc(5)), in the form of waitpid(2)."""
     try:
-        folder = _folder(fd)
+        folder = _proc_directory(fd)
         (folder / "ns/pid").readlink()  # refused to just those whom ``stat`` would show a 0 instead of the truth
-        status = _stat(folder, 52)
-        return status if _folder(fd) == folder else None  # once it is reaped, the pid may be another's
+        status = _stat_field(folder, 52)
+        return status if _proc_directory(fd) == folder else None  # once it is reaped, the pid may be another's
     except (OSError, IndexError):
         return None
 
 
-def _stat(folder: Path, field: int) -> int:
+def _stat_field(folder: Path, field: int) -> int:
     """A field of a process's ``stat`` behind its name, numbered as in proc(5). Raises OSError."""
     return int((folder / "stat").read_bytes().rpartition(b")")[2].split()[field - 3])
 
 
-def _folder(fd: int) -> Path:
+def _proc_directory(fd: int) -> Path:
     """Where ``/proc`` shows the process behind a pidfd: at -1, which is nowhere, once it is reaped."""
     return Path("/proc", Path(f"/proc/self/fdinfo/{fd}").read_text().partition("\nPid:")[2].split()[0])
 
@@ -87,7 +87,7 @@ def _status_of_reaped(fd: int) -> int | None:
     return int(status) if mask & _INFO_EXIT else None
 
 
-def foreign(pid: int, id: str, started_at: str) -> bool:
+def is_pid_reused(pid: int, id: str, started_at: str) -> bool:
     """Whether a process surely is not of the container ``id``, which its engine started at ``started_at``.
 
     An engine whose helper was killed says "running" for ever, and the pid it names may be another's by now. Two things
@@ -95,22 +95,22 @@ def foreign(pid: int, id: str, started_at: str) -> bool:
     """
     try:
         text = Path(f"/proc/{pid}/cgroup").read_text()
-        began = _began(pid)
+        began = _start_timestamp(pid)
         claimed = datetime.fromisoformat(started_at).timestamp()
     except (OSError, ValueError):
         return False
     groups = [line.split(":", 2)[2] for line in text.splitlines() if line.count(":") >= 2]
-    return began > claimed + REUSE_S_MIN and id not in text and any(_container_of(group) for group in groups)
+    return began > claimed + PID_REUSE_MARGIN_S and id not in text and any(_is_container_cgroup(group) for group in groups)
 
 
-def _began(pid: int) -> float:
+def _start_timestamp(pid: int) -> float:
     """When a process began, Unix seconds (proc(5): ``starttime`` of its ``stat``, ``btime``). Raises OSError."""
-    ticks = _stat(Path(f"/proc/{pid}"), 22)
+    ticks = _stat_field(Path(f"/proc/{pid}"), 22)
     boot = next(line for line in Path("/proc/stat").read_text().splitlines() if line.startswith("btime "))
     return int(boot.split()[1]) + ticks / os.sysconf("SC_CLK_TCK")
 
 
-def _container_of(group: str) -> bool:
+def _is_container_cgroup(group: str) -> bool:
     """Whether a control group's path ends in the id of a container: 64 hexadecimal digits, with words around them."""
     for part in group.split("/"):
         word = part.removesuffix(".scope").rpartition("-")[2]
@@ -119,15 +119,15 @@ def _container_of(group: str) -> bool:
     return False
 
 
-def _ended(fd: int) -> bool:
+def _has_exited(fd: int) -> bool:
     """Whether the process behind a pidfd has ended, reaped or not."""
     poll = select.poll()
     poll.register(fd, select.POLLIN)
     return bool(poll.poll(0))
 
 
-class Watch:
-    """Waits for the death of one process. :attr:`kills` counts what its container lost for want of memory.
+class ProcessWatch:
+    """Waits for the death of one process. :attr:`oom_kills` counts what its container lost for want of memory.
 
     Args:
         pid: in our PID namespace.
@@ -138,25 +138,25 @@ class Watch:
         OSError: the kernel refuses (no more descriptors).
     """
 
-    def __init__(self, pid: int, died: Callable[[], None]) -> None:
+    def __init__(self, pid: int, on_exit: Callable[[], None]) -> None:
         try:
             self.fd = os.pidfd_open(pid)
         except ProcessLookupError:
-            raise Gone from None
-        if _ended(self.fd):  # and nobody asked how yet: for long, where the engine's helper was killed
+            raise ProcessGone from None
+        if _has_exited(self.fd):  # and nobody asked how yet: for long, where the engine's helper was killed
             os.close(self.fd)
-            raise Gone
-        self.kills = oom.Kills(pid)
-        self._died = died
+            raise ProcessGone
+        self.oom_kills = oom.OomKillCounter(pid)
+        self._on_exit = on_exit
         self._loop = asyncio.get_running_loop()
         self._waiting = True
-        self._loop.add_reader(self.fd, self._readable)
+        self._loop.add_reader(self.fd, self._on_readable)
 
-    def _readable(self) -> None:
-        self.forget()
-        self._died()
+    def _on_readable(self) -> None:
+        self.cancel()
+        self._on_exit()
 
-    def forget(self) -> None:
+    def cancel(self) -> None:
         """Wait no longer; the descriptor stays open, for :func:`exit_code`."""
         if self._waiting:
             self._waiting = False
@@ -164,8 +164,8 @@ class Watch:
 
     def close(self) -> None:
         """Wait no longer, and close the descriptors."""
-        self.forget()
-        self.kills.close()
+        self.cancel()
+        self.oom_kills.close()
         if self.fd >= 0:
             os.close(self.fd)
             self.fd = -1

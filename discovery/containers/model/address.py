@@ -9,17 +9,17 @@ from __future__ import annotations
 import msgspec
 
 from discovery.containers.model.container import Container, Network
-from discovery.containers.model.labels import HOST, PREFIX, PUBLISHED, Wanted
+from discovery.containers.model.labels import HOST, PREFIX, PUBLISHED, ServiceSpec
 from discovery.core import validation
 from discovery.errors import FieldError
 from discovery.model import Port
 
 _COMPOSE_PROJECT = "com.docker.compose.project"
-_ANY = ("", "0.0.0.0", "::")  # noqa: S104 -- recognised, not bound
+_WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")  # noqa: S104 -- recognised, not bound
 _DEFAULT_MODES = ("default", "bridge", "")
 
 
-class Place(msgspec.Struct, frozen=True):
+class Endpoint(msgspec.Struct, frozen=True):
     """Addresses and ports under which others reach a service of a container."""
 
     addresses: tuple[str, ...]
@@ -38,24 +38,24 @@ class Options(msgspec.Struct, frozen=True):
     network: str = ""
 
 
-def place(container: Container, wish: Wanted, options: Options) -> Place | FieldError:
+def resolve_endpoint(container: Container, wish: ServiceSpec, options: Options) -> Endpoint | FieldError:
     """Where the wished service is reached, or why nobody can say."""
     if wish.addresses:
-        return Place(wish.addresses, wish.ports)
-    if wish.place == PUBLISHED:
-        return _published(container, wish, options)
-    if wish.place == HOST or container.network_mode == "host":
-        return _host(wish.ports, options)
-    return _own(container, wish, options)
+        return Endpoint(wish.addresses, wish.ports)
+    if wish.address_mode == PUBLISHED:
+        return _published_endpoint(container, wish, options)
+    if wish.address_mode == HOST or container.network_mode == "host":
+        return _host_endpoint(wish.ports, options)
+    return _network_endpoint(container, wish, options)
 
 
-def _host(ports: tuple[Port, ...], options: Options) -> Place | FieldError:
+def _host_endpoint(ports: tuple[Port, ...], options: Options) -> Endpoint | FieldError:
     if not options.host_address:
         return FieldError(f"{PREFIX}address", "is the host's, and the agent was not told it: give it --host-address")
-    return Place((options.host_address,), ports)
+    return Endpoint((options.host_address,), ports)
 
 
-def _published(container: Container, wish: Wanted, options: Options) -> Place | FieldError:
+def _published_endpoint(container: Container, wish: ServiceSpec, options: Options) -> Endpoint | FieldError:
     """Ports as they are published. Those published on one address of the host are reached there."""
     ports, hosts = [], set()
     for port in wish.ports:
@@ -63,27 +63,27 @@ def _published(container: Container, wish: Wanted, options: Options) -> Place | 
         if not bindings:
             return FieldError(f"{PREFIX}port", "must be published", f"{port.port}/{port.protocol}")
         ports.append(msgspec.structs.replace(port, port=bindings[0].host_port))
-        hosts.add("" if bindings[0].host_ip in _ANY else bindings[0].host_ip)
+        hosts.add("" if bindings[0].host_ip in _WILDCARD_ADDRESSES else bindings[0].host_ip)
     if len(hosts) > 1:
         return FieldError(
             f"{PREFIX}address", "needs ports that are published on the same address", ", ".join(sorted(hosts))
         )
     only = next(iter(hosts), "")
-    return Place((validation.canonical_address(only),), tuple(ports)) if only else _host(tuple(ports), options)
+    return Endpoint((validation.canonical_address(only),), tuple(ports)) if only else _host_endpoint(tuple(ports), options)
 
 
-def _own(container: Container, wish: Wanted, options: Options) -> Place | FieldError:
-    network = _chosen(container, wish, options)
+def _network_endpoint(container: Container, wish: ServiceSpec, options: Options) -> Endpoint | FieldError:
+    network = _select_network(container, wish, options)
     if isinstance(network, FieldError):
         return network
     given = tuple(validation.canonical_address(one) for one in (network.ipv4, network.ipv6) if one)
     addresses = tuple(one for one in given if validation.address_rule(one) is None)
     if not addresses:
         return FieldError(f"{PREFIX}network", "has no address of this container", network.name)
-    return Place(addresses, wish.ports)
+    return Endpoint(addresses, wish.ports)
 
 
-def _chosen(container: Container, wish: Wanted, options: Options) -> Network | FieldError:
+def _select_network(container: Container, wish: ServiceSpec, options: Options) -> Network | FieldError:
     by_name = {network.name: network for network in container.networks}
     if wish.network is not None:
         project = container.labels.get(_COMPOSE_PROJECT, "")

@@ -15,13 +15,13 @@ import msgspec
 
 SHORT_ID_CHARS: Final = 12
 SIGNAL_DIGITS_MAX: Final = 3  # a label may have the same name among the attributes of an event, and be of any length
-INFRA: Final = "-infra"
-_LIVING: Final = frozenset({"running", "paused", "stopping"})
-_NEVER: Final = "0001-01-01T00:00:00Z"
-_UNCHECKED: Final = ("", "none", "healthy")
+INFRA_SUFFIX: Final = "-infra"
+_RUNNING_STATES: Final = frozenset({"running", "paused", "stopping"})
+_ZERO_TIME: Final = "0001-01-01T00:00:00Z"
+_HEALTHY_STATES: Final = ("", "none", "healthy")
 
 
-class Malformed(ValueError):
+class MalformedInspection(ValueError):
     """The engine's answer is no container."""
 
 
@@ -77,22 +77,22 @@ class Container(msgspec.Struct, frozen=True):
     infra: bool = False
 
     @property
-    def short(self) -> str:
+    def short_id(self) -> str:
         """The id as people write it, and as it stands in registrations."""
         return self.id[:SHORT_ID_CHARS]
 
     @property
     def alive(self) -> bool:
         """Whether the engine believes that it runs."""
-        return self.pid > 0 and self.status in _LIVING
+        return self.pid > 0 and self.status in _RUNNING_STATES
 
     @property
-    def life(self) -> tuple[str, int]:
+    def incarnation(self) -> tuple[str, int]:
         """What no other life of the same container has."""
         return self.started_at, self.pid
 
     @property
-    def shares(self) -> str:
+    def network_owner(self) -> str:
         """Id or name of the container whose network it shares, ``""`` for none."""
         mode, _, other = self.network_mode.partition(":")
         return other if mode == "container" else ""
@@ -100,14 +100,14 @@ class Container(msgspec.Struct, frozen=True):
     @property
     def healthy(self) -> bool:
         """Whether its health check, if it has one, is passed."""
-        return self.health in _UNCHECKED
+        return self.health in _HEALTHY_STATES
 
-    def death(self, exit_code: int | None, *, oom: bool = False) -> str:
+    def describe_exit(self, exit_code: int | None, *, oom: bool = False) -> str:
         """How it ended, for the event: ``exit 137, OOM killed``."""
-        return f"{death_text(exit_code, oom=oom)}; container {self.name or self.short}"
+        return f"{format_exit(exit_code, oom=oom)}; container {self.name or self.short_id}"
 
 
-def death_text(exit_code: int | None, *, oom: bool = False) -> str:
+def format_exit(exit_code: int | None, *, oom: bool = False) -> str:
     """``exit 137, OOM killed``, ``exit 143, SIGTERM``, ``exit 1``; ``None``: nobody knows the code."""
     if exit_code is None:
         return "exit code unknown" + (", OOM killed" if oom else "")
@@ -119,45 +119,45 @@ def death_text(exit_code: int | None, *, oom: bool = False) -> str:
         return f"exit {exit_code}"
 
 
-def of_inspection(engine: str, answer: Any) -> Container:
+def parse_inspection(engine: str, answer: Any) -> Container:
     """The container in an answer of the engine.
 
     Raises:
         Malformed: it has no id.
     """
-    tree = _tree(answer)
-    id = _text(tree.get("Id"))
+    tree = _as_dict(answer)
+    id = _as_str(tree.get("Id"))
     if not id:
-        raise Malformed("an inspection without an Id")
-    state, config, host = _tree(tree.get("State")), _tree(tree.get("Config")), _tree(tree.get("HostConfig"))
-    name = _text(tree.get("Name")).removeprefix("/")
-    running = _number(state.get("Pid")) > 0
-    health = _tree(state.get("Health") or state.get("Healthcheck"))
+        raise MalformedInspection("an inspection without an Id")
+    state, config, host = _as_dict(tree.get("State")), _as_dict(tree.get("Config")), _as_dict(tree.get("HostConfig"))
+    name = _as_str(tree.get("Name")).removeprefix("/")
+    running = _as_int(state.get("Pid")) > 0
+    health = _as_dict(state.get("Health") or state.get("Healthcheck"))
     return Container(
         engine=engine,
         id=id,
         name=name,
-        labels=labels_of(config.get("Labels")),
-        status="paused" if state.get("Paused") is True and running else _text(state.get("Status")).lower(),
-        pid=_number(state.get("Pid")),
-        started_at=_text(state.get("StartedAt")) or _NEVER,
-        exit_code=_number(state.get("ExitCode")),
+        labels=parse_labels(config.get("Labels")),
+        status="paused" if state.get("Paused") is True and running else _as_str(state.get("Status")).lower(),
+        pid=_as_int(state.get("Pid")),
+        started_at=_as_str(state.get("StartedAt")) or _ZERO_TIME,
+        exit_code=_as_int(state.get("ExitCode")),
         oom_killed=state.get("OOMKilled") is True,
-        health=_text(health.get("Status")).lower(),
+        health=_as_str(health.get("Status")).lower(),
         checked_at=_checked_at(health.get("Log")),
-        hostname=_text(config.get("Hostname")),
-        network_mode=_text(host.get("NetworkMode")),
-        networks=_networks(_tree(tree.get("NetworkSettings"))),
-        published=_published(_tree(tree.get("NetworkSettings")).get("Ports")),
-        stop_signal=signal_number(_text(config.get("StopSignal")) or config.get("StopSignal")) or signal.SIGTERM,
-        stop_timeout_s=float(_number(config.get("StopTimeout")) or 10),
-        infra=tree.get("IsInfra") is True or name.endswith(INFRA),
+        hostname=_as_str(config.get("Hostname")),
+        network_mode=_as_str(host.get("NetworkMode")),
+        networks=_networks(_as_dict(tree.get("NetworkSettings"))),
+        published=_published(_as_dict(tree.get("NetworkSettings")).get("Ports")),
+        stop_signal=signal_number(_as_str(config.get("StopSignal")) or config.get("StopSignal")) or signal.SIGTERM,
+        stop_timeout_s=float(_as_int(config.get("StopTimeout")) or 10),
+        infra=tree.get("IsInfra") is True or name.endswith(INFRA_SUFFIX),
     )
 
 
-def labels_of(value: Any) -> dict[str, str]:
+def parse_labels(value: Any) -> dict[str, str]:
     """The labels in an answer or event: text to text."""
-    return {key: text for key, text in _tree(value).items() if isinstance(text, str)}
+    return {key: text for key, text in _as_dict(value).items() if isinstance(text, str)}
 
 
 def signal_number(value: Any) -> int:
@@ -168,21 +168,21 @@ def signal_number(value: Any) -> int:
     return next((int(one) for one in signal.Signals if one.name in (text, f"SIG{text}")), 0)
 
 
-def _tree(value: Any) -> dict[str, Any]:
+def _as_dict(value: Any) -> dict[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
-def _text(value: Any) -> str:
+def _as_str(value: Any) -> str:
     return value if isinstance(value, str) else ""
 
 
-def _number(value: Any) -> int:
+def _as_int(value: Any) -> int:
     """A number that the kernel takes too: pids, codes and seconds have 31 bits."""
     return value if isinstance(value, int) and not isinstance(value, bool) and abs(value) < 2**31 else 0
 
 
 def _checked_at(log: Any) -> float:
-    ends = [_text(_tree(one).get("End")) for one in log] if isinstance(log, list) else []
+    ends = [_as_str(_as_dict(one).get("End")) for one in log] if isinstance(log, list) else []
     try:
         return datetime.fromisoformat(ends[-1]).timestamp() if ends else 0.0
     except (ValueError, OverflowError):
@@ -192,21 +192,21 @@ def _checked_at(log: Any) -> float:
 def _networks(settings: dict[str, Any]) -> tuple[Network, ...]:
     """Networks by name. The addresses on top, of the default bridge alone, serve where no network is listed."""
     found = [
-        Network(name, _text(one.get("IPAddress")), _text(one.get("GlobalIPv6Address")))
-        for name, one in sorted((name, _tree(one)) for name, one in _tree(settings.get("Networks")).items())
+        Network(name, _as_str(one.get("IPAddress")), _as_str(one.get("GlobalIPv6Address")))
+        for name, one in sorted((name, _as_dict(one)) for name, one in _as_dict(settings.get("Networks")).items())
     ]
-    top = Network("bridge", _text(settings.get("IPAddress")), _text(settings.get("GlobalIPv6Address")))
+    top = Network("bridge", _as_str(settings.get("IPAddress")), _as_str(settings.get("GlobalIPv6Address")))
     return tuple(found) if found or not (top.ipv4 or top.ipv6) else (top,)
 
 
 def _published(value: Any) -> dict[str, tuple[Binding, ...]]:
     found = {}
-    for port, bindings in _tree(value).items():
-        places = [_binding(_tree(one)) for one in bindings or ()] if isinstance(bindings, list) else []
+    for port, bindings in _as_dict(value).items():
+        places = [_binding(_as_dict(one)) for one in bindings or ()] if isinstance(bindings, list) else []
         found[port] = tuple(place for place in places if place.host_port)
     return found
 
 
 def _binding(one: dict[str, Any]) -> Binding:
-    port = _text(one.get("HostPort")) or str(_number(one.get("HostPort")))
-    return Binding(_text(one.get("HostIp")), int(port) if port.isdecimal() and len(port) < 6 else 0)
+    port = _as_str(one.get("HostPort")) or str(_as_int(one.get("HostPort")))
+    return Binding(_as_str(one.get("HostIp")), int(port) if port.isdecimal() and len(port) < 6 else 0)

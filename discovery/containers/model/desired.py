@@ -14,15 +14,15 @@ import msgspec
 
 from discovery.containers.model import address
 from discovery.containers.model.container import Container
-from discovery.containers.model.labels import BadLabels, Wanted
-from discovery.containers.model.services import read
+from discovery.containers.model.labels import InvalidLabels, ServiceSpec
+from discovery.containers.model.services import parse_services
 from discovery.errors import FieldError
 from discovery.model import Status, is_label
 
 Key = tuple[str, str, str]
 """Namespace, service and id of an instance."""
 
-ID, NAME, HOST, ENGINE = "container.id", "container.name", "container.host", "container.engine"
+META_ID, META_NAME, META_HOST, META_ENGINE = "container.id", "container.name", "container.host", "container.engine"
 
 
 class Options(msgspec.Struct, frozen=True):
@@ -56,47 +56,47 @@ class Claim(msgspec.Struct, frozen=True):
     status: Status
 
 
-class Verdict(msgspec.Struct, frozen=True):
+class DesiredState(msgspec.Struct, frozen=True):
     """What a living container claims, and what is wrong with it."""
 
     claims: tuple[Claim, ...] = ()
-    faults: tuple[FieldError, ...] = ()
+    errors: tuple[FieldError, ...] = ()
 
 
-def judge(container: Container, options: Options, *, stopping: bool = False) -> Verdict:
+def desired_state(container: Container, options: Options, *, stopping: bool = False) -> DesiredState:
     """The claims of a living container.
 
     Args:
         stopping: it was told to stop.
     """
     if container.infra:
-        return Verdict()
+        return DesiredState()
     try:
-        wishes = read(container.labels, options.namespace)
-    except BadLabels as bad:
-        return Verdict(faults=bad.faults)
+        wishes = parse_services(container.labels, options.namespace)
+    except InvalidLabels as bad:
+        return DesiredState(errors=bad.errors)
     claims, faults = [], []
     for wish in wishes:
-        place = address.place(container, wish, options.address)
+        place = address.resolve_endpoint(container, wish, options.address)
         if isinstance(place, FieldError):
             faults.append(place)
         else:
-            claims.append(_claim(container, wish, place, options, status_of(container, wish, stopping=stopping)))
-    return Verdict(tuple(claims), tuple(faults))
+            claims.append(_build_claim(container, wish, place, options, instance_status(container, wish, stopping=stopping)))
+    return DesiredState(tuple(claims), tuple(faults))
 
 
-def status_of(container: Container, wish: Wanted, *, stopping: bool = False) -> Status:
+def instance_status(container: Container, wish: ServiceSpec, *, stopping: bool = False) -> Status:
     """The registry's word for how a living container is."""
     if stopping or container.status == "stopping":
         return "draining"
     if container.status == "paused":
         return "maintenance"
-    return "not_ready" if wish.health and not container.healthy else "ready"
+    return "not_ready" if wish.require_healthy and not container.healthy else "ready"
 
 
-def _claim(container: Container, wish: Wanted, place: address.Place, options: Options, status: Status) -> Claim:
-    own = {ID: container.short, HOST: options.host, ENGINE: container.engine}
-    own |= {NAME: container.name} if container.name else {}
+def _build_claim(container: Container, wish: ServiceSpec, place: address.Endpoint, options: Options, status: Status) -> Claim:
+    own = {META_ID: container.short_id, META_HOST: options.host, META_ENGINE: container.engine}
+    own |= {META_NAME: container.name} if container.name else {}
     settled = dataclasses.replace(
         wish,
         addresses=place.addresses,
@@ -105,11 +105,11 @@ def _claim(container: Container, wish: Wanted, place: address.Place, options: Op
         meta=tuple(sorted({**dict(wish.meta), **own}.items())),
         ttl_ms=wish.ttl_ms or options.ttl_ms,
     )
-    key = (wish.namespace, wish.service, wish.id or container.short)
-    return Claim(key, container.id, container.name or container.short, container.started_at, settled.body(), status)
+    key = (wish.namespace, wish.service, wish.id or container.short_id)
+    return Claim(key, container.id, container.name or container.short_id, container.started_at, settled.body(), status)
 
 
-def _hostname(container: Container, wish: Wanted) -> str | None:
+def _hostname(container: Container, wish: ServiceSpec) -> str | None:
     """The host's own name, which a container on the host's network shows, and the id are nobody's choice."""
     if wish.hostname is not None:
         return wish.hostname

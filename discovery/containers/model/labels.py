@@ -35,10 +35,10 @@ from discovery.model import PROTOCOLS, Instance, Port
 PREFIX: Final = "discovery."
 SERVICE: Final = f"{PREFIX}service"
 DEFAULT_NAMESPACE: Final = "default"
-OWN_META: Final = "container."
+RESERVED_META_PREFIX: Final = "container."
 """How names in ``meta`` begin that the agent writes, and nobody else."""
 HOST, PUBLISHED = "host", "published"
-_ANY_ADDRESS: Final = ("192.0.2.1",)  # RFC 5737: stands for addresses that are not known yet while the rest is judged
+_PLACEHOLDER_ADDRESSES: Final = ("192.0.2.1",)  # RFC 5737: stands for addresses that are not known yet while the rest is judged
 _UNITS_MS: Final = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, None: 1000}
 _DURATION: Final = re.compile(r"(\d{1,9}(?:\.\d{1,6})?)(ms|s|m|h)?")
 _PORT: Final = re.compile(rf"(\d{{1,5}})(?:/({'|'.join(PROTOCOLS)}))?")
@@ -47,16 +47,16 @@ _PORT_RULE: Final = f"must be PORT or PORT/PROTOCOL, one of {', '.join(PROTOCOLS
 _UNKNOWN_RULE: Final = "is no label of ours"
 
 
-class BadLabels(ValueError):
+class InvalidLabels(ValueError):
     """The labels make no sense; ``faults`` name each label with the rule that it breaks."""
 
-    def __init__(self, faults: tuple[FieldError, ...]) -> None:
-        super().__init__(validation.summary(faults))
-        self.faults = faults
+    def __init__(self, errors: tuple[FieldError, ...]) -> None:
+        super().__init__(validation.summary(errors))
+        self.errors = errors
 
 
 @dataclass(frozen=True)
-class Wanted:
+class ServiceSpec:
     """What a container wants to be registered as.
 
     Args:
@@ -81,8 +81,8 @@ class Wanted:
     meta: tuple[tuple[str, str], ...] = ()
     network: str | None = None
     addresses: tuple[str, ...] = ()
-    place: str | None = None
-    health: bool = True
+    address_mode: str | None = None
+    require_healthy: bool = True
 
     def body(self, addresses: tuple[str, ...] = ()) -> dict[str, Any]:
         """The body of its registration (CONTRACT section 2) under its own addresses, else under ``addresses``."""
@@ -115,42 +115,42 @@ class Wanted:
 
 
 @dataclass
-class _Reading:
+class _ParseState:
     """What was read so far, and which label each part came from."""
 
     fields: dict[str, Any] = field(default_factory=dict)
     ports: list[Port] = field(default_factory=list)
     port_labels: list[str] = field(default_factory=list)
     meta: dict[str, str] = field(default_factory=dict)
-    faults: list[FieldError] = field(default_factory=list)
+    errors: list[FieldError] = field(default_factory=list)
 
-    def port(self, label: str, text: str, name: str | None) -> None:
+    def add_port(self, label: str, text: str, name: str | None) -> None:
         match = _PORT.fullmatch(text.strip())
         if match is None:
-            self.faults.append(FieldError(label, _PORT_RULE, text[:128]))
+            self.errors.append(FieldError(label, _PORT_RULE, text[:128]))
             return
         protocol: Any = match[2] or "tcp"
         self.ports.append(Port(name, int(match[1]), protocol))
         self.port_labels.append(label)
 
 
-class _BadValue(ValueError):
+class _InvalidValue(ValueError):
     """The rule that a value breaks."""
 
 
 def _number(text: str) -> int:
     if re.fullmatch(r"\d{1,9}", text) is None:
-        raise _BadValue("must be a whole number")
+        raise _InvalidValue("must be a whole number")
     return int(text)
 
 
 def _duration_ms(text: str) -> int:
     match = _DURATION.fullmatch(text)
     if match is None:
-        raise _BadValue(_DURATION_RULE)
+        raise _InvalidValue(_DURATION_RULE)
     milliseconds = round(float(match[1]) * _UNITS_MS[match[2]])
     if faults := validation.ttl(milliseconds):
-        raise _BadValue(faults[0].rule)
+        raise _InvalidValue(faults[0].rule)
     return milliseconds
 
 
@@ -161,17 +161,17 @@ def _list(text: str) -> tuple[str, ...]:
 def _addresses(text: str) -> tuple[str, ...]:
     found = tuple(map(validation.canonical_address, _list(text)))
     if faults := validation.addresses(found):
-        raise _BadValue(faults[0].rule)
+        raise _InvalidValue(faults[0].rule)
     return found
 
 
 def _health(text: str) -> bool:
     if text not in ("require", "ignore"):
-        raise _BadValue("must be require or ignore")
+        raise _InvalidValue("must be require or ignore")
     return text == "require"
 
 
-_VALUES: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {  # label → field of Wanted, and how it is read
+_PARSERS: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {  # label → field of Wanted, and how it is read
     "service": ("service", str.lower),
     "namespace": ("namespace", str.lower),
     "id": ("id", str),
@@ -187,7 +187,7 @@ _VALUES: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {  # label → 
 }
 
 
-def wanted(labels: Mapping[str, str]) -> Wanted | None:
+def parse_service(labels: Mapping[str, str]) -> ServiceSpec | None:
     """What a container with these labels wants, or ``None`` when it is none of ours.
 
     Raises:
@@ -195,47 +195,47 @@ def wanted(labels: Mapping[str, str]) -> Wanted | None:
     """
     if SERVICE not in labels:
         return None
-    reading = _Reading()
+    reading = _ParseState()
     for label in sorted(label for label in labels if label.startswith(PREFIX)):
-        _read(reading, label, labels[label])
-    if not reading.faults:
-        made = Wanted(**reading.fields, ports=tuple(reading.ports), meta=tuple(sorted(reading.meta.items())))
-        reading.faults += _judged(made, reading.port_labels)
-        if not reading.faults:
+        _parse_label(reading, label, labels[label])
+    if not reading.errors:
+        made = ServiceSpec(**reading.fields, ports=tuple(reading.ports), meta=tuple(sorted(reading.meta.items())))
+        reading.errors += _validate(made, reading.port_labels)
+        if not reading.errors:
             return made
-    raise BadLabels(tuple(reading.faults))
+    raise InvalidLabels(tuple(reading.errors))
 
 
-def _read(reading: _Reading, label: str, text: str) -> None:
+def _parse_label(reading: _ParseState, label: str, text: str) -> None:
     kind, _, rest = label.removeprefix(PREFIX).partition(".")
     if kind == "port" and rest:
-        reading.port(label, text, rest.lower())
+        reading.add_port(label, text, rest.lower())
     elif kind == "port":
         for part in _list(text) or (text,):
-            reading.port(label, part, None)
-    elif kind == "meta" and rest.startswith(OWN_META):
-        reading.faults.append(FieldError(label, f"must not begin with {OWN_META}, which is the agent's", text[:128]))
+            reading.add_port(label, part, None)
+    elif kind == "meta" and rest.startswith(RESERVED_META_PREFIX):
+        reading.errors.append(FieldError(label, f"must not begin with {RESERVED_META_PREFIX}, which is the agent's", text[:128]))
     elif kind == "meta" and rest:
         reading.meta[rest] = text
     elif kind == "address" and not rest and text in (HOST, PUBLISHED):
         reading.fields["place"] = text
-    elif rest or kind not in _VALUES:
-        reading.faults.append(FieldError(label, _UNKNOWN_RULE, text[:128]))
+    elif rest or kind not in _PARSERS:
+        reading.errors.append(FieldError(label, _UNKNOWN_RULE, text[:128]))
     else:
-        name, read = _VALUES[kind]
+        name, read = _PARSERS[kind]
         try:
             reading.fields[name] = read(text)
-        except _BadValue as problem:
-            reading.faults.append(FieldError(label, str(problem), text[:128]))
+        except _InvalidValue as problem:
+            reading.errors.append(FieldError(label, str(problem), text[:128]))
 
 
-def _judged(made: Wanted, port_labels: list[str]) -> list[FieldError]:
+def _validate(made: ServiceSpec, port_labels: list[str]) -> list[FieldError]:
     """The registry's own rules, each under the label that breaks it."""
-    faults = validation.instance(made.instance("any", _ANY_ADDRESS))
-    return [FieldError(_label(one.field, port_labels), one.rule, one.value) for one in faults]
+    faults = validation.instance(made.instance("any", _PLACEHOLDER_ADDRESSES))
+    return [FieldError(_label_for_field(one.field, port_labels), one.rule, one.value) for one in faults]
 
 
-def _label(name: str, port_labels: list[str]) -> str:
+def _label_for_field(name: str, port_labels: list[str]) -> str:
     match = re.match(r"ports\[(\d+)\]", name)
     if match:
         return port_labels[int(match[1])]

@@ -14,11 +14,11 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from discovery.containers.model.labels import DEFAULT_NAMESPACE, PREFIX, SERVICE, BadLabels, Wanted, wanted
+from discovery.containers.model.labels import DEFAULT_NAMESPACE, PREFIX, SERVICE, InvalidLabels, ServiceSpec, parse_service
 from discovery.errors import FieldError
 
-_FURTHER: Final = re.compile(r"discovery\.service\.([1-9][0-9]?)")
-_OF_FURTHER: Final = re.compile(r"discovery\.([1-9][0-9]?)\.(.+)")
+_NUMBERED_SERVICE: Final = re.compile(r"discovery\.service\.([1-9][0-9]?)")
+_NUMBERED_SETTING: Final = re.compile(r"discovery\.([1-9][0-9]?)\.(.+)")
 _NAMESPACE: Final = f"{PREFIX}namespace"
 _PORT: Final = f"{PREFIX}port"
 
@@ -26,12 +26,12 @@ Labels = dict[str, tuple[str, str]]
 """As for a single service: label to the label that was given, and its value."""
 
 
-def ours(labels: Iterable[str]) -> bool:
+def has_discovery_labels(labels: Iterable[str]) -> bool:
     """Whether any label is meant for us."""
     return any(label.startswith(PREFIX) for label in labels)
 
 
-def read(labels: Mapping[str, str], namespace: str = DEFAULT_NAMESPACE) -> tuple[Wanted, ...]:
+def parse_services(labels: Mapping[str, str], namespace: str = DEFAULT_NAMESPACE) -> tuple[ServiceSpec, ...]:
     """The services that a container offers, none when it is none of ours.
 
     Args:
@@ -41,43 +41,43 @@ def read(labels: Mapping[str, str], namespace: str = DEFAULT_NAMESPACE) -> tuple
     Raises:
         BadLabels: naming every label at fault, as it was given.
     """
-    common, further = _parted(labels)
-    found: list[Wanted] = []
+    common, further = _split_labels(labels)
+    found: list[ServiceSpec] = []
     faults: list[FieldError] = []
-    for one in _sets(common, further, faults):
+    for one in _label_sets(common, further, faults):
         one.setdefault(_NAMESPACE, (_NAMESPACE, namespace))
         try:
-            made = wanted({label: value for label, (_, value) in one.items()})
-        except BadLabels as bad:
-            faults += [_as_given(fault, one) for fault in bad.faults]
+            made = parse_service({label: value for label, (_, value) in one.items()})
+        except InvalidLabels as bad:
+            faults += [_with_original_label(fault, one) for fault in bad.errors]
             continue
         assert made is not None
         found.append(made)
-    if not found and not faults and ours(labels):
+    if not found and not faults and has_discovery_labels(labels):
         faults.append(FieldError(SERVICE, "is required beside other labels of ours"))
     names = [(one.namespace, one.service) for one in found]
     if len(set(names)) < len(names):
         faults.append(FieldError(SERVICE, "must not name a service twice", ", ".join(service for _, service in names)))
     if faults:
-        raise BadLabels(tuple({(one.field, one.rule): one for one in faults}.values()))
+        raise InvalidLabels(tuple({(one.field, one.rule): one for one in faults}.values()))
     return tuple(found)
 
 
-def _parted(labels: Mapping[str, str]) -> tuple[Labels, dict[str, Labels]]:
+def _split_labels(labels: Mapping[str, str]) -> tuple[Labels, dict[str, Labels]]:
     """What all services have, and by number what only a further one has."""
     common: Labels = {}
     further: dict[str, Labels] = {}
     for label, value in sorted(labels.items()):
-        if (match := _FURTHER.fullmatch(label)) is not None:
+        if (match := _NUMBERED_SERVICE.fullmatch(label)) is not None:
             further.setdefault(match[1], {})[SERVICE] = (label, value)
-        elif (match := _OF_FURTHER.fullmatch(label)) is not None:
+        elif (match := _NUMBERED_SETTING.fullmatch(label)) is not None:
             further.setdefault(match[1], {})[PREFIX + match[2]] = (label, value)
         elif label.startswith(PREFIX):
             common[label] = (label, value)
     return common, further
 
 
-def _sets(common: Labels, further: Mapping[str, Labels], faults: list[FieldError]) -> Iterable[Labels]:
+def _label_sets(common: Labels, further: Mapping[str, Labels], faults: list[FieldError]) -> Iterable[Labels]:
     """The labels of each service as if it were the only one."""
     label, services = common.pop(SERVICE, ("", ""))
     if label:
@@ -97,7 +97,7 @@ def _is_port(label: str) -> bool:
     return label == _PORT or label.startswith(f"{_PORT}.")
 
 
-def _as_given(fault: FieldError, one: Labels) -> FieldError:
+def _with_original_label(fault: FieldError, one: Labels) -> FieldError:
     """The fault under the label that somebody wrote. A rule of a list or of meta data names its label first."""
     for label in (fault.field, fault.field.split("[")[0]):
         if label in one:

@@ -41,14 +41,14 @@ class Settings(msgspec.Struct, frozen=True):
     log_level: str = "info"
 
 
-def check(settings: Settings) -> Sequence[str]:
+def validate_settings(settings: Settings) -> Sequence[str]:
     """What is wrong with the settings, as sentences."""
     found = [f"{url!r} is no engine: write unix:///path/to/socket" for url in settings.engines if not _is_socket(url)]
     if not settings.engines:
         found.append("no engine is given: --engine unix:///var/run/docker.sock")
     if settings.host_address and (rule := validation.address_rule(validation.canonical_address(settings.host_address))):
         found.append(f"the host's address {rule} (got {settings.host_address!r})")
-    if settings.listen and not _is_listenable(settings.listen):
+    if settings.listen and not _is_listen_address(settings.listen):
         found.append(f"the address to listen on must be an IP address and a port (got {settings.listen!r})")
     if settings.ttl_s is not None and (faults := validation.ttl(round(settings.ttl_s * 1000))):
         found.append(validation.summary(faults))
@@ -63,7 +63,7 @@ def _is_socket(url: str) -> bool:
     return url.startswith("unix:///") and len(url) > len("unix:///")
 
 
-def _is_listenable(text: str) -> bool:
+def _is_listen_address(text: str) -> bool:
     host, _, port = text.rpartition(":")
     if not port.isdecimal() or int(port) > validation.PORT_MAX:
         return False

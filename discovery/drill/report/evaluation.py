@@ -14,18 +14,18 @@ from typing import Final
 from discovery.drill.report.observations import (
     NO_ANSWER,
     SERVFAIL,
-    Attempt,
+    WriteAttempt,
     ReadCounts,
     Reply,
     Span,
-    longest_pause,
-    without,
+    longest_gap,
+    subtract_spans,
 )
 
 TOLERANCE: Final = 10.0
 DNS_GAP_S_GOAL: Final = 0.25
 LATENESS_S_GOAL: Final = 0.25
-GAP_S_GOALS: Final[Mapping[str, float]] = {  # longest pause in writes, by scenario
+WRITE_GAP_S_GOALS: Final[Mapping[str, float]] = {  # longest pause in writes, by scenario
     "leader-kill": 0.40,
     "leader-pause": 1.2,
     "partition": 1.2,
@@ -50,7 +50,7 @@ class Limits:
     lateness_s: float | None = None
     tolerance: float = TOLERANCE
 
-    def of(self, given: float | None, goal: float) -> float:
+    def resolve(self, given: float | None, goal: float) -> float:
         """The limit for a measure with that goal."""
         return goal * self.tolerance if given is None else given
 
@@ -84,7 +84,7 @@ class Measure:
 
 
 @dataclass(frozen=True)
-class Leaving:
+class Removal:
     """How one dead service left the answers of one node, in seconds after last acknowledged heartbeat + TTL.
 
     Args:
@@ -99,7 +99,7 @@ class Leaving:
 
 
 @dataclass
-class Evidence:
+class Observations:
     """All that is known of one scenario.
 
     Args:
@@ -117,32 +117,32 @@ class Evidence:
     """
 
     span: Span
-    attempts: Sequence[Attempt] = ()
+    attempts: Sequence[WriteAttempt] = ()
     replies: Mapping[str, Mapping[str, Sequence[Reply]]] = field(default_factory=dict)
     expected: Mapping[str, frozenset[str]] = field(default_factory=dict)
     outages: Mapping[str, Sequence[Span]] = field(default_factory=dict)
     evicted: Sequence[str] = ()
     lost: Sequence[str] = ()
-    risen: Sequence[str] = ()
-    leavings: Sequence[Leaving] = ()
-    doomed: int = 0
+    applied_rejections: Sequence[str] = ()
+    removals: Sequence[Removal] = ()
+    expiring: int = 0
     stall_s: float = 0.0
     reads: Mapping[str, ReadCounts] = field(default_factory=dict)
     elections: int = 0
 
 
-def judge(scenario: str, evidence: Evidence, limits: Limits) -> list[Measure]:
+def evaluate(scenario: str, evidence: Observations, limits: Limits) -> list[Measure]:
     """Every measure of a scenario, in the order to read them."""
     measures = [_write_gap(scenario, evidence, limits)]
     measures += [_dns_gap(node, evidence, limits) for node in sorted(evidence.replies)]
-    measures += [_wrong(evidence)]
-    measures += [_never("false_evictions", "Living instances evicted", evidence.evicted)]
-    measures += [_never("lost_writes", "Acknowledged writes lost", evidence.lost)]
-    measures += [_never("risen_writes", "Refused writes that took effect", evidence.risen)]
-    if evidence.leavings:
+    measures += [_wrong_answers(evidence)]
+    measures += [_must_be_zero("false_evictions", "Living instances evicted", evidence.evicted)]
+    measures += [_must_be_zero("lost_writes", "Acknowledged writes lost", evidence.lost)]
+    measures += [_must_be_zero("risen_writes", "Refused writes that took effect", evidence.applied_rejections)]
+    if evidence.removals:
         measures += _lateness(scenario, evidence, limits)
     if evidence.reads:
-        measures += _storm(evidence)
+        measures += _storm_measures(evidence)
     stall = "gaps shorter than this may be the drill's own"
     return [
         *measures,
@@ -155,48 +155,48 @@ def is_answer(reply: Reply) -> bool:
     return reply.rcode not in (NO_ANSWER, SERVFAIL)
 
 
-def wrong(name: str, reply: Reply, expected: Mapping[str, frozenset[str]]) -> bool:
+def is_wrong(name: str, reply: Reply, expected: Mapping[str, frozenset[str]]) -> bool:
     """Whether an answer leaves out a living instance, or names one that is none."""
     return is_answer(reply) and reply.addresses != expected.get(name, reply.addresses)
 
 
-def _write_gap(scenario: str, evidence: Evidence, limits: Limits) -> Measure:
-    span, goal = evidence.span, GAP_S_GOALS[scenario]
-    inside = [attempt for attempt in evidence.attempts if span.holds(attempt.answered)]
+def _write_gap(scenario: str, evidence: Observations, limits: Limits) -> Measure:
+    span, goal = evidence.span, WRITE_GAP_S_GOALS[scenario]
+    inside = [attempt for attempt in evidence.attempts if span.contains(attempt.answered)]
     acknowledged = [attempt.answered for attempt in inside if attempt.acknowledged]
     detail = f"{len(acknowledged):,} of {len(inside):,} writes acknowledged"
-    gap = longest_pause(acknowledged, span.begin, span.end)
-    limit = limits.of(limits.write_gap_s, goal)
+    gap = longest_gap(acknowledged, span.begin, span.end)
+    limit = limits.resolve(limits.write_gap_s, goal)
     return Measure("write_gap", "Longest pause in writes", gap, "s", goal, limit, detail)
 
 
-def _dns_gap(node: str, evidence: Evidence, limits: Limits) -> Measure:
+def _dns_gap(node: str, evidence: Observations, limits: Limits) -> Measure:
     outages = evidence.outages.get(node, ())
-    spans = [span for span in without(evidence.span, outages) if span.seconds >= SPAN_S_MIN]
+    spans = [span for span in subtract_spans(evidence.span, outages) if span.seconds >= SPAN_S_MIN]
     answered = [r.answered for replies in evidence.replies[node].values() for r in replies if is_answer(r)]
-    gap = max((longest_pause(answered, span.begin, span.end) for span in spans), default=None)
-    detail = f"{sum(evidence.span.holds(moment) for moment in answered):,} answers"
+    gap = max((longest_gap(answered, span.begin, span.end) for span in spans), default=None)
+    detail = f"{sum(evidence.span.contains(moment) for moment in answered):,} answers"
     if outages:
         detail += f"; {sum(outage.seconds for outage in outages):.1f} s in which it was down do not count"
-    limit = limits.of(limits.dns_gap_s, DNS_GAP_S_GOAL) if spans else None
+    limit = limits.resolve(limits.dns_gap_s, DNS_GAP_S_GOAL) if spans else None
     return Measure(f"dns_gap.{node}", f"Longest pause in DNS at {node}", gap, "s", DNS_GAP_S_GOAL, limit, detail)
 
 
-def _wrong(evidence: Evidence) -> Measure:
+def _wrong_answers(evidence: Observations) -> Measure:
     found = [
         f"{node}: {name}"
         for node, names in evidence.replies.items()
         for name, replies in names.items()
         for reply in replies
-        if evidence.span.holds(reply.answered) and wrong(name, reply, evidence.expected)
+        if evidence.span.contains(reply.answered) and is_wrong(name, reply, evidence.expected)
     ]
-    return _never("wrong_answers", "Wrong DNS answers", found)
+    return _must_be_zero("wrong_answers", "Wrong DNS answers", found)
 
 
-def _storm(evidence: Evidence) -> list[Measure]:
+def _storm_measures(evidence: Observations) -> list[Measure]:
     reads = evidence.reads.values()
     deferred = f"{sum(counts.deferred for counts in reads):,} more were told to retry"
-    errors = _some(f"{url}: {counts.error}" for url, counts in evidence.reads.items() if counts.failed)
+    errors = _summarize(f"{url}: {counts.error}" for url, counts in evidence.reads.items() if counts.failed)
     return [
         Measure("elections", "Leader elections", evidence.elections, "", 0, 0),
         Measure("failed_reads", "Failed reads", sum(counts.failed for counts in reads), "", 0, 0, errors),
@@ -204,38 +204,38 @@ def _storm(evidence: Evidence) -> list[Measure]:
     ]
 
 
-def _never(key: str, label: str, found: Sequence[str]) -> Measure:
-    return Measure(key, label, len(found), "", 0, 0, _some(found))
+def _must_be_zero(key: str, label: str, found: Sequence[str]) -> Measure:
+    return Measure(key, label, len(found), "", 0, 0, _summarize(found))
 
 
-def _some(found: Iterable[str], most: int = 3) -> str:
+def _summarize(found: Iterable[str], most: int = 3) -> str:
     """The first few, for people."""
     distinct = list(dict.fromkeys(found))
     more = f" and {len(distinct) - most} more" if len(distinct) > most else ""
     return ", ".join(distinct[:most]) + more
 
 
-def _lateness(scenario: str, evidence: Evidence, limits: Limits) -> list[Measure]:
-    early = [f"{one.service} at {one.node}" for one in evidence.leavings if one.first is not None and one.first < 0]
-    stayed = [f"{one.service} at {one.node}" for one in evidence.leavings if one.last is None]
-    late = [one.last for one in evidence.leavings if one.last is not None]
-    goal = lateness_goal(scenario, evidence.doomed)
-    detail = f"{evidence.doomed:,} instances stopped; half of the services left after {median(late or [0]):.2f} s"
+def _lateness(scenario: str, evidence: Observations, limits: Limits) -> list[Measure]:
+    early = [f"{one.service} at {one.node}" for one in evidence.removals if one.first is not None and one.first < 0]
+    stayed = [f"{one.service} at {one.node}" for one in evidence.removals if one.last is None]
+    late = [one.last for one in evidence.removals if one.last is not None]
+    goal = lateness_goal(scenario, evidence.expiring)
+    detail = f"{evidence.expiring:,} instances stopped; half of the services left after {median(late or [0]):.2f} s"
     if stayed:
-        detail = f"still answered: {_some(stayed)}"
-    last, limit = None if stayed else max(late), limits.of(limits.lateness_s, goal)
+        detail = f"still answered: {_summarize(stayed)}"
+    last, limit = None if stayed else max(late), limits.resolve(limits.lateness_s, goal)
     return [
-        _never("early_evictions", "Evicted before their time", early),
+        _must_be_zero("early_evictions", "Evicted before their time", early),
         Measure("lateness", "Last dead one gone, after its TTL", last, "s", goal, limit, detail),
     ]
 
 
-def lateness_goal(scenario: str, doomed: int) -> float:
+def lateness_goal(scenario: str, expiring: int) -> float:
     """By when what is dead shall be gone from every node, in seconds after its TTL."""
     if scenario == "leader-kill":
         return ELECTION_LATENESS_S_GOAL
     if scenario == "read-storm":
         return STORM_LATENESS_S_GOAL
     if scenario == "mass-expiry":
-        return next(goal for most, goal in MASS_LATENESS_S_GOALS if doomed <= most)
+        return next(goal for most, goal in MASS_LATENESS_S_GOALS if expiring <= most)
     return LATENESS_S_GOAL

@@ -12,13 +12,13 @@ from typing import Final
 
 from discovery.drill.report.evaluation import Measure
 from discovery.drill.report.model import FAILED, PASSED, SKIPPED, Report, Result
-from discovery.drill.report.plot import svg
+from discovery.drill.report.plot import to_svg
 from discovery.drill.report.style import STYLE
-from discovery.drill.report.text import amount, bound
+from discovery.drill.report.text import format_value, format_limit
 
-NONE: Final = "\N{EN DASH}"
-WORDS: Final = {PASSED: "passed", FAILED: "FAILED", SKIPPED: "not rehearsed"}
-POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
+NO_VALUE: Final = "\N{EN DASH}"
+VERDICT_LABELS: Final = {PASSED: "passed", FAILED: "FAILED", SKIPPED: "not rehearsed"}
+CONTENT_SECURITY_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
 TILES: Final = (  # key, what users would say, whether it counts
     ("lost_writes", "confirmed writes lost", True),
     ("wrong_answers", "wrong DNS answers", True),
@@ -39,22 +39,22 @@ LEGEND: Final = (
 )
 
 
-def page(report: Report) -> str:
+def to_html(report: Report) -> str:
     """The whole page."""
     verdict = "called off" if report.called_off else PASSED if report.ok else FAILED
-    body = "\n".join([*_head(report), *_overview(report), *(part for r in report.results for part in _section(r))])
+    body = "\n".join([*_header(report), *_overview(report), *(part for r in report.results for part in _section(r))])
     return (
         '<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
-        f'<meta http-equiv="Content-Security-Policy" content="{POLICY}">\n'
+        f'<meta http-equiv="Content-Security-Policy" content="{CONTENT_SECURITY_POLICY}">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
         '<meta name="color-scheme" content="light dark">\n'
         f"<title>Rehearsal of failures: {verdict}</title>\n<style>\n{STYLE}</style>\n</head>\n"
-        f"<body>\n<main>\n{body}\n{_foot(report)}\n</main>\n</body>\n</html>\n"
+        f"<body>\n<main>\n{body}\n{_footer(report)}\n</main>\n</body>\n</html>\n"
     )
 
 
-def _head(report: Report) -> Iterator[str]:
-    total, passed = len(report.rehearsed), sum(result.verdict == PASSED for result in report.rehearsed)
+def _header(report: Report) -> Iterator[str]:
+    total, passed = len(report.executed), sum(result.verdict == PASSED for result in report.executed)
     yield '<p class="kicker">Rehearsal of failures</p>'
     all_of_them = f"all {total} rehearsals" if total > 1 else "its rehearsal"
     if report.called_off:
@@ -65,7 +65,7 @@ def _head(report: Report) -> Iterator[str]:
         yield f'<h1 class="{FAILED}"><span>✗</span> The cluster passed {passed} of {total} rehearsals</h1>'
     nodes = ", ".join(f"<b>{escape(node)}</b> ({escape(url)})" for node, url in report.nodes.items())
     yield (
-        f"<p>On {escape(_date(report.started))}, for {_length(report.seconds)}, a drill ran against a live "
+        f"<p>On {escape(_date(report.started))}, for {_duration(report.seconds)}, a drill ran against a live "
         "cluster, while independent clients wrote to it and asked every node for names "
         f"the whole time: {report.writes:,} writes were confirmed and {report.answers:,} DNS questions answered. "
         f"The nodes: {nodes}.</p>"
@@ -81,7 +81,7 @@ def _date(started: str) -> str:
     return started[:16].replace("T", " at ") + " UTC"
 
 
-def _length(seconds: float) -> str:
+def _duration(seconds: float) -> str:
     return f"{seconds:.0f} seconds" if seconds < 120 else f"{seconds / 60:.0f} minutes"
 
 
@@ -89,8 +89,8 @@ def _tile(report: Report, key: str, words: str, counts: bool) -> Iterator[str]:
     worst = report.worst(key)
     if worst is None:
         return
-    value = f"{report.total(key):,}" if counts else amount(worst)
-    allowed = "none allowed" if counts else f"at most {bound(worst)} allowed in that rehearsal"
+    value = f"{report.total(key):,}" if counts else format_value(worst)
+    allowed = "none allowed" if counts else f"at most {format_limit(worst)} allowed in that rehearsal"
     kind = PASSED if worst.ok else FAILED
     yield f'<div class="tile {kind}"><b>{escape(value)}</b><span>{escape(words)}</span>'
     yield f"<small>{escape(allowed)}</small></div>"
@@ -101,29 +101,29 @@ def _overview(report: Report) -> Iterator[str]:
     yield "<th>writes paused</th><th>DNS paused</th><th>dead ones gone</th><th>wrong or lost</th></tr></thead><tbody>"
     for result in report.results:
         anchor = f'<a href="#{escape(result.name)}">{escape(result.title)}</a>'
-        yield f'<tr><td>{anchor}</td><td class="{result.verdict}">{WORDS[result.verdict]}</td>'
+        yield f'<tr><td>{anchor}</td><td class="{result.verdict}">{VERDICT_LABELS[result.verdict]}</td>'
         yield "".join(
             f'<td class="n">{escape(_worst(result, key))}</td>' for key in ("write_gap", "dns_gap", "lateness")
         )
-        yield f'<td class="n">{_harm(result)}</td></tr>'
+        yield f'<td class="n">{_violations(result)}</td></tr>'
     yield "</tbody></table></div>"
 
 
 def _worst(result: Result, key: str) -> str:
     found = [m for m in result.measures if m.key.partition(".")[0] == key and m.limit is not None]
     worst = max(found, key=lambda m: float("inf") if m.value is None else m.value, default=None)
-    return NONE if worst is None else amount(worst)
+    return NO_VALUE if worst is None else format_value(worst)
 
 
-def _harm(result: Result) -> str:
+def _violations(result: Result) -> str:
     """How often something happened that must never."""
     counts = [int(measure.value or 0) for measure in result.measures if measure.limit == 0]
-    return f"{sum(counts):,}" if counts else NONE
+    return f"{sum(counts):,}" if counts else NO_VALUE
 
 
 def _section(result: Result) -> Iterator[str]:
     yield f'<section id="{escape(result.name)}"><h2>{escape(result.title)} '
-    yield f'<small class="{result.verdict}">{WORDS[result.verdict]}</small></h2>'
+    yield f'<small class="{result.verdict}">{VERDICT_LABELS[result.verdict]}</small></h2>'
     if result.story:
         yield f"<p>{escape(result.story)}</p>"
     if result.skipped:
@@ -132,7 +132,7 @@ def _section(result: Result) -> Iterator[str]:
         yield f'<p class="note {FAILED}">It did not come to its end: {escape(result.failure)}</p>'
     if result.timeline is not None:
         yield '<figure><div class="wide">'
-        yield svg(result.timeline, f"Timeline of {result.title}: {WORDS[result.verdict]}")
+        yield to_svg(result.timeline, f"Timeline of {result.title}: {VERDICT_LABELS[result.verdict]}")
         yield "</div>"
         yield from _caption(result)
         yield "</figure>"
@@ -159,20 +159,20 @@ def _table(result: Result) -> Iterator[str]:
     yield "<th>remarks</th></tr></thead><tbody>"
     for measure in result.measures:
         kind = "" if measure.limit is None else PASSED if measure.ok else FAILED
-        goal = NONE if measure.goal is None else f"{measure.goal:g} {measure.unit}".strip()
-        cells = (_sign(measure) + amount(measure), bound(measure).replace("-", NONE), goal)
+        goal = NO_VALUE if measure.goal is None else f"{measure.goal:g} {measure.unit}".strip()
+        cells = (_failure_marker(measure) + format_value(measure), format_limit(measure).replace("-", NO_VALUE), goal)
         yield f'<tr><td>{escape(measure.label)}</td><td class="n {kind}">{escape(cells[0])}</td>'
         yield f'<td class="n">{escape(cells[1])}</td><td class="n">{escape(cells[2])}</td>'
         yield f"<td>{escape(measure.detail)}</td></tr>"
     yield "</tbody></table></div>"
 
 
-def _sign(measure: Measure) -> str:
+def _failure_marker(measure: Measure) -> str:
     """Not by colour alone."""
     return "" if measure.limit is None or measure.ok else "✗ "
 
 
-def _foot(report: Report) -> str:
+def _footer(report: Report) -> str:
     return (
         "<footer><h2>How to read this</h2><dl>"
         "<dt>write</dt><dd>A change that a client sends to the cluster. Confirmed means that the cluster promised to "

@@ -7,16 +7,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
-from discovery.drill.report.evaluation import Evidence, Measure, is_answer, wrong
-from discovery.drill.report.observations import SERVFAIL, Mark, Reign, Reply, Span
+from discovery.drill.report.evaluation import Observations, Measure, is_answer, is_wrong
+from discovery.drill.report.observations import SERVFAIL, Mark, LeaderTerm, Reply, Span
 
 BUCKETS_MAX: Final = 300
 BUCKET_S_MIN: Final = 0.1
-NOTHING: Final = " "  # no question was asked
-RIGHT: Final = "r"
-REFUSED: Final = "s"  # SERVFAIL: "I do not know yet"
-SILENT: Final = "-"
-WRONG: Final = "w"
+DNS_NO_QUERY: Final = " "  # no question was asked
+DNS_CORRECT: Final = "r"
+DNS_SERVFAIL: Final = "s"  # SERVFAIL: "I do not know yet"
+DNS_TIMEOUT: Final = "-"
+DNS_WRONG: Final = "w"
 
 PASSED: Final = "passed"
 FAILED: Final = "failed"
@@ -45,7 +45,7 @@ class Timeline:
     dns: Mapping[str, str]
     down: Mapping[str, Sequence[Span]]
     marks: Sequence[Mark]
-    reigns: Sequence[Reign]
+    reigns: Sequence[LeaderTerm]
 
 
 @dataclass(frozen=True)
@@ -99,7 +99,7 @@ class Report:
     called_off: bool = False
 
     @property
-    def rehearsed(self) -> list[Result]:
+    def executed(self) -> list[Result]:
         """Those that were not skipped."""
         return [result for result in self.results if result.verdict != SKIPPED]
 
@@ -107,18 +107,18 @@ class Report:
     def ok(self) -> bool:
         """Whether something was rehearsed, all of it passed, and nobody called it off."""
         return (
-            bool(self.rehearsed) and not self.called_off and all(result.verdict == PASSED for result in self.rehearsed)
+            bool(self.executed) and not self.called_off and all(result.verdict == PASSED for result in self.executed)
         )
 
     def worst(self, key: str) -> Measure | None:
         """The worst measure named ``key``, or below it as ``dns_gap.n1``: first what failed, then the greatest."""
         found = [
             measure
-            for result in self.rehearsed
+            for result in self.executed
             for measure in result.measures
             if measure.key.partition(".")[0] == key and measure.limit is not None
         ]
-        return max(found, key=_badness, default=None)
+        return max(found, key=_severity, default=None)
 
     def total(self, key: str) -> int:
         """The sum of a count over all scenarios."""
@@ -127,7 +127,7 @@ class Report:
         )
 
 
-def _badness(measure: Measure) -> tuple[bool, float]:
+def _severity(measure: Measure) -> tuple[bool, float]:
     return not measure.ok, float("inf") if measure.value is None else measure.value
 
 
@@ -139,21 +139,21 @@ def to_json(report: Report) -> str:
         text["verdict"] = result.verdict
         for one, measure in zip(text["measures"], result.measures, strict=True):
             one["ok"] = measure.ok
-    return json.dumps(shown, ensure_ascii=False, indent=1, default=_plain) + "\n"
+    return json.dumps(shown, ensure_ascii=False, indent=1, default=_reject_unknown_type) + "\n"
 
 
-def _plain(value: Any) -> Any:
+def _reject_unknown_type(value: Any) -> Any:
     raise TypeError(f"{type(value).__name__} has no place in a report")
 
 
-def timeline(evidence: Evidence, marks: Sequence[Mark], reigns: Sequence[Reign]) -> Timeline:
+def build_timeline(evidence: Observations, marks: Sequence[Mark], reigns: Sequence[LeaderTerm]) -> Timeline:
     """Everything that a picture of a scenario needs."""
     span = evidence.span
     step = max(BUCKET_S_MIN, span.seconds / BUCKETS_MAX)
     count = max(1, int(span.seconds / step) + 1)
     acknowledged, failed = [0] * count, [0] * count
     for attempt in evidence.attempts:
-        if span.holds(attempt.answered):
+        if span.contains(attempt.answered):
             row = acknowledged if attempt.acknowledged else failed
             row[int((attempt.answered - span.begin) / step)] += 1
     return Timeline(
@@ -161,10 +161,10 @@ def timeline(evidence: Evidence, marks: Sequence[Mark], reigns: Sequence[Reign])
         step,
         acknowledged,
         failed,
-        {node: _strip(span, step, count, names, evidence.expected) for node, names in evidence.replies.items()},
-        {node: _moved(outages, span) for node, outages in evidence.outages.items()},
-        [Mark(mark.at - span.begin, mark.text, mark.act) for mark in sorted(marks, key=_time) if span.holds(mark.at)],
-        _reigns(reigns, span),
+        {node: _dns_buckets(span, step, count, names, evidence.expected) for node, names in evidence.replies.items()},
+        {node: _relative_spans(outages, span) for node, outages in evidence.outages.items()},
+        [Mark(mark.at - span.begin, mark.text, mark.act) for mark in sorted(marks, key=_time) if span.contains(mark.at)],
+        _relative_terms(reigns, span),
     )
 
 
@@ -172,7 +172,7 @@ def _time(mark: Mark) -> float:
     return mark.at
 
 
-def _strip(
+def _dns_buckets(
     span: Span,
     step: float,
     count: int,
@@ -183,23 +183,23 @@ def _strip(
     found: list[set[str]] = [set() for _ in range(count)]
     for name, replies in names.items():
         for reply in replies:
-            moment = reply.answered if is_answer(reply) or reply.rcode == SERVFAIL else reply.asked
-            if span.holds(moment):
-                found[int((moment - span.begin) / step)].add(_letter(name, reply, expected))
+            moment = reply.answered if is_answer(reply) or reply.rcode == SERVFAIL else reply.sent
+            if span.contains(moment):
+                found[int((moment - span.begin) / step)].add(_classify(name, reply, expected))
     return "".join(
-        next((letter for letter in (WRONG, RIGHT, REFUSED, SILENT) if letter in seen), NOTHING) for seen in found
+        next((letter for letter in (DNS_WRONG, DNS_CORRECT, DNS_SERVFAIL, DNS_TIMEOUT) if letter in seen), DNS_NO_QUERY) for seen in found
     )
 
 
-def _letter(name: str, reply: Reply, expected: Mapping[str, frozenset[str]]) -> str:
-    if wrong(name, reply, expected):
-        return WRONG
+def _classify(name: str, reply: Reply, expected: Mapping[str, frozenset[str]]) -> str:
+    if is_wrong(name, reply, expected):
+        return DNS_WRONG
     if is_answer(reply):
-        return RIGHT
-    return REFUSED if reply.rcode == SERVFAIL else SILENT
+        return DNS_CORRECT
+    return DNS_SERVFAIL if reply.rcode == SERVFAIL else DNS_TIMEOUT
 
 
-def _moved(outages: Sequence[Span], span: Span) -> list[Span]:
+def _relative_spans(outages: Sequence[Span], span: Span) -> list[Span]:
     return [
         Span(max(0.0, outage.begin - span.begin), min(span.end, outage.end) - span.begin)
         for outage in outages
@@ -207,8 +207,8 @@ def _moved(outages: Sequence[Span], span: Span) -> list[Span]:
     ]
 
 
-def _reigns(reigns: Sequence[Reign], span: Span) -> list[Reign]:
+def _relative_terms(reigns: Sequence[LeaderTerm], span: Span) -> list[LeaderTerm]:
     """Those of a span; the one that it began under begins with it."""
     before = [reign for reign in reigns if reign.since <= span.begin][-1:]
     inside = [reign for reign in reigns if span.begin < reign.since <= span.end]
-    return [Reign(max(0.0, reign.since - span.begin), reign.leader, reign.term) for reign in [*before, *inside]]
+    return [LeaderTerm(max(0.0, reign.since - span.begin), reign.leader, reign.term) for reign in [*before, *inside]]

@@ -16,7 +16,7 @@ NO_ANSWER: Final = -1
 
 
 @dataclass(frozen=True, slots=True)
-class Attempt:
+class WriteAttempt:
     """One write: when it was sent and answered, and what the answer was (0: the connection failed)."""
 
     key: str
@@ -31,13 +31,13 @@ class Attempt:
         return 200 <= self.status < 300
 
     @property
-    def refused(self) -> bool:
+    def rejected(self) -> bool:
         """Whether the cluster promised that it was not applied (DESIGN guarantee 7)."""
         return self.status == 503
 
 
 @dataclass(frozen=True, slots=True)
-class Beat:
+class HeartbeatAttempt:
     """One heartbeat's fate."""
 
     sent: float
@@ -49,7 +49,7 @@ class Beat:
 class Reply:
     """One DNS question's fate; ``rcode`` -1: no answer in time."""
 
-    asked: float
+    sent: float
     answered: float
     rcode: int
     addresses: frozenset[str]
@@ -85,7 +85,7 @@ class Span:
         """Its length."""
         return self.end - self.begin
 
-    def holds(self, moment: float) -> bool:
+    def contains(self, moment: float) -> bool:
         """Whether ``moment`` lies in it, the ends included."""
         return self.begin <= moment <= self.end
 
@@ -100,7 +100,7 @@ class Mark:
 
 
 @dataclass(frozen=True, slots=True)
-class Reign:
+class LeaderTerm:
     """Who led, as far as the nodes said; ``None``: none of them knew a leader."""
 
     since: float
@@ -108,7 +108,7 @@ class Reign:
     term: int
 
 
-def without(whole: Span, holes: Iterable[Span]) -> list[Span]:
+def subtract_spans(whole: Span, holes: Iterable[Span]) -> list[Span]:
     """What is left of ``whole`` outside ``holes``."""
     left, begin = [], whole.begin
     for hole in sorted(holes, key=lambda hole: hole.begin):
@@ -122,7 +122,7 @@ def without(whole: Span, holes: Iterable[Span]) -> list[Span]:
     return left
 
 
-def longest_pause(moments: Iterable[float], begin: float, end: float) -> float:
+def longest_gap(moments: Iterable[float], begin: float, end: float) -> float:
     """The longest time between two neighbours among ``moments`` and the ends of the span, seconds."""
     marks = [begin, *sorted(moment for moment in moments if begin <= moment <= end), end]
     return max(later - earlier for earlier, later in pairwise(marks))

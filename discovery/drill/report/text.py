@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from discovery.drill.report.evaluation import Measure
 from discovery.drill.report.model import FAILED, PASSED, SKIPPED, Report, Result
 
-SIGNS = {PASSED: "PASSED ", FAILED: "FAILED ", SKIPPED: "skipped"}
+VERDICT_LABELS = {PASSED: "PASSED ", FAILED: "FAILED ", SKIPPED: "skipped"}
 
 
 def summary(report: Report) -> str:
@@ -17,7 +17,7 @@ def summary(report: Report) -> str:
 
 def verdict(report: Report) -> str:
     """One sentence."""
-    total, passed = len(report.rehearsed), sum(result.verdict == PASSED for result in report.rehearsed)
+    total, passed = len(report.executed), sum(result.verdict == PASSED for result in report.executed)
     if not total:
         return "Called off before anything was rehearsed." if report.called_off else "Nothing was rehearsed."
     counted = f"{passed} of {total} scenarios passed"
@@ -32,15 +32,15 @@ def verdict(report: Report) -> str:
 def _lines(report: Report) -> Iterator[str]:
     width = max((len(result.name) for result in report.results), default=0)
     for result in report.results:
-        yield f"{SIGNS[result.verdict]}  {result.name.ljust(width)}  {_figures(result)}".rstrip()
+        yield f"{VERDICT_LABELS[result.verdict]}  {result.name.ljust(width)}  {_figures(result)}".rstrip()
         if result.failure:
             yield f"{' ' * 9}{printable(result.failure)}"
-        yield from (f"{' ' * 9}{_excess(measure)}" for measure in result.measures if not measure.ok)
+        yield from (f"{' ' * 9}{_format_violation(measure)}" for measure in result.measures if not measure.ok)
 
 
-def _excess(measure: Measure) -> str:
+def _format_violation(measure: Measure) -> str:
     detail = f" ({printable(measure.detail)})" if measure.detail else ""
-    return f"{measure.label}: {amount(measure)}, allowed {bound(measure)}{detail}"
+    return f"{measure.label}: {format_value(measure)}, allowed {format_limit(measure)}{detail}"
 
 
 def _figures(result: Result) -> str:
@@ -51,11 +51,11 @@ def _figures(result: Result) -> str:
         found = [m for m in result.measures if m.key.partition(".")[0] == key and m.limit is not None]
         if found:
             worst = max(found, key=lambda m: float("inf") if m.value is None else m.value)
-            shown.append(f"{words} {amount(worst)}{' late' if key == 'lateness' else ''}")
+            shown.append(f"{words} {format_value(worst)}{' late' if key == 'lateness' else ''}")
     return ", ".join(shown)
 
 
-def amount(measure: Measure) -> str:
+def format_value(measure: Measure) -> str:
     """Its value for people."""
     if measure.value is None:
         return "never" if measure.limit is not None else "-"
@@ -64,7 +64,7 @@ def amount(measure: Measure) -> str:
     return f"{measure.value:.2f} {measure.unit}"
 
 
-def bound(measure: Measure) -> str:
+def format_limit(measure: Measure) -> str:
     """Its limit for people."""
     if measure.limit is None:
         return "-"

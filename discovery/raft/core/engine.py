@@ -20,9 +20,9 @@ from discovery.raft.core import read_index, syncobj_patch
 from discovery.raft.core.member import Member
 from discovery.raft.core.read_index import Waiter
 from discovery.raft.core.syncobj import CANDIDATE, LEADER, Core
-from discovery.raft.core.syncobj_patch import instant
+from discovery.raft.core.syncobj_patch import frozen
 from discovery.raft.protocol import messages
-from discovery.raft.protocol.configuration import Change, Configuration, Electorate, founding
+from discovery.raft.protocol.configuration import Change, Configuration, ConfigurationHistory, initial_configuration
 from discovery.raft.protocol.configuration import Member as FoundingMember
 from discovery.raft.protocol.types import (
     EngineStatus,
@@ -37,7 +37,7 @@ from discovery.raft.protocol.types import (
 )
 
 _ROLES: Final[dict[int, Role]] = {0: "follower", CANDIDATE: "candidate", LEADER: "leader"}
-_NUDGE_S: Final = 1e-4
+_EPSILON_S: Final = 1e-4
 """The base class compares with ``<``: a deadline is past a moment after it."""
 
 
@@ -64,14 +64,14 @@ class Engine(Member):
         syncobj_patch.verify_source()
         self._clock, self._random = clock, random
         self._inbox: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
-        self._awaiting_sync = self._batch_given = False
-        self._promised = self._flush_at = float("inf")
+        self._awaiting_sync = self._batch_pending = False
+        self._expected_at = self._flush_at = float("inf")
         self._role: tuple[Role, int, str | None, bool] | None = None
-        self._enter()
-        self._leaderless_since: float | None = instant.now
-        seed = members or founding({node: FoundingMember("", "") for node in (node_id, *peers)})
+        self._freeze_time()
+        self._leaderless_since: float | None = frozen.now
+        seed = members or initial_configuration({node: FoundingMember("", "") for node in (node_id, *peers)})
         where = (wal, snapshots, machine, wall_ms, random, settings or Settings(), core_class)
-        super().__init__(node_id, incarnation, Electorate(seed, level), *where)
+        super().__init__(node_id, incarnation, ConfigurationHistory(seed, level), *where)
         self._log_end = (self._core.last_index, self._core.wal[-1][2])
 
     # -- events: they only queue ----------------------------------------------------------------------------------
@@ -84,21 +84,21 @@ class Engine(Member):
         """A stream to and from a node of this cluster begins; whether it counts, the configuration says."""
         self._inbox.append((self._on_connected, (peer, incarnation)))
 
-    def met(self, peer: str, incarnation: str) -> None:
+    def empty_node_connected(self, peer: str, incarnation: str) -> None:
         """A node with an empty data directory is connected, until ``disconnected`` or ``connected``."""
-        self._inbox.append((self._on_met, (peer, incarnation)))
+        self._inbox.append((self._on_empty_node_connected, (peer, incarnation)))
 
-    def knows(self, peer: str, level: int) -> None:
+    def level_announced(self, peer: str, level: int) -> None:
         """A node announced the highest feature level that it knows."""
-        self._inbox.append((self._on_knows, (peer, level)))
+        self._inbox.append((self._on_level_announced, (peer, level)))
 
-    def told(self, index: int) -> None:
+    def removal_reported(self, index: int) -> None:
         """By the configuration of that index, which others applied, this node was removed."""
-        self._inbox.append((self._on_told, (index,)))
+        self._inbox.append((self._on_removal_reported, (index,)))
 
     def change(self, token: Hashable, change: Change) -> None:
         """Leader only: add or remove a member; answered in ``Output.resolved`` (see :class:`.changes.Changes`)."""
-        self._inbox.append((self._changes.ask, (token, change)))
+        self._inbox.append((self._changes.submit, (token, change)))
 
     def disconnected(self, peer: str, hint: bool = True) -> None:
         """The stream ended; ``hint``: the peer's side was closed, its process may be dead."""
@@ -107,21 +107,21 @@ class Engine(Member):
     def propose(self, token: Hashable, command: bytes, deadline: float, term: int | None = None) -> None:
         """Replicate a command; the answer comes in ``Output.resolved`` (see :class:`.types.EngineAPI`)."""
         self._proposals.submit(token, command, deadline, term)
-        self._again = True
+        self._step_again = True
 
     def confirm(self, token: Hashable) -> None:
         """Leader only: a round that begins after this call; answered in ``Output.confirmed``."""
-        self._rounds.wait(read_index.Confirmation(token))
-        self._again = True
+        self._rounds.enqueue(read_index.Confirmation(token))
+        self._step_again = True
 
     def read_index(self, token: Hashable, deadline: float) -> None:
         """Any node: answered in ``Output.readable`` once local state holds all acknowledged before this call."""
-        self._reads.wait(token, deadline)
-        self._again = True
+        self._reads.enqueue(token, deadline)
+        self._step_again = True
 
     def transfer(self, peer: str) -> None:
         """Leader only: hand leadership to ``peer``; given up after ``transfer_s``."""
-        self._inbox.append((self._handover.begin, (peer,)))
+        self._inbox.append((self._transfer.start, (peer,)))
 
     def flush_commit(self) -> None:
         """Write the commit index in the next pass instead of within ``commit_flush_s``."""
@@ -143,106 +143,106 @@ class Engine(Member):
         if self._awaiting_sync:
             raise RuntimeError("a pass began before the sync of the last one ended")
         core = self._core
-        self._enter()
-        self._room.look(instant.now)
-        if not self._room.mute:
+        self._freeze_time()
+        self._disk_space.expire(frozen.now)
+        if not self._disk_space.log_blocked:
             core.durable = core.last_index
-        core.hard_moved = False
-        self._again = False
-        self._shortage.begin_pass()
-        if instant.now > self._promised + self._settings.stall_s:
-            self._prevoting.stood_still(instant.now - self._promised)
+        core.hard_state_changed = False
+        self._step_again = False
+        self._disk_full.begin_pass()
+        if frozen.now > self._expected_at + self._settings.stall_s:
+            self._prevote.on_stall(frozen.now - self._expected_at)
         inbox, self._inbox = self._inbox, []
         for handle, arguments in inbox:
             handle(*arguments)
         self._proposals.drop_bound(core.term if core.state == LEADER else None)
-        self._prevoting.tick()
+        self._prevote.tick()
         core._onTick(0)
-        self._shortage.refuse_writes()
-        self._lead() if core.state == LEADER else self._follow()
+        self._disk_full.reject_writes()
+        self._leader_step() if core.state == LEADER else self._follower_step()
         self._snapshot_if_due()
         self._expire()
-        self._tell_role()
+        self._report_role()
         return self._output()
 
     def synced(self) -> None:
         """The batch of the last output is on the disk."""
         self._awaiting_sync = False
-        if self._room.mute and self._batch_given:
-            self._room.written()
-            self._again = True
+        if self._disk_space.log_blocked and self._batch_pending:
+            self._disk_space.log_written()
+            self._step_again = True
 
-    def unsynced(self, cause: str) -> None:
+    def sync_failed(self, cause: str) -> None:
         """There was no room for the batch of the last output; its ``late`` messages must be dropped."""
         self._awaiting_sync = False
-        self._core.said = None
-        self._room.log.failed(cause, self._clock())
-        self._reads.lost(None)  # the question may have been among what was dropped
-        self._again = True
+        self._core.last_ack = None
+        self._disk_space.log.failed(cause, self._clock())
+        self._reads.reset_request(None)  # the question may have been among what was dropped
+        self._step_again = True
 
     def next_deadline(self) -> float:
         """When to step next although nothing happened (on ``clock``; ``inf``: never)."""
-        if self._inbox or self._again:
+        if self._inbox or self._step_again:
             return self._clock()
         core = self._core
         timer = core.next_append if core.state == LEADER else core.election_deadline
         deadlines = [
-            timer + _NUDGE_S,
+            timer + _EPSILON_S,
             self._flush_at,
             self._proposals.next_deadline(),
             self._reads.next_deadline(),
-            self._reads.retry_at(instant.now),
+            self._reads.retry_at(frozen.now),
         ]
-        return min(*deadlines, self._handover.next_deadline(), self._room.next_deadline(instant.now))
+        return min(*deadlines, self._transfer.next_deadline(), self._disk_space.next_deadline(frozen.now))
 
-    def _enter(self) -> None:
-        instant.now, instant.source = self._clock(), self._random
+    def _freeze_time(self) -> None:
+        frozen.now, frozen.rng = self._clock(), self._random
 
-    def _lead(self) -> None:
+    def _leader_step(self) -> None:
         core = self._core
         read = self._reads.take_local()
         if read is not None:
-            self._rounds.wait(read)
+            self._rounds.enqueue(read)
         # A leader acts only once the no-op of its term is applied: before that its commit index may be an old one.
-        if core.ready and self._rounds.begin(core.commit):
+        if core.ready and self._rounds.start(core.commit):
             self._replication.round = self._rounds.number
         self._finish_rounds()
-        self._handover.lead()
-        if not self._handover.active:
-            self._changes.lead()
-        self._changes.applied(core.applied)
-        self._replication.pump(due=core.append_due)
+        self._transfer.tick()
+        if not self._transfer.active:
+            self._changes.tick()
+        self._changes.on_applied(core.applied)
+        self._replication.send_all(due=core.append_due)
         core.append_due = False
 
     def _finish_rounds(self) -> None:
         while (finished := self._rounds.finish()) is not None:
             index, served = finished
             for waiter in served:
-                self._serve(waiter, index)
-            if not self._rounds.begin(self._core.commit):
+                self._complete_waiter(waiter, index)
+            if not self._rounds.start(self._core.commit):
                 return
             self._replication.round = self._rounds.number
 
-    def _serve(self, waiter: Waiter, index: int) -> None:
+    def _complete_waiter(self, waiter: Waiter, index: int) -> None:
         if isinstance(waiter, read_index.Confirmation):
             self._confirmed.append((waiter.token, self._core.term))
         elif isinstance(waiter, read_index.LocalRead):
-            self._reads.know(index, waiter.reads)
+            self._reads.set_index(index, waiter.reads)
         else:
             reply = messages.ReadIndexReply(self._core.term, waiter.token, index)
             self._core.outbox.early.append((waiter.peer, reply))
 
-    def _follow(self) -> None:
+    def _follower_step(self) -> None:
         core = self._core
         core.append_due = False
         for waiter in self._rounds.abort():
-            self._refuse(waiter)
+            self._fail_waiter(waiter)
         leader = core.leader
         if leader is None or leader not in core.links:
             return
-        if self._proposals.idle:
+        if self._proposals.has_queued:
             self._forward(leader)
-        question = self._reads.ask(leader, core.term, instant.now)
+        question = self._reads.next_request(leader, core.term, frozen.now)
         if question is not None:
             core.outbox.early.append((leader, question))
 
@@ -252,12 +252,12 @@ class Engine(Member):
             core.outbox.early.append((leader, messages.Propose(core.term, tuple(items))))
 
     def _expire(self) -> None:
-        self._proposals.expire(instant.now)
-        self._reads.applied(self._core.applied)
-        self._reads.expire(instant.now)
-        self._room.receive_again(instant.now, self._incoming.ask_again)
+        self._proposals.expire(frozen.now)
+        self._reads.on_applied(self._core.applied)
+        self._reads.expire(frozen.now)
+        self._disk_space.retry_receive(frozen.now, self._installer.request_resend)
 
-    def _tell_role(self) -> None:
+    def _report_role(self) -> None:
         core = self._core
         role = (_ROLES[core.state], core.term, core.leader, core.ready)
         if role != self._role:
@@ -266,7 +266,7 @@ class Engine(Member):
         if core.leader is not None:
             self._leaderless_since = None
         elif self._leaderless_since is None:
-            self._leaderless_since = instant.now
+            self._leaderless_since = frozen.now
 
     def _take_batch(self) -> bytes | None:
         """Return the next batch to write. A commit index that no other write carries in time gets its own.
@@ -275,40 +275,40 @@ class Engine(Member):
         """
         wal = self._core.wal
         flush_at, self._flush_at = self._flush_at, float("inf")
-        if self._room.mute and instant.now < self._room.log.retry_at:
+        if self._disk_space.log_blocked and frozen.now < self._disk_space.log.retry_at:
             return None
-        if instant.now >= flush_at:
+        if frozen.now >= flush_at:
             wal.flush_commit()
         batch = wal.take()
         if wal.commit_pending:
-            self._flush_at = min(flush_at, instant.now + self._settings.commit_flush_s)
+            self._flush_at = min(flush_at, frozen.now + self._settings.commit_flush_s)
         return batch
 
     def _output(self) -> Output:
         core = self._core
         end = (core.last_index, core.wal[-1][2])  # an entry may be replaced by another at the same index
         if end != self._log_end:
-            self._log_end, self._log_moved_at = end, instant.now
+            self._log_end, self._log_changed_at = end, frozen.now
         early, late = core.outbox.take()
-        mute = self._room.mute
+        mute = self._disk_space.log_blocked
         batch = self._take_batch()
-        self._batch_given = batch is not None
+        self._batch_pending = batch is not None
         if mute:  # what a follower asks promises nothing
-            late = late if self._batch_given else []
-            core.said = None
-        elif core.hard_moved:  # then even an append would speak of a term that a crash could take back
+            late = late if self._batch_pending else []
+            core.last_ack = None
+        elif core.hard_state_changed:  # then even an append would speak of a term that a crash could take back
             early, late = [], early + late
         jobs, self._jobs = self._jobs, []
         if not self._saving:  # two jobs never write snapshots at the same time
-            jobs += self._incoming.take_jobs()
+            jobs += self._installer.take_jobs()
         resolved = self._proposals.resolved + self._changes.resolved
         output = Output(early, batch, late, jobs, resolved, self._confirmed, self._reads.readable)
         self._proposals.resolved, self._confirmed, self._reads.readable = [], [], []
         self._changes.resolved = []
         self._awaiting_sync = True
         # Alone, nobody's acknowledgement wakes us: look again once our own disk has what was added.
-        self._again = self._again or (not core.voters and core.state == LEADER and core.commit < core.last_index)
-        self._promised = self.next_deadline()
+        self._step_again = self._step_again or (not core.voters and core.state == LEADER and core.commit < core.last_index)
+        self._expected_at = self.next_deadline()
         return output
 
     # -- status ---------------------------------------------------------------------------------------------------
@@ -319,8 +319,8 @@ class Engine(Member):
         leading = core.state == LEADER
         peers = []
         for peer, node in core.nodes.items():
-            contact = self._contact.get(peer)
-            applied = self._replication.flows[node].applied if leading else None
+            contact = self._last_contact.get(peer)
+            applied = self._replication.progress[node].applied if leading else None
             match = core.match.get(node) if leading else None
             peers.append(
                 PeerStatus(peer, node in core.connected, None if contact is None else now - contact, applied, match)
@@ -339,14 +339,14 @@ class Engine(Member):
             snapshot_index=self._snapshot_index,
             leaderless_s=0.0 if since is None else now - since,
             waiting=len(self._proposals),
-            elections=self._prevoting.elections,
+            elections=self._prevote.elections,
             peers=tuple(peers),
-            full=self._room.cause,
-            standing=core.standing,
+            full=self._disk_space.cause,
+            member_role=core.member_role,
             caught_up=core.caught_up,
         )
 
     def members(self) -> tuple[Configuration, Configuration]:
         """(in effect, applied): the members by the whole log, and by the part of it that is applied."""
-        electorate = self._core.electorate
+        electorate = self._core.configurations
         return electorate.active, electorate.at(self._core.applied)

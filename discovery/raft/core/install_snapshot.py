@@ -17,17 +17,17 @@ from discovery.raft.protocol.messages import SnapshotAck, SnapshotChunk
 from discovery.raft.protocol.types import InstallSnapshot, Job, Log, SnapshotFile, SnapshotReceiver, SnapshotStore
 
 
-class Incoming:
+class SnapshotInstaller:
     """The one transfer that may be arriving."""
 
     def __init__(self, core: Core, snapshots: SnapshotStore) -> None:
         self._core = core
         self._snapshots = snapshots
         self._receiver: SnapshotReceiver | None = None
-        self._identity: tuple[int, int, int, bytes] | None = None
+        self._snapshot_id: tuple[int, int, int, bytes] | None = None
         self._offset = 0
         self._installing: InstallSnapshot | None = None
-        self._from = ""
+        self._sender = ""
         self._missed: tuple[str, int, int] | None = None
         self._jobs: list[Job] = []
 
@@ -48,19 +48,19 @@ class Incoming:
         answer to it, because everything up to its index is applied, hence committed, here.
         """
         if message.index <= self._core.applied:
-            self._answer(peer, message.index, message.size, done=True)
+            self._send_ack(peer, message.index, message.size, done=True)
             return
-        self._from = peer
+        self._sender = peer
         if self._installing is None:
-            self._take(message)
+            self._write_chunk(message)
             self._missed = None if self._offset else self._missed
-        self._answer(peer, message.index, self._offset, done=False)
+        self._send_ack(peer, message.index, self._offset, done=False)
 
-    def _take(self, message: SnapshotChunk) -> None:
+    def _write_chunk(self, message: SnapshotChunk) -> None:
         identity = (message.index, message.last_term, message.size, message.digest)
-        if identity != self._identity:
-            self._drop()
-            self._identity = identity
+        if identity != self._snapshot_id:
+            self._discard()
+            self._snapshot_id = identity
             self._receiver = self._snapshots.receiver(*identity)
         if message.offset != self._offset or self._receiver is None:
             return
@@ -75,13 +75,13 @@ class Incoming:
         """Whether a part of a snapshot is here."""
         return self._receiver is not None
 
-    def miss(self, peer: str, index: int, size: int) -> None:
+    def abort(self, peer: str, index: int, size: int) -> None:
         """There is no room for it: what came so far is removed, and the leader asked for it anew when there is."""
         self._missed = peer, index, size
         if self._installing is None:  # else a thread reads what came
-            self._drop()
+            self._discard()
 
-    def ask_again(self) -> bool:
+    def request_resend(self) -> bool:
         """Whether a leader was told to begin anew with what was missed, as now there seems to be room for it."""
         if self._missed is None:
             return False
@@ -89,48 +89,48 @@ class Incoming:
         if index <= self._core.applied:
             self._missed = None
             return False
-        if peer != self._core.leader or self._snapshots.room_bytes() < size:
+        if peer != self._core.leader or self._snapshots.free_bytes() < size:
             return False
-        self._answer(peer, index, 0, done=False)
+        self._send_ack(peer, index, 0, done=False)
         return True
 
-    def _drop(self) -> None:
+    def _discard(self) -> None:
         if self._receiver is not None:
             self._receiver.discard()
-        self._receiver, self._identity, self._offset = None, None, 0
+        self._receiver, self._snapshot_id, self._offset = None, None, 0
 
-    def _answer(self, peer: str, index: int, offset: int, *, done: bool) -> None:
+    def _send_ack(self, peer: str, index: int, offset: int, *, done: bool) -> None:
         self._core.outbox.late.append((peer, SnapshotAck(self._core.term, index, offset, done)))
 
-    def finished(self, job: InstallSnapshot, result: Any) -> bool:
+    def on_job_done(self, job: InstallSnapshot, result: Any) -> bool:
         """The job ended; whether its state is to be installed. After damage the leader's next question begins anew."""
         self._installing = None
-        if isinstance(result, DiskFull) and self._identity is not None:
-            self._missed = self._from, job.index, self._identity[2]
-        self._receiver, self._identity, self._offset = None, None, 0
+        if isinstance(result, DiskFull) and self._snapshot_id is not None:
+            self._missed = self._sender, job.index, self._snapshot_id[2]
+        self._receiver, self._snapshot_id, self._offset = None, None, 0
         return not isinstance(result, Exception) and job.index > self._core.applied
 
-    def place(self, index: int, term: int, members: Configuration | None) -> None:
+    def advance_to(self, index: int, term: int, members: Configuration | None) -> None:
         """Make (index, term) the applied prefix; a log that holds that entry keeps what follows it (hazards 18, 19).
 
         ``members``: as the snapshot has them; what the log still holds behind it goes on counting (hazard 22).
         """
         core = self._core
-        if not holds(core.wal, index, term):
-            core.restart_at(index, term)
+        if not has_entry(core.wal, index, term):
+            core.reset_log(index, term)
         core.applied = index
         core._SyncObj__raftCommitIndex = index
         core.wal.setRaftCommitIndex(core.commit)
-        core.electorate.rebuild(members, core.wal, index)
+        core.configurations.rebuild(members, core.wal, index)
         core.members_changed()
 
     def acknowledge(self, index: int) -> None:
         """Tell the leader, after the sync of this pass."""
-        if self._from:
-            self._answer(self._from, index, 0, done=True)
+        if self._sender:
+            self._send_ack(self._sender, index, 0, done=True)
 
 
-def holds(wal: Log, index: int, term: int) -> bool:
+def has_entry(wal: Log, index: int, term: int) -> bool:
     """Whether the log has the entry (index, term)."""
     first, last = wal[0][1], wal[-1][1]
     return bool(first <= index <= last and wal[index - first][2] == term)
@@ -153,7 +153,7 @@ def reconcile(wal: Log, snapshot: SnapshotFile | None) -> None:
         return
     if first > snapshot.index:
         raise CorruptData(f"the snapshot ends at entry {snapshot.index}, the log begins at {first}. {REPLACE_MEMBER}")
-    if not holds(wal, snapshot.index, snapshot.term):
+    if not has_entry(wal, snapshot.index, snapshot.term):
         wal.clear()
         wal.add(NO_OP, snapshot.index, snapshot.term)
     wal.setRaftCommitIndex(max(wal.getRaftCommitIndex(), snapshot.index))

@@ -7,18 +7,18 @@ its election deadline is past; so the deadline is held back until a majority has
 from __future__ import annotations
 
 from discovery.raft.core.syncobj import LEADER, Core
-from discovery.raft.core.syncobj_patch import instant
+from discovery.raft.core.syncobj_patch import frozen
 from discovery.raft.protocol.messages import PreVote, PreVoteResponse
 from discovery.raft.protocol.types import Settings
 
-_AT_ONCE = -1.0
+_EXPIRED_DEADLINE = -1.0
 """An election deadline that is past."""
 
-_HOLD_S = 0.05
+_TIE_BREAK_S = 0.05
 """How long an own attempt makes this node refuse a worse candidate: it keeps two from splitting the votes."""
 
 
-class PreVoting:
+class PreVoter:
     """One node's numbered attempts; any append, and any change of term, makes the present one void (hazard 16)."""
 
     def __init__(self, core: Core, settings: Settings) -> None:
@@ -27,14 +27,14 @@ class PreVoting:
         self._attempt = 0
         self._term: int | None = None
         self._granted: set[str] = set()
-        self._hold_until = float("-inf")
+        self._tie_break_until = float("-inf")
         self._won = False
         self._transfer_term: int | None = None
         self.elections = 0
         self.may_campaign = True
         self.may_vote = True
 
-    def void(self) -> None:
+    def cancel(self) -> None:
         """A leader was heard: whatever was asked before is answered by that."""
         self._term = None
         self._won = False
@@ -46,60 +46,60 @@ class PreVoting:
             self.campaign()
         self._transfer_term = None
         won, self._won = self._won, False
-        if core.state == LEADER or core.election_deadline > instant.now:
+        if core.state == LEADER or core.election_deadline > frozen.now:
             return
-        may_campaign = self.may_campaign and core.standing == "voter"
+        may_campaign = self.may_campaign and core.member_role == "voter"
         if may_campaign and (won or not core.voters):
             self.elections += 1
-            core.election_deadline = _AT_ONCE
+            core.election_deadline = _EXPIRED_DEADLINE
             return
         # A new attempt before the answers of this one could arrive would void them.
-        core.election_deadline = instant.now + self._between(self._settings.retry_min_s, self._settings.retry_max_s)
+        core.election_deadline = frozen.now + self._random_delay(self._settings.retry_min_s, self._settings.retry_max_s)
         core.forget_leader(core.leader, core.term)
-        if may_campaign and core.voters_near() >= core.majority:
-            self._ask()
+        if may_campaign and core.connected_voters() >= core.majority:
+            self._send_requests()
 
-    def _ask(self) -> None:
+    def _send_requests(self) -> None:
         core = self._core
         self._attempt += 1
         self._term = core.term
         self._granted = set()
-        self._hold_until = instant.now + _HOLD_S
+        self._tie_break_until = frozen.now + _TIE_BREAK_S
         # Every term that was ever seen was adopted, so the next one is above all of them.
         question = PreVote(core.term, core.term + 1, self._attempt, core.last_index, core.wal[-1][2])
         for node in core.connected:
             if node.id in core.voters:
                 core.outbox.early.append((node.id, question))
 
-    def on_question(self, peer: str, message: PreVote) -> None:
+    def on_request(self, peer: str, message: PreVote) -> None:
         """Answer; nothing changes here, but that a worse attempt of our own is given up."""
-        granted = self._grants(peer, message)
+        granted = self._should_grant(peer, message)
         if granted:
-            self.void()
+            self.cancel()
         self._core.outbox.early.append((peer, PreVoteResponse(self._core.term, message.attempt, granted)))
 
-    def _grants(self, peer: str, message: PreVote) -> bool:
+    def _should_grant(self, peer: str, message: PreVote) -> bool:
         core = self._core
         if not self.may_vote or core.state == LEADER or message.next_term <= core.term:
             return False
         if not core.up_to_date(message.last_log_term, message.last_log_index):
             return False
-        if core.leader is not None and instant.now - core.heard_at < self._settings.election_min_s:
+        if core.leader is not None and frozen.now - core.leader_contact_at < self._settings.election_min_s:
             return False
         # Who has won campaigns in this very pass. A yes now would void that and begin a new attempt, whose question
         # travels with the yes: the peer would do the same, and two nodes would ask each other for ever.
-        return not (self._won or (self._asking() and self._better_than(peer, message)))
+        return not (self._won or (self._in_tie_break() and self._outranks(peer, message)))
 
-    def _asking(self) -> bool:
-        return self._term == self._core.term and instant.now < self._hold_until
+    def _in_tie_break(self) -> bool:
+        return self._term == self._core.term and frozen.now < self._tie_break_until
 
-    def _better_than(self, peer: str, message: PreVote) -> bool:
+    def _outranks(self, peer: str, message: PreVote) -> bool:
         """Of two that ask each other, exactly one goes on."""
         core = self._core
         ours = (core.wal[-1][2], core.last_index, core._SyncObj__selfNode.id)
         return ours > (message.last_log_term, message.last_log_index, peer)
 
-    def on_answer(self, peer: str, message: PreVoteResponse) -> None:
+    def on_response(self, peer: str, message: PreVoteResponse) -> None:
         """Count a yes to the present attempt; with a majority the base class may campaign in this pass."""
         core = self._core
         if message.attempt != self._attempt or self._term != core.term or core.state == LEADER:
@@ -111,25 +111,25 @@ class PreVoting:
 
     def campaign(self) -> None:
         """Let the base class hold an election in this pass."""
-        self.void()
+        self.cancel()
         self._won = True
-        self._core.election_deadline = _AT_ONCE
+        self._core.election_deadline = _EXPIRED_DEADLINE
 
     def take_over(self) -> None:
         """Campaign in this pass at the leader's request, even if more of its appends follow the request."""
         self._transfer_term = self._core.term
 
-    def hint(self) -> None:
+    def start_soon(self) -> None:
         """The leader's connection was closed, or all of us just met: ask soon, each at another moment."""
-        wait = self._between(self._settings.hint_min_s, self._settings.hint_max_s)
-        self._core.election_deadline = min(self._core.election_deadline, instant.now + wait)
+        wait = self._random_delay(self._settings.hint_min_s, self._settings.hint_max_s)
+        self._core.election_deadline = min(self._core.election_deadline, frozen.now + wait)
 
-    def stood_still(self, late_s: float) -> None:
+    def on_stall(self, late_s: float) -> None:
         """The process was stopped, or a sync took long: what it could not hear meanwhile counts against nobody."""
         core = self._core
-        soon = instant.now + 2 * self._settings.append_period_s
+        soon = frozen.now + 2 * self._settings.append_period_s
         core.election_deadline = max(core.election_deadline + late_s, soon)
-        core.excuse(late_s)
+        core.discount_stall(late_s)
 
-    def _between(self, low: float, high: float) -> float:
-        return low + (high - low) * instant.random()
+    def _random_delay(self, low: float, high: float) -> float:
+        return low + (high - low) * frozen.random()

@@ -33,8 +33,8 @@ class Proposal(msgspec.Struct, eq=False):
     token: Hashable
     command: bytes
     deadline: float
-    bound: int | None
-    wire: bytes = b""
+    bound_term: int | None
+    wire_id: bytes = b""
     sent_term: int = 0
     copies: int = 0
     done: bool = False
@@ -48,11 +48,11 @@ class Proposals:
         self._incarnation = incarnation
         self._settings = settings
         self._counter = 0
-        self._idle: deque[Proposal] = deque()
-        self._flying: dict[bytes, Proposal] = {}
+        self._queue: deque[Proposal] = deque()
+        self._in_flight: dict[bytes, Proposal] = {}
         self._slots: dict[int, dict[Proposal, None]] = {}
         self._slot_heap: list[int] = []
-        self._bound_idle = 0
+        self._bound_queued = 0
         self._count = 0
         self._bytes = 0
         self.resolved: list[tuple[Hashable, object]] = []
@@ -71,9 +71,9 @@ class Proposals:
         proposal = Proposal(token, command, deadline, bound)
         self._count += 1
         self._bytes += len(command)
-        self._idle.append(proposal)
+        self._queue.append(proposal)
         if bound is not None:
-            self._bound_idle += 1
+            self._bound_queued += 1
         slot = _slot(proposal)
         waiting = self._slots.get(slot)
         if waiting is None:
@@ -85,77 +85,77 @@ class Proposals:
         waiting[proposal] = None
 
     @property
-    def idle(self) -> bool:
+    def has_queued(self) -> bool:
         """Whether something waits to be sent."""
-        return bool(self._idle)
+        return bool(self._queue)
 
     def take(self, term: int, bytes_max: int) -> list[Item]:
         """Idle commands for the leader of ``term``, up to about ``bytes_max`` bytes; they are flying from now on."""
         items: list[Item] = []
-        idle, flying = self._idle, self._flying
+        idle, flying = self._queue, self._in_flight
         while idle and bytes_max > 0:
             proposal = idle.popleft()
-            if proposal.bound is not None:
-                self._bound_idle -= 1
+            if proposal.bound_term is not None:
+                self._bound_queued -= 1
             if proposal.done:
                 continue
             self._counter += 1
             wire = self._incarnation + self._counter.to_bytes(8, "big")
-            proposal.wire, proposal.sent_term, proposal.copies = wire, term, 1
+            proposal.wire_id, proposal.sent_term, proposal.copies = wire, term, 1
             flying[wire] = proposal
             items.append((wire, proposal.command))
             bytes_max -= len(proposal.command) + ITEM_BYTES
         return items
 
-    def again(self, term: int) -> list[Item]:
+    def resend(self, term: int) -> list[Item]:
         """What flies to the leader of ``term`` and may have been lost with a connection, in its first order."""
         items = []
-        for proposal in self._flying.values():
+        for proposal in self._in_flight.values():
             if proposal.sent_term == term:
                 proposal.copies += 1
-                items.append((proposal.wire, proposal.command))
+                items.append((proposal.wire_id, proposal.command))
         return items
 
     def drop_bound(self, lead_term: int | None) -> None:
         """Drop what another leadership than ``lead_term`` (``None``: no leader here) decided (hazard 17)."""
-        if not self._bound_idle:
+        if not self._bound_queued:
             return
-        for proposal in self._idle:
-            if proposal.bound is not None and proposal.bound != lead_term and not proposal.done:
-                self._resolve(proposal, NotApplied(f"decided by the leader of term {proposal.bound}, which is over"))
-        self._forget_answered()
+        for proposal in self._queue:
+            if proposal.bound_term is not None and proposal.bound_term != lead_term and not proposal.done:
+                self._resolve(proposal, NotApplied(f"decided by the leader of term {proposal.bound_term}, which is over"))
+        self._prune_queue()
 
-    def refuse_idle(self, error: Exception) -> None:
+    def reject_queued(self, error: Exception) -> None:
         """Answer everything of which no copy can be in any log."""
-        for proposal in self._idle:
+        for proposal in self._queue:
             if not proposal.done:
                 self._resolve(proposal, error)
-        self._idle.clear()
-        self._bound_idle = 0
+        self._queue.clear()
+        self._bound_queued = 0
 
-    def died(self, ids: Iterable[bytes], error: Exception) -> None:
+    def fail(self, ids: Iterable[bytes], error: Exception) -> None:
         """The only log that had these copies gave them up."""
         for wire in ids:
-            if (proposal := self._flying.get(wire)) is not None:
+            if (proposal := self._in_flight.get(wire)) is not None:
                 self._resolve(proposal, error)
 
-    def applied(self, wire: bytes, result: object) -> None:
+    def on_applied(self, wire: bytes, result: object) -> None:
         """A command of the log was applied here."""
-        proposal = self._flying.get(wire)
+        proposal = self._in_flight.get(wire)
         if proposal is not None:
             self._resolve(proposal, result)
 
-    def term_applied(self, term: int) -> None:
+    def on_term_applied(self, term: int) -> None:
         """The first entry of ``term`` is being applied: what was sent to leaders before it is surely dead."""
-        dead = [proposal for proposal in self._flying.values() if proposal.sent_term < term]
+        dead = [proposal for proposal in self._in_flight.values() if proposal.sent_term < term]
         for proposal in reversed(dead):
-            self._revive(proposal)
+            self._requeue(proposal)
 
-    def refused(self, ids: Iterable[bytes], overloaded: bool) -> int:
+    def on_refused(self, ids: Iterable[bytes], overloaded: bool) -> int:
         """The leader did not take these copies; returns the term they were aimed at (0: nobody waits for them)."""
         alone, term = [], 0
         for wire in ids:
-            proposal = self._flying.get(wire)
+            proposal = self._in_flight.get(wire)
             if proposal is None:
                 continue
             term = proposal.sent_term
@@ -166,12 +166,12 @@ class Proposals:
             if overloaded:
                 self._resolve(proposal, Overloaded("the leader's queue is full"))
             else:
-                self._revive(proposal)
+                self._requeue(proposal)
         return term
 
-    def installed(self, term: int) -> None:
+    def on_snapshot_installed(self, term: int) -> None:
         """A snapshot whose last entry is of ``term`` replaced the state: commands in it were applied unseen."""
-        for proposal in list(self._flying.values()):
+        for proposal in list(self._in_flight.values()):
             if proposal.sent_term <= term:
                 self._resolve(proposal, OutcomeUnknown("this node was brought up to date by a snapshot meanwhile"))
 
@@ -184,8 +184,8 @@ class Proposals:
                     self._resolve(proposal, OutcomeUnknown("no outcome within the time given"))
                 else:
                     self._resolve(proposal, NotApplied("no leader took it within the time given"))
-        if self._count < before and self._idle:
-            self._forget_answered()
+        if self._count < before and self._queue:
+            self._prune_queue()
 
     def next_deadline(self) -> float:
         """When :meth:`expire` may have something to do (``inf``: nothing waits)."""
@@ -193,30 +193,30 @@ class Proposals:
             heapq.heappop(self._slot_heap)
         return self._slot_heap[0] * _SLOT_S if self._slot_heap else float("inf")
 
-    def _forget_answered(self) -> None:
-        kept = [proposal for proposal in self._idle if not proposal.done]
-        self._idle = deque(kept)
-        self._bound_idle = sum(1 for proposal in kept if proposal.bound is not None)
+    def _prune_queue(self) -> None:
+        kept = [proposal for proposal in self._queue if not proposal.done]
+        self._queue = deque(kept)
+        self._bound_queued = sum(1 for proposal in kept if proposal.bound_term is not None)
 
-    def _revive(self, proposal: Proposal) -> None:
+    def _requeue(self, proposal: Proposal) -> None:
         """No copy can be in a log: back to the idle ones, at the front; a bound one ends."""
-        del self._flying[proposal.wire]
-        proposal.wire, proposal.sent_term, proposal.copies = b"", 0, 0
-        if proposal.bound is None:
-            self._idle.appendleft(proposal)
+        del self._in_flight[proposal.wire_id]
+        proposal.wire_id, proposal.sent_term, proposal.copies = b"", 0, 0
+        if proposal.bound_term is None:
+            self._queue.appendleft(proposal)
         else:
-            self._resolve(proposal, NotApplied(f"the leadership of term {proposal.bound} ended before it was applied"))
+            self._resolve(proposal, NotApplied(f"the leadership of term {proposal.bound_term} ended before it was applied"))
 
     def _resolve(self, proposal: Proposal, result: object) -> None:
         proposal.done = True
-        self._unslot(proposal)
+        self._remove_from_slot(proposal)
         self._count -= 1
         self._bytes -= len(proposal.command)
-        if proposal.wire:
-            del self._flying[proposal.wire]
+        if proposal.wire_id:
+            del self._in_flight[proposal.wire_id]
         self.resolved.append((proposal.token, result))
 
-    def _unslot(self, proposal: Proposal) -> None:
+    def _remove_from_slot(self, proposal: Proposal) -> None:
         """What is answered is forgotten now, not at its deadline: an eviction's is a day away."""
         slot = _slot(proposal)
         waiting = self._slots.get(slot)
@@ -230,13 +230,13 @@ def _slot(proposal: Proposal) -> int:
     return int(proposal.deadline / _SLOT_S) + 1
 
 
-class Accepted:
+class ForwardedProposals:
     """Commands that followers forwarded to this leader, not yet in the log."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._queue: deque[tuple[str, Item]] = deque()
-        self._seen: dict[bytes, bytes] = {}
+        self._highest_ids: dict[bytes, bytes] = {}
         self._bytes = 0
 
     def __len__(self) -> int:
@@ -249,7 +249,7 @@ class Accepted:
         highest one taken in this leadership is here already.
         """
         refused = []
-        seen = self._seen
+        seen = self._highest_ids
         for item in items:
             wire = item[0]
             incarnation = wire[:8]
@@ -280,6 +280,6 @@ class Accepted:
         for peer, item in self._queue:
             refused.setdefault(peer, []).append(item[0])
         self._queue.clear()
-        self._seen.clear()
+        self._highest_ids.clear()
         self._bytes = 0
         return refused

@@ -14,8 +14,8 @@ from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.node import Node
 
 from discovery.errors import CorruptData
-from discovery.raft.core.syncobj_patch import NoPoller, Outbox, instant
-from discovery.raft.protocol.configuration import Electorate, Standing
+from discovery.raft.core.syncobj_patch import NoPoller, Outbox, frozen
+from discovery.raft.protocol.configuration import ConfigurationHistory, MemberRole
 from discovery.raft.protocol.entries import NO_OP
 from discovery.raft.protocol.messages import Entry
 from discovery.raft.protocol.types import Log, Settings
@@ -26,7 +26,7 @@ LEADER: Final = 2
 _NEVER: Final = 10**9
 
 
-def configuration(settings: Settings) -> SyncObjConf:
+def syncobj_conf(settings: Settings) -> SyncObjConf:
     """PySyncObj's configuration: no thread, no files, no pickled membership, our times."""
     return SyncObjConf(
         autoTick=False,
@@ -67,72 +67,72 @@ class State(SyncObj):  # type: ignore[misc]
     read-only nodes. :mod:`.configuration` says who is what.
     """
 
-    def __init__(self, node_id: str, incarnation: str, electorate: Electorate, wal: Log, settings: Settings) -> None:
+    def __init__(self, node_id: str, incarnation: str, electorate: ConfigurationHistory, wal: Log, settings: Settings) -> None:
         if len(wal) == 0:
             wal.add(NO_OP, 1, 0)
         self.wal = wal
-        self._built = False  # until the base class has set its zeroes, hard state and commit index are not touched
+        self._initialized = False  # until the base class has set its zeroes, hard state and commit index are not touched
         self._commit = 1
         self._SyncObj__newAppendEntriesTime = 0.0
-        self.hard_moved = False
+        self.hard_state_changed = False
         """Whether term or vote moved since this flag was cleared: then nothing may be sent before the sync."""
         self.durable = 0
         """Last log index known to be on the disk; the leader counts itself only up to here."""
         self.append_due = False
-        self.said: tuple[str, int, int, int] | None = None
+        self.last_ack: tuple[str, int, int, int] | None = None
         """The acknowledgement given last, (to whom, term, next, round); ``None`` when it may not have arrived."""
-        self.silent_until = float("-inf")
-        self.heard_at = float("-inf")
-        self.first_heard: tuple[int, int] | None = None  # term and commit index of the first append since the start
+        self.suppress_ack_until = float("-inf")
+        self.leader_contact_at = float("-inf")
+        self.first_append: tuple[int, int] | None = None  # term and commit index of the first append since the start
         self.outbox = Outbox()
-        self.node_id, self.incarnation, self.electorate = node_id, incarnation, electorate
+        self.node_id, self.incarnation, self.configurations = node_id, incarnation, electorate
         self.links: dict[str, str] = {}
         """Who has a stream to this node, with the incarnation of its data directory: members, and others (22)."""
-        self.told = 0
+        self.removed_at = 0
         """Index of the configuration by which, as others say, this node is no member any more."""
         self.nodes: dict[str, Node] = {peer: Peer(peer) for peer in electorate.active.members if peer != node_id}
-        self.on_elected: Callable[[], None] = _nothing
-        self.on_members: Callable[[], None] = _nothing
-        self.on_deposed: Callable[[], None] = _nothing
-        self.on_pack: Callable[[], None] = _nothing
-        self.on_apply: Callable[[], None] = _nothing
-        super().__init__(Peer(node_id), [], configuration(settings), transport=self.outbox)
+        self.on_elected: Callable[[], None] = _noop
+        self.on_members: Callable[[], None] = _noop
+        self.on_deposed: Callable[[], None] = _noop
+        self.on_pack: Callable[[], None] = _noop
+        self.on_apply: Callable[[], None] = _noop
+        super().__init__(Peer(node_id), [], syncobj_conf(settings), transport=self.outbox)
         self._poller = NoPoller()
         self._SyncObj__raftLog = wal
-        self._built = True
+        self._initialized = True
         # Hazard 6: the hint may speak of entries that a crash took.
         self._commit = max(1, min(wal.getRaftCommitIndex(), self.last_index))
-        self._voters: set[str] = set()
-        self._excused: set[Node] = set()
-        self._count_members()
+        self._votes: set[str] = set()
+        self._discounted: set[Node] = set()
+        self._update_voters()
 
     # -- members (hazards 15 and 22) --------------------------------------------------------------------------------
 
     def members_changed(self) -> None:
         """What snapshot and log say of the members moved: it is in effect at once, whether committed or not."""
-        known, members = self.nodes, self.electorate.active.members
+        known, members = self.nodes, self.configurations.active.members
         self.nodes = {
-            peer: known[peer] if peer in known and self._counted.get(peer) == member.incarnation else Peer(peer)
+            peer: known[peer] if peer in known and self._incarnations.get(peer) == member.incarnation else Peer(peer)
             for peer, member in members.items()
             if peer != self.node_id
         }
         for peer, node in known.items():
             if self.nodes.get(peer) is not node:  # removed, or the same id with another data directory: forget it
                 self.connected.discard(node)
-                self._excused.discard(node)
-                for table in (self.match, self.next, self.responded):
+                self._discounted.discard(node)
+                for table in (self.match, self.next, self.last_response):
                     table.pop(node, None)
         if self.state == LEADER:
             for node in self.nodes.values():
                 if node not in self.match:
                     self.match[node], self.next[node] = 0, self.last_index + 1
-                    self.responded[node] = instant.now
-        self._count_members()
+                    self.last_response[node] = frozen.now
+        self._update_voters()
         self.on_members()
 
-    def _count_members(self) -> None:
-        active = self.electorate.active
-        self._counted = {peer: member.incarnation for peer, member in active.members.items()}
+    def _update_voters(self) -> None:
+        active = self.configurations.active
+        self._incarnations = {peer: member.incarnation for peer, member in active.members.items()}
         self.voters = active.voters() - {self.node_id}
         voting = {self.nodes[peer] for peer in self.voters}
         self._SyncObj__otherNodes = voting
@@ -140,30 +140,30 @@ class State(SyncObj):  # type: ignore[misc]
         self.majority = (len(self.voters) + 1) // 2 + 1
 
     @property
-    def standing(self) -> Standing:
+    def member_role(self) -> MemberRole:
         """What this node is: by its own log, or by what others told of a later configuration."""
-        active = self.electorate.active
-        if self.told > active.index:
+        active = self.configurations.active
+        if self.removed_at > active.index:
             return "removed"
-        return active.standing(self.node_id, self.incarnation)
+        return active.member_role(self.node_id, self.incarnation)
 
     def is_member(self, peer: str) -> bool:
         """Whether the peer, with the data directory it has, is in the configuration in effect."""
-        return peer in self.nodes and self.links.get(peer) == self._counted[peer]
+        return peer in self.nodes and self.links.get(peer) == self._incarnations[peer]
 
     def peer(self, peer: str) -> Node:
         """The peer, member or not."""
         return self.nodes.get(peer) or Peer(peer)
 
-    def voters_near(self) -> int:
+    def connected_voters(self) -> int:
         """Voters that this node can ask, itself included."""
         return len(self._SyncObj__otherNodes & self.connected) + 1
 
-    def append_members(self, command: bytes) -> None:
+    def append_configuration(self, command: bytes) -> None:
         """Leader: change who counts; in effect from this very entry on."""
         index = self.last_index + 1
         self.wal.add(command, index, self.term)
-        if self.electorate.follow(command, index):
+        if self.configurations.on_append(command, index):
             self.members_changed()
 
     # -- hard state (hazards 1-3): every assignment in the base class passes through here ---------------------------
@@ -174,13 +174,13 @@ class State(SyncObj):  # type: ignore[misc]
 
     @_SyncObj__raftCurrentTerm.setter
     def _SyncObj__raftCurrentTerm(self, term: int) -> None:
-        if not self._built or term == self.wal.term:
+        if not self._initialized or term == self.wal.term:
             return
         assert term > self.wal.term, "a term never falls"
         # A vote belongs to one term: both move in one batch, so no crash can pair a new term with an old vote.
         self.wal.term, self.wal.voted_for = term, None
-        self._voters = set()
-        self.hard_moved = True
+        self._votes = set()
+        self.hard_state_changed = True
 
     @property
     def _SyncObj__votedForNodeId(self) -> str | None:
@@ -188,9 +188,9 @@ class State(SyncObj):  # type: ignore[misc]
 
     @_SyncObj__votedForNodeId.setter
     def _SyncObj__votedForNodeId(self, node_id: str | None) -> None:
-        if self._built and node_id != self.wal.voted_for:
+        if self._initialized and node_id != self.wal.voted_for:
             self.wal.voted_for = node_id
-            self.hard_moved = True
+            self.hard_state_changed = True
 
     @property
     def _SyncObj__raftCommitIndex(self) -> int:
@@ -204,7 +204,7 @@ class State(SyncObj):  # type: ignore[misc]
         of a cluster of one). Below the clamp the entry is on a majority of disks, if its term is the leader's own
         (Raft section 5.4.2); otherwise nothing may be concluded.
         """
-        if not self._built:
+        if not self._initialized:
             return
         if self._SyncObj__raftState == LEADER and index > self.durable:
             index = self.durable
@@ -286,26 +286,26 @@ class State(SyncObj):  # type: ignore[misc]
         return indices
 
     @property
-    def responded(self) -> dict[Node, float]:
-        """Leader: when each peer last answered, or later by what :meth:`excuse` forgave."""
+    def last_response(self) -> dict[Node, float]:
+        """Leader: when each peer last answered, or later by what :meth:`discount_stall` forgave."""
         times: dict[Node, float] = self._SyncObj__lastResponseTime
         return times
 
-    def answered(self, node: Node) -> None:
+    def record_response(self, node: Node) -> None:
         """Leader: a peer answered just now."""
-        self.responded[node] = instant.now
-        self._excused.discard(node)
+        self.last_response[node] = frozen.now
+        self._discounted.discard(node)
 
-    def excuse(self, late_s: float) -> None:
+    def discount_stall(self, late_s: float) -> None:
         """Forgive peers a silence of so long, in which this node could not hear.
 
         Once for each until it answers again: else a leader that is cut off, and whose every sync takes long, goes on
         for ever.
         """
-        for node, at in self.responded.items():
-            if node not in self._excused:
-                self._excused.add(node)
-                self.responded[node] = min(at + late_s, instant.now)
+        for node, at in self.last_response.items():
+            if node not in self._discounted:
+                self._discounted.add(node)
+                self.last_response[node] = min(at + late_s, frozen.now)
 
     # -- log ----------------------------------------------------------------------------------------------------
 
@@ -327,9 +327,9 @@ class State(SyncObj):  # type: ignore[misc]
 
         A new leader's commit index may be old (Raft section 8): an entry of its term must be applied too.
         """
-        if self.first_heard is None:
+        if self.first_append is None:
             return self.ready
-        term, commit = self.first_heard
+        term, commit = self.first_append
         return self.applied >= commit and self.term_at(self.applied) >= term
 
     def term_at(self, index: int) -> int:
@@ -347,7 +347,7 @@ class State(SyncObj):  # type: ignore[misc]
                 break
         return tuple(self.wal[position : end + 1])
 
-    def cut(self, index: int) -> None:
+    def truncate(self, index: int) -> None:
         """Remove entries from ``index`` on: only what is proven to differ from the leader's log comes here.
 
         Raises:
@@ -362,15 +362,15 @@ class State(SyncObj):  # type: ignore[misc]
             )
         self.wal.deleteEntriesFrom(index - self.first_index)
         self.durable = min(self.durable, index - 1)
-        if self.electorate.cut(index):
+        if self.configurations.truncate(index):
             self.members_changed()
 
-    def restart_at(self, index: int, term: int) -> None:
+    def reset_log(self, index: int, term: int) -> None:
         """Begin the log anew behind a snapshot of (index, term)."""
         self.wal.clear()
         self.wal.add(NO_OP, index, term)
         self.durable = 0
 
 
-def _nothing() -> None:
+def _noop() -> None:
     return None

@@ -15,7 +15,7 @@ from pysyncobj.node import Node
 
 from discovery.errors import CorruptData
 from discovery.raft.core.state import CANDIDATE, FOLLOWER, LEADER, State
-from discovery.raft.core.syncobj_patch import instant
+from discovery.raft.core.syncobj_patch import frozen
 from discovery.raft.protocol.messages import AppendEntries, Entry, NextIndex, RequestVote, ResponseVote
 
 __all__ = ["CANDIDATE", "FOLLOWER", "LEADER", "Core"]
@@ -26,7 +26,7 @@ class Core(State):
 
     # -- terms and votes ----------------------------------------------------------------------------------------
 
-    def adopt(self, term: int) -> None:
+    def adopt_term(self, term: int) -> None:
         """A peer has seen a higher term: take it, with no vote, and follow (Raft section 5.1; hazard 16).
 
         Whoever ignores a higher term can be ignored in turn for ever: a leader whose appends are refused, a
@@ -46,7 +46,7 @@ class Core(State):
         """Stop leading, or campaigning, in this term for good."""
         self._SyncObj__setState(FOLLOWER)
         self._SyncObj__raftLeader = None
-        self.election_deadline = instant.now + self._SyncObj__generateRaftTimeout()
+        self.election_deadline = frozen.now + self._SyncObj__generateRaftTimeout()
 
     def up_to_date(self, last_log_term: int, last_log_index: int) -> bool:
         """Whether a log with that end may lead us (Raft section 5.4.1)."""
@@ -71,9 +71,9 @@ class Core(State):
 
     def on_response_vote(self, peer: str, message: ResponseVote) -> None:
         """One vote for each (voter, term): a doubled answer must not elect a minority (hazard 11)."""
-        if not message.granted or message.term != self.term or peer in self._voters or peer not in self.voters:
+        if not message.granted or message.term != self.term or peer in self._votes or peer not in self.voters:
             return
-        self._voters.add(peer)
+        self._votes.add(peer)
         self._base_receive(self.nodes[peer], {"type": "response_vote", "term": message.term})
 
     def _base_receive(self, node: Node, message: dict[str, Any]) -> None:
@@ -89,8 +89,8 @@ class Core(State):
         """
         if self.state == LEADER:
             raise CorruptData(f"{peer} and this node both lead term {self.term}: a vote was forgotten somewhere")
-        self.heard_at = instant.now
-        self.election_deadline = instant.now + self._SyncObj__generateRaftTimeout()
+        self.leader_contact_at = frozen.now
+        self.election_deadline = frozen.now + self._SyncObj__generateRaftTimeout()
         self._SyncObj__raftLeader = self.peer(peer)
         self._SyncObj__setState(FOLLOWER)
 
@@ -103,29 +103,29 @@ class Core(State):
         verified against *this* leader (21).
         """
         if message.term < self.term:
-            self.answer(peer, message.round, self.commit + 1, success=False)
+            self.send_next_index(peer, message.round, self.commit + 1, success=False)
             return
         self.follow(peer)
-        self.first_heard = self.first_heard or (message.term, message.commit)
-        matches, index = self._verify(message)
+        self.first_append = self.first_append or (message.term, message.commit)
+        matches, index = self._match_log(message)
         if not matches:
-            self.answer(peer, message.round, index, success=False, reset=True)
+            self.send_next_index(peer, message.round, index, success=False, reset=True)
             return
         self._SyncObj__raftCommitIndex = min(message.commit, index)
         self.wal.setRaftCommitIndex(self.commit)
         # News of the commit index alone come after every write. Who has just been told the same needs no answer to
         # them, which would wake him; heartbeats come rarely enough to get theirs.
         said = (peer, self.term, index + 1, message.round)
-        if message.entries or said != self.said or instant.now >= self.silent_until:
-            self.said, self.silent_until = said, instant.now + self._SyncObj__conf.appendEntriesPeriod / 2
-            self.answer(peer, message.round, index + 1, success=True)
+        if message.entries or said != self.last_ack or frozen.now >= self.suppress_ack_until:
+            self.last_ack, self.suppress_ack_until = said, frozen.now + self._SyncObj__conf.appendEntriesPeriod / 2
+            self.send_next_index(peer, message.round, index + 1, success=True)
 
-    def answer(self, peer: str, number: int, following: int, *, success: bool, reset: bool = False) -> None:
+    def send_next_index(self, peer: str, number: int, following: int, *, success: bool, reset: bool = False) -> None:
         """Acknowledge, after the sync: it says that entries are durable and that a term was adopted."""
         reply = NextIndex(self.term, following, reset, success, number, self.applied)
         self.outbox.late.append((peer, reply))
 
-    def _verify(self, message: AppendEntries) -> tuple[bool, int]:
+    def _match_log(self, message: AppendEntries) -> tuple[bool, int]:
         """Bring the log in line; (True, last index known to equal the leader's) or (False, where to continue)."""
         previous = message.prev_index
         if previous > self.last_index:
@@ -134,7 +134,7 @@ class Core(State):
         # entries may not even be in the log any more.
         if previous > self.commit and self.term_at(previous) != message.prev_term:
             start = self._start_of_term(previous)
-            self.cut(previous)
+            self.truncate(previous)
             return False, start
         self._merge(message.entries, previous)
         return True, max(previous + len(message.entries), self.commit)
@@ -156,7 +156,7 @@ class Core(State):
             if index <= self.last_index:
                 if self.term_at(index) == term:
                     continue
-                self.cut(index)
+                self.truncate(index)
             self._extend(entries[position:])
             return
 
@@ -164,7 +164,7 @@ class Core(State):
         moved = False
         for command, index, term in entries:
             self.wal.add(command, index, term)
-            moved = self.electorate.follow(command, index) or moved
+            moved = self.configurations.on_append(command, index) or moved
         if moved:
             self.members_changed()
 
@@ -179,7 +179,7 @@ class Core(State):
         if self.state != LEADER or message.term != self.term or not self.is_member(peer):
             return False
         node = self.nodes[peer]
-        self.answered(node)
+        self.record_response(node)
         if message.success and message.next - 1 <= self.last_index:
             self.match[node] = max(self.match[node], message.next - 1)
             self.next[node] = max(self.next[node], message.next)
@@ -196,13 +196,13 @@ class Core(State):
             self.on_deposed()
 
     def _SyncObj__onBecomeLeader(self) -> None:
-        self._excused.clear()
+        self._discounted.clear()
         SyncObj._SyncObj__onBecomeLeader(self)
         self.on_elected()
 
     def _SyncObj__sendAppendEntries(self) -> None:
         """The base class says when; :mod:`.replication` sends at the end of the pass, all at once."""
-        self._SyncObj__newAppendEntriesTime = instant.now + self._SyncObj__conf.appendEntriesPeriod
+        self._SyncObj__newAppendEntriesTime = frozen.now + self._SyncObj__conf.appendEntriesPeriod
         self.append_due = True
 
     def _checkCommandsToApply(self) -> None:

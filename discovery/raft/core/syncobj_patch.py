@@ -37,12 +37,12 @@ def verify_source(expected: str = SOURCE_SHA256) -> None:
         )
 
 
-class Instant:
+class FrozenClock:
     """The instant and the randomness that PySyncObj sees. One engine at a time enters it; engines share a thread."""
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.source = random.Random(0)  # noqa: S311 - replaced at each pass by the engine's own
+        self.rng = random.Random(0)  # noqa: S311 - replaced at each pass by the engine's own
 
     def monotonic(self) -> float:
         """Seconds, on the clock of the engine that entered last."""
@@ -50,10 +50,10 @@ class Instant:
 
     def random(self) -> float:
         """Uniform in [0, 1)."""
-        return self.source.random()
+        return self.rng.random()
 
 
-instant: Final = Instant()
+frozen: Final = FrozenClock()
 
 
 class _NoPickle:
@@ -63,8 +63,8 @@ class _NoPickle:
         raise RuntimeError(f"pickle.{name} is banned here: a message took a path that it must not take")
 
 
-base.monotonicTime = instant.monotonic
-base.random = instant
+base.monotonicTime = frozen.monotonic
+base.random = frozen
 base.pickle = _NoPickle()
 
 

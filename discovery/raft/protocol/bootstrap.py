@@ -19,7 +19,7 @@ from discovery.raft.protocol.configuration import Member
 from discovery.raft.protocol.identity import Identity
 
 
-class Announced(msgspec.Struct, frozen=True, array_like=True):
+class Announcement(msgspec.Struct, frozen=True, array_like=True):
     """What a node says of itself when it connects, and again once it has founded or adopted.
 
     Args:
@@ -45,21 +45,21 @@ class Announced(msgspec.Struct, frozen=True, array_like=True):
     raft: str
     http: str
     version: str
-    at: int = 0
+    index: int = 0
     learners: tuple[str, ...] = ()
     level: int = feature_levels.BASE
-    in_force: int = feature_levels.BASE
+    cluster_level: int = feature_levels.BASE
     supersedes: tuple[str, ...] = ()
     has_backup: bool = False
     starts_empty: bool = False
 
 
-REJOIN: Final = "Stop it, move its data directory aside, start it again and add it with `discovery members add`"
+REJOIN_HINT: Final = "Stop it, move its data directory aside, start it again and add it with `discovery members add`"
 
 MEMBERS_BYTES_MAX: Final = 2048
 """Of the members in an announcement, which must fit into a handshake with everything else."""
 
-Verdict = Literal["member", "outsider", "waiting", "stranger"]
+PeerKind = Literal["member", "outsider", "waiting", "stranger"]
 """``member``: counts. ``outsider``: of this cluster, but no member as this node knows it; it may be this node that is
 behind, so it is heard, and never counted. ``waiting``: may still become one. ``stranger``: refused, with a reason."""
 
@@ -75,7 +75,7 @@ def cluster_id(pairs: Sequence[tuple[str, str]]) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:32]
 
 
-def found(identity: Identity, configured: Mapping[str, str], peers: Mapping[str, Announced]) -> Identity | None:
+def bootstrap_cluster(identity: Identity, configured: Mapping[str, str], peers: Mapping[str, Announcement]) -> Identity | None:
     """The identity after founding, or ``None`` while it must not be founded.
 
     Args:
@@ -84,7 +84,7 @@ def found(identity: Identity, configured: Mapping[str, str], peers: Mapping[str,
         peers: what the peers connected *now* announced, by id.
     """
     others = set(configured) - {identity.node}
-    if identity.founded or not others <= set(peers):
+    if identity.bootstrapped or not others <= set(peers):
         return None
     ids = tuple(sorted(configured))
     if any(
@@ -92,16 +92,16 @@ def found(identity: Identity, configured: Mapping[str, str], peers: Mapping[str,
     ):
         return None
     incarnations = {peer: peers[peer].incarnation for peer in others} | {identity.node: identity.incarnation}
-    return _with(
+    return _with_cluster(
         identity,
         cluster_id(list(incarnations.items())),
         {node: Member(configured[node], incarnations[node]) for node in ids},
     )
 
 
-def adopt(identity: Identity, peer: Announced) -> Identity | None:
+def join_cluster(identity: Identity, peer: Announcement) -> Identity | None:
     """The identity after adopting a founded peer's cluster, or ``None`` when this node is not in its list as it is."""
-    if identity.founded or not peer.cluster or peer.zone != identity.zone:
+    if identity.bootstrapped or not peer.cluster or peer.zone != identity.zone:
         return None
     members = {
         node: Member(raft, incarnation, role="learner" if node in peer.learners else "voter")
@@ -111,25 +111,25 @@ def adopt(identity: Identity, peer: Announced) -> Identity | None:
     if own is None or own.incarnation != identity.incarnation or its is None or its.incarnation != peer.incarnation:
         return None
     return msgspec.structs.replace(
-        _with(identity, peer.cluster, members), index=peer.at, level=peer.in_force, supersedes=peer.supersedes
+        _with_cluster(identity, peer.cluster, members), index=peer.index, level=peer.cluster_level, supersedes=peer.supersedes
     )
 
 
-def is_foreign(identity: Identity, peer: Announced) -> bool:
+def is_foreign(identity: Identity, peer: Announcement) -> bool:
     """Return whether this node and the peer belong to different clusters."""
-    return identity.founded and peer.cluster not in ("", identity.cluster)
+    return identity.bootstrapped and peer.cluster not in ("", identity.cluster)
 
 
-def judge(identity: Identity, peer: Announced) -> tuple[Verdict, str]:
+def classify_peer(identity: Identity, peer: Announcement) -> tuple[PeerKind, str]:
     """Whether messages of this peer count, and why not (a sentence for the log)."""
     if peer.zone != identity.zone:
         return "stranger", f"{peer.node} serves zone {peer.zone}, this node {identity.zone}"
-    if not identity.founded:
-        return _judge_while_empty(identity, peer)
+    if not identity.bootstrapped:
+        return _classify_before_bootstrap(identity, peer)
     if identity.fenced_by:
         return "stranger", f"{peer.node} is ignored because this node is fenced off"
     if peer.cluster in identity.supersedes:
-        return "stranger", f"{peer.node} at {peer.raft} is fenced off: its data predates the recovery. {REJOIN}"
+        return "stranger", f"{peer.node} at {peer.raft} is fenced off: its data predates the recovery. {REJOIN_HINT}"
     if is_foreign(identity, peer) and identity.supersedes and identity.supersedes[-1:] == peer.supersedes[-1:]:
         return "stranger", (
             f"{peer.node} at {peer.raft} was recovered separately from the same cluster, and both accept writes. "
@@ -156,12 +156,12 @@ def judge(identity: Identity, peer: Announced) -> tuple[Verdict, str]:
     return "member", ""
 
 
-def _judge_while_empty(identity: Identity, peer: Announced) -> tuple[Verdict, str]:
-    if peer.cluster and adopt(identity, peer) is None:
+def _classify_before_bootstrap(identity: Identity, peer: Announcement) -> tuple[PeerKind, str]:
+    if peer.cluster and join_cluster(identity, peer) is None:
         add = f"discovery members add {identity.node} --raft HOST:PORT --http URL"
         return "stranger", f"{peer.node} belongs to a founded cluster, which must add this node first: {add}"
     return "waiting", f"{peer.node} is connected, the cluster is not founded yet"
 
 
-def _with(identity: Identity, cluster: str, members: dict[str, Member]) -> Identity:
+def _with_cluster(identity: Identity, cluster: str, members: dict[str, Member]) -> Identity:
     return msgspec.structs.replace(identity, cluster=cluster, members=members)

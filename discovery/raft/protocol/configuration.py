@@ -19,9 +19,9 @@ from discovery.errors import Conflict, CorruptData, InvalidInput, NotFound
 
 MEMBERSHIP: Final = b"\x02"
 FORMER_MAX: Final = limits.PEERS_MAX
-_MARK: Final = b"\xc1members"  # 0xC1 begins no msgpack value, hence no chunk of a state
+_SNAPSHOT_MARKER: Final = b"\xc1members"  # 0xC1 begins no msgpack value, hence no chunk of a state
 
-Standing = Literal["voter", "learner", "removed", "unknown"]
+MemberRole = Literal["voter", "learner", "removed", "unknown"]
 """What a node is by a configuration; ``unknown``: it says nothing of the node (of this incarnation)."""
 
 
@@ -37,7 +37,7 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
     role: Literal["voter", "learner"] = "voter"
 
 
-class Former(msgspec.Struct, frozen=True, array_like=True):
+class FormerMember(msgspec.Struct, frozen=True, array_like=True):
     """A member that was removed: the others go on looking for it, to tell it so."""
 
     node: str
@@ -77,7 +77,7 @@ class Configuration(msgspec.Struct, frozen=True):
     """
 
     members: dict[str, Member]
-    former: tuple[Former, ...] = ()
+    former: tuple[FormerMember, ...] = ()
     index: int = 0
     level: int = feature_levels.BASE
 
@@ -85,7 +85,7 @@ class Configuration(msgspec.Struct, frozen=True):
         """Ids of those whose votes and acknowledgements count."""
         return frozenset(node for node, member in self.members.items() if member.role == "voter")
 
-    def standing(self, node: str, incarnation: str) -> Standing:
+    def member_role(self, node: str, incarnation: str) -> MemberRole:
         """What the node with this data directory is."""
         member = self.members.get(node)
         if member is not None and member.incarnation == incarnation:
@@ -93,7 +93,7 @@ class Configuration(msgspec.Struct, frozen=True):
         gone = any((one.node, one.incarnation) == (node, incarnation) for one in self.former)
         return "removed" if gone else "unknown"
 
-    def added(self, change: Add, incarnation: str) -> Configuration:
+    def add_learner(self, change: Add, incarnation: str) -> Configuration:
         """With a learner more; the same one when it is there already.
 
         Raises:
@@ -112,25 +112,25 @@ class Configuration(msgspec.Struct, frozen=True):
             )
         if len(self.members) >= limits.PEERS_MAX:
             raise Conflict(f"the cluster has {len(self.members)} members, at most {limits.PEERS_MAX} are allowed")
-        return self._with(change.node, Member(change.raft, incarnation, change.http, "learner"))
+        return self._with_member(change.node, Member(change.raft, incarnation, change.http, "learner"))
 
-    def updated(self, change: Update) -> Configuration:
+    def update_member(self, change: Update) -> Configuration:
         """Return the configuration with a member's new addresses, or this one if it has them. Raises NotFound."""
         member = self.members.get(change.node)
         if member is None:
             raise NotFound(f"{change.node} is not a member; `discovery members` lists the members")
         moved = msgspec.structs.replace(member, raft=change.raft, http=change.http or member.http)
-        return self if moved == member else self._with(change.node, moved)
+        return self if moved == member else self._with_member(change.node, moved)
 
-    def bound(self, node: str, incarnation: str) -> Configuration:
+    def bind_incarnation(self, node: str, incarnation: str) -> Configuration:
         """With the data directory of a learner that came now."""
-        return self._with(node, msgspec.structs.replace(self.members[node], incarnation=incarnation))
+        return self._with_member(node, msgspec.structs.replace(self.members[node], incarnation=incarnation))
 
-    def promoted(self, node: str) -> Configuration:
+    def promote(self, node: str) -> Configuration:
         """With a learner as a voter."""
-        return self._with(node, msgspec.structs.replace(self.members[node], role="voter"))
+        return self._with_member(node, msgspec.structs.replace(self.members[node], role="voter"))
 
-    def removed(self, node: str) -> Configuration:
+    def remove_member(self, node: str) -> Configuration:
         """Without a member.
 
         Raises:
@@ -144,26 +144,26 @@ class Configuration(msgspec.Struct, frozen=True):
             raise Conflict(f"{node} is the only member with a vote: a cluster needs one")
         former = self.former
         if member.incarnation:
-            former = (*former, Former(node, member.incarnation, member.raft))[-FORMER_MAX:]
+            former = (*former, FormerMember(node, member.incarnation, member.raft))[-FORMER_MAX:]
         members = {other: one for other, one in self.members.items() if other != node}
         return Configuration(members, former, level=self.level)
 
-    def raised(self, level: int) -> Configuration:
+    def raise_level(self, level: int) -> Configuration:
         """With the same members at a higher feature level."""
         return Configuration(self.members, self.former, level=level)
 
-    def _with(self, node: str, member: Member) -> Configuration:
+    def _with_member(self, node: str, member: Member) -> Configuration:
         members = dict(sorted({**self.members, node: member}.items()))
         former = tuple(one for one in self.former if (one.node, one.incarnation) != (node, member.incarnation))
         return Configuration(members, former, level=self.level)
 
 
-def founding(members: Mapping[str, Member], level: int = feature_levels.LEVEL) -> Configuration:
+def initial_configuration(members: Mapping[str, Member], level: int = feature_levels.LEVEL) -> Configuration:
     """The one before any change."""
     return Configuration(dict(sorted(members.items())), level=level)
 
 
-def one_step(before: Configuration, after: Configuration) -> bool:
+def is_single_change(before: Configuration, after: Configuration) -> bool:
     """Whether their voters, each with its incarnation, differ by one at most."""
 
     def votes(configuration: Configuration) -> set[tuple[str, str]]:
@@ -177,12 +177,12 @@ _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(Configuration)
 
 
-def entry(configuration: Configuration) -> bytes:
+def encode_entry(configuration: Configuration) -> bytes:
     """The bytes of its log entry; the index is where it stands."""
     return MEMBERSHIP + _encoder.encode(configuration)
 
 
-def from_entry(command: bytes, index: int) -> Configuration | None:
+def decode_entry(command: bytes, index: int) -> Configuration | None:
     """The configuration of the log entry at ``index``, ``None`` when the entry holds none.
 
     Raises:
@@ -196,14 +196,14 @@ def from_entry(command: bytes, index: int) -> Configuration | None:
         raise CorruptData(f"log entry {index} should say who the members are: {error}") from error
 
 
-def before_state(configuration: Configuration, state: Iterator[bytes]) -> Iterator[bytes]:
+def prepend_configuration(configuration: Configuration, state: Iterator[bytes]) -> Iterator[bytes]:
     """The chunks of a snapshot: the configuration first, once there was a change (before it, all know the founded)."""
     if configuration.index:
-        yield _MARK + _encoder.encode(configuration)
+        yield _SNAPSHOT_MARKER + _encoder.encode(configuration)
     yield from state
 
 
-def split(chunks: Iterator[bytes]) -> tuple[Configuration | None, Iterator[bytes]]:
+def split_snapshot(chunks: Iterator[bytes]) -> tuple[Configuration | None, Iterator[bytes]]:
     """(configuration, chunks of the state) of a snapshot; ``None``: nothing was changed before it.
 
     Raises:
@@ -212,10 +212,10 @@ def split(chunks: Iterator[bytes]) -> tuple[Configuration | None, Iterator[bytes
     first = next(chunks, None)
     if first is None:
         return None, iter(())
-    if not first.startswith(_MARK):
+    if not first.startswith(_SNAPSHOT_MARKER):
         return None, itertools.chain((first,), chunks)
     try:
-        return _decoder.decode(memoryview(first)[len(_MARK) :]), chunks
+        return _decoder.decode(memoryview(first)[len(_SNAPSHOT_MARKER) :]), chunks
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise CorruptData(f"the members in a snapshot are damaged: {error}") from error
 
@@ -227,16 +227,16 @@ def decode_change(payload: bytes) -> Change:
         InvalidInput: the bytes are no change.
     """
     try:
-        change: Change = _change.decode(payload)
+        change: Change = _change_decoder.decode(payload)
         return change
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise InvalidInput(f"not a change of members: {error}") from error
 
 
-_change: Final[msgspec.msgpack.Decoder[Any]] = msgspec.msgpack.Decoder(Change)
+_change_decoder: Final[msgspec.msgpack.Decoder[Any]] = msgspec.msgpack.Decoder(Change)
 
 
-class Electorate:
+class ConfigurationHistory:
     """The configurations that this node's snapshot and log hold; the newest is in effect (hazards 15 and 22).
 
     Nothing is concluded from what is *applied*: an entry counts from when it is in the log until it is cut.
@@ -250,17 +250,17 @@ class Electorate:
         """
         self.known_level = known_level
         self._seed = msgspec.structs.replace(seed, index=0)
-        self._known = [self._seed]
-        self._check(seed)
+        self._history = [self._seed]
+        self._check_level(seed)
 
     @property
     def active(self) -> Configuration:
         """The one in effect."""
-        return self._known[-1]
+        return self._history[-1]
 
     def at(self, index: int) -> Configuration:
         """The one of the log up to ``index``."""
-        known = self._known
+        known = self._history
         position = len(known) - 1
         while position and known[position].index > index:
             position -= 1
@@ -268,32 +268,32 @@ class Electorate:
 
     def rebuild(self, base: Configuration | None, log: Any, after: int) -> None:
         """From a snapshot (``base``, ``None``: it says nothing) that ends at ``after``, and the whole log behind it."""
-        self._known = [base or self._seed]
-        self._check(self._known[0])
+        self._history = [base or self._seed]
+        self._check_level(self._history[0])
         for command, index, _ in log[:]:
             if index > after:
-                self.follow(command, index)
+                self.on_append(command, index)
 
-    def follow(self, command: bytes, index: int) -> bool:
+    def on_append(self, command: bytes, index: int) -> bool:
         """An entry was added to the log; whether that changed who counts."""
-        configuration = from_entry(command, index)
+        configuration = decode_entry(command, index)
         if configuration is None:
             return False
-        self._check(configuration)
-        self._known.append(configuration)
+        self._check_level(configuration)
+        self._history.append(configuration)
         return True
 
-    def _check(self, configuration: Configuration) -> None:
+    def _check_level(self, configuration: Configuration) -> None:
         feature_levels.check(configuration.level, self.known_level, "the data directory is that of a cluster")
 
-    def cut(self, index: int) -> bool:
+    def truncate(self, index: int) -> bool:
         """The log was cut from ``index`` on; whether that changed who counts."""
-        kept = [one for one in self._known if one.index < index] or self._known[:1]
-        changed = len(kept) != len(self._known)
-        self._known = kept
+        kept = [one for one in self._history if one.index < index] or self._history[:1]
+        changed = len(kept) != len(self._history)
+        self._history = kept
         return changed
 
     def compact(self, index: int) -> None:
         """A snapshot up to ``index`` is durable: what came before its configuration is not asked for any more."""
         base = self.at(index)
-        self._known = [base, *(one for one in self._known if one.index > index)]
+        self._history = [base, *(one for one in self._history if one.index > index)]

@@ -20,7 +20,7 @@ NO_OP: Final = b"\x01"
 ITEM_BYTES: Final = 32
 """An upper bound of what framing adds to one command."""
 
-_HEAD_BYTES: Final = 9
+_HEADER_BYTES: Final = 9
 _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(list[Item])
 
@@ -39,7 +39,7 @@ def unpack(command: bytes) -> tuple[int, list[Item]]:
     if not command.startswith(REGULAR):
         return 0, []
     try:
-        return time_of(command), _decoder.decode(memoryview(command)[_HEAD_BYTES:])
+        return time_of(command), _decoder.decode(memoryview(command)[_HEADER_BYTES:])
     except msgspec.MsgspecError as error:
         raise InvalidInput(f"a log entry holds no commands: {error}") from error
 
@@ -67,7 +67,7 @@ def apply_entry(
 
 def time_of(command: bytes) -> int:
     """The log time of an entry in ms, 0 for a no-op."""
-    return int.from_bytes(command[1:_HEAD_BYTES], "big")
+    return int.from_bytes(command[1:_HEADER_BYTES], "big")
 
 
 _NS_PER_MS: Final = 1_000_000

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from discovery.core import feature_levels
-from discovery.raft.protocol.configuration import Configuration, Former, Member
+from discovery.raft.protocol.configuration import Configuration, FormerMember, Member
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -28,9 +28,9 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     incarnation: str
     cluster: str = ""
     members: dict[str, Member] = {}
-    former: tuple[Former, ...] = ()
+    former: tuple[FormerMember, ...] = ()
     index: int = 0
-    told: int = 0
+    removed_at: int = 0
     level: int = feature_levels.BASE
     supersedes: tuple[str, ...] = ()
     fenced_by: str = ""
@@ -38,7 +38,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     recovering: str = ""
 
     @property
-    def founded(self) -> bool:
+    def bootstrapped(self) -> bool:
         """Whether the directory belongs to a cluster."""
         return bool(self.cluster)
 

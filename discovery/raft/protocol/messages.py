@@ -226,7 +226,7 @@ def frame(payload: bytes) -> bytes:
     return _LENGTH.pack(len(payload)) + payload
 
 
-class Frames:
+class FrameDecoder:
     """Splits a byte stream into payloads; never holds more than one frame's bytes beyond what it was fed."""
 
     def __init__(self, bytes_max: int = limits.PEER_FRAME_BYTES_MAX) -> None:

@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 
 from discovery.core import feature_levels
-from discovery.raft.protocol.configuration import Standing
+from discovery.raft.protocol.configuration import MemberRole
 
 Role = Literal["leader", "candidate", "follower"]
 
@@ -48,7 +48,7 @@ class EngineStatus(msgspec.Struct, frozen=True):
     elections: int
     peers: tuple[PeerStatus, ...]
     full: str = ""
-    standing: Standing = "voter"
+    member_role: MemberRole = "voter"
     caught_up: bool = True
 
 
@@ -90,12 +90,12 @@ class DiskStatus(msgspec.Struct, frozen=True):
     snapshot_bytes: int = 0
     syncs: int = 0
     sync_s: float = 0.0
-    fulls: int = 0
+    full_count: int = 0
     stalled: str = ""
     stalled_s: float = 0.0
 
     @property
-    def trouble(self) -> str:
+    def problem(self) -> str:
         """What keeps this node from writing, empty when nothing does."""
         return self.stalled or self.full
 
@@ -109,7 +109,7 @@ class CertificateStatus(msgspec.Struct, frozen=True):
     """
 
     expires: float = 0.0
-    unfit: str = ""
+    error: str = ""
 
 
 class RaftStatus(msgspec.Struct, frozen=True):
@@ -129,7 +129,7 @@ class RaftStatus(msgspec.Struct, frozen=True):
     members: tuple[MemberStatus, ...]
     leaderless_s: float
     disk: DiskStatus = DiskStatus()
-    standing: Standing = "voter"
+    member_role: MemberRole = "voter"
     certificate: CertificateStatus | None = None
     level: int = feature_levels.LEVEL
     caught_up: bool = True

@@ -30,7 +30,7 @@ from discovery import limits
 from discovery.command import Meta
 from discovery.core import feature_levels
 from discovery.errors import DiskFull
-from discovery.raft.protocol.configuration import Change, Configuration, before_state, split
+from discovery.raft.protocol.configuration import Change, Configuration, prepend_configuration, split_snapshot
 from discovery.raft.protocol.messages import RaftMessage
 from discovery.raft.protocol.status import CertificateStatus as CertificateStatus
 from discovery.raft.protocol.status import DiskStatus as DiskStatus
@@ -177,7 +177,7 @@ class SnapshotStore(Protocol):
     def receiver(self, index: int, term: int, size: int, digest: bytes) -> SnapshotReceiver:
         """Begin to receive a file."""
 
-    def room_bytes(self) -> int:
+    def free_bytes(self) -> int:
         """How many bytes there is room for, as far as the file system says."""
 
 
@@ -201,11 +201,11 @@ class InstallSnapshot(msgspec.Struct, frozen=True, eq=False):
 Job = SaveSnapshot | InstallSnapshot
 
 
-def loaded(
+def load_snapshot(
     snapshot: SnapshotFile, machine: Machine, known_level: int = feature_levels.LEVEL
 ) -> tuple[Configuration | None, Any]:
     """Members (``None``: nothing was changed before it) and state of a snapshot; raises CorruptData, Beyond."""
-    members, chunks = split(snapshot.chunks())
+    members, chunks = split_snapshot(snapshot.chunks())
     if members is not None:
         feature_levels.check(members.level, known_level, "the snapshot is that of a cluster")
     return members, machine.load(chunks)
@@ -220,7 +220,7 @@ def run_job(job: Job, snapshots: SnapshotStore, machine: Machine) -> Any:
         DiskFull: what was written so far is removed; give the exception to ``engine.job_done``.
     """
     if isinstance(job, InstallSnapshot):
-        return loaded(job.receiver.commit_sync(), machine)
+        return load_snapshot(job.receiver.commit_sync(), machine)
     save_snapshot(job, snapshots)
     return None
 
@@ -229,7 +229,7 @@ def save_snapshot(job: SaveSnapshot, snapshots: SnapshotStore) -> SnapshotFile:
     """Write a snapshot durably (blocking). On DiskFull the partial file is removed."""
     writer = snapshots.writer(job.index, job.term)
     try:
-        for chunk in before_state(job.members, job.produce()):
+        for chunk in prepend_configuration(job.members, job.produce()):
             writer.append(chunk)
         return writer.commit_sync()
     except DiskFull:
@@ -314,13 +314,13 @@ class EngineAPI(Protocol):
         ``incarnation``: of its data directory; only with the one in the configuration the node counts as a member.
         """
 
-    def met(self, peer: str, incarnation: str) -> None:
+    def empty_node_connected(self, peer: str, incarnation: str) -> None:
         """A node with an empty data directory is connected: a learner of that id may be waited for."""
 
-    def knows(self, peer: str, level: int) -> None:
+    def level_announced(self, peer: str, level: int) -> None:
         """A node announced the highest feature level that it knows; what was never announced holds the cluster's."""
 
-    def told(self, index: int) -> None:
+    def removal_reported(self, index: int) -> None:
         """Others have applied a configuration, at ``index``, in which this node is not."""
 
     def change(self, token: Hashable, change: Change) -> None:
@@ -364,7 +364,7 @@ class EngineAPI(Protocol):
     def synced(self) -> None:
         """The batch of the last output is on the disk."""
 
-    def unsynced(self, cause: str) -> None:
+    def sync_failed(self, cause: str) -> None:
         """Instead of ``synced``: there was no room for the batch (``cause``: for people); nothing of it was written."""
 
     def next_deadline(self) -> float:

@@ -24,15 +24,15 @@ FORMAT: Final = 3
 _FORMAT_BEFORE_RECOVERY: Final = 2
 _FORMAT_BEFORE_LEVELS: Final = 1  # which versions without levels can read, as long as they may
 IDENTITY_FILE: Final = "identity.json"
-_LOCK: Final = "lock"
-_OTHERS: Final = ("raft",)
-_WAY_OUT: Final = (
+_LOCK_FILE: Final = "lock"
+_SUBDIRECTORIES: Final = ("raft",)
+_REMEDY: Final = (
     "Way out: put the file back from a copy, or empty the directory, remove this node from the cluster "
     "and add it again."
 )
 
 
-class InUse(ConfigError):
+class DirectoryInUse(ConfigError):
     """Another process has the directory; one that was killed a moment ago may still be at its last fsync."""
 
 
@@ -52,13 +52,13 @@ class DataDirectory:
         self.path = path
         try:
             self._disk = RealDisk(path)
-            self._lock = _locked(path / _LOCK)
+            self._lock = _acquire_lock(path / _LOCK_FILE)
         except OSError as error:
             raise ConfigError(f"data_dir {path}: {error.strerror}; --data-dir names another directory") from error
 
     def raft(self) -> RealDisk:
         """The files of log and snapshots."""
-        return RealDisk(self.path / _OTHERS[0])
+        return RealDisk(self.path / _SUBDIRECTORIES[0])
 
     def identity(self, node: str, zone: str) -> Identity:
         """The identity in the directory, or a new one, stored, when the directory is new.
@@ -67,11 +67,11 @@ class DataDirectory:
             ConfigError: the directory is another node's or zone's, or of a later format.
             CorruptData: the file is damaged, or missing where a log exists.
         """
-        return _read(self.path, node, zone) if IDENTITY_FILE in self._disk.list() else self._begin(node, zone)
+        return _read_identity(self.path, node, zone) if IDENTITY_FILE in self._disk.list() else self._create_identity(node, zone)
 
     def stored_identity(self) -> Identity:
         """Read the identity without checking it against a node's options. Raises ConfigError or CorruptData."""
-        return _decoded(self.path)
+        return _decode_identity(self.path)
 
     def store(self, identity: Identity) -> None:
         """Replace the identity, durably and in one step (blocking)."""
@@ -90,18 +90,18 @@ class DataDirectory:
         self._disk.close()
         os.close(self._lock)
 
-    def _begin(self, node: str, zone: str) -> Identity:
-        used = [name for name in _OTHERS if (self.path / name).is_dir() and any((self.path / name).iterdir())]
+    def _create_identity(self, node: str, zone: str) -> Identity:
+        used = [name for name in _SUBDIRECTORIES if (self.path / name).is_dir() and any((self.path / name).iterdir())]
         if used:
             raise CorruptData(
-                f"{self.path / IDENTITY_FILE}: missing, though {self.path / used[0]} is not empty. {_WAY_OUT}"
+                f"{self.path / IDENTITY_FILE}: missing, though {self.path / used[0]} is not empty. {_REMEDY}"
             )
         identity = Identity(FORMAT, node, zone, os.urandom(16).hex())
         self.store(identity)
         return identity
 
 
-def examine(path: Path, node: str, zone: str, known: int) -> None:
+def check_directory(path: Path, node: str, zone: str, known: int) -> None:
     """Refuse a directory as a node would that starts on it; without the lock, for the one that has it may go on.
 
     Args:
@@ -112,7 +112,7 @@ def examine(path: Path, node: str, zone: str, known: int) -> None:
         CorruptData: the file is damaged.
     """
     if (path / IDENTITY_FILE).exists():
-        check_level(path, _read(path, node, zone), known)
+        check_level(path, _read_identity(path, node, zone), known)
 
 
 def check_level(path: Path, identity: Identity, known: int) -> None:
@@ -127,9 +127,9 @@ def _oldest_format(identity: Identity) -> int:
     return _FORMAT_BEFORE_RECOVERY if identity.level > feature_levels.BASE else _FORMAT_BEFORE_LEVELS
 
 
-def _read(path: Path, node: str, zone: str) -> Identity:
+def _read_identity(path: Path, node: str, zone: str) -> Identity:
     """What :meth:`DataDirectory.identity` says of a directory that has one."""
-    identity = _decoded(path)
+    identity = _decode_identity(path)
     if identity.recovering:
         raise ConfigError(f"data_dir {path}: a recovery was interrupted; run `discovery recover` again to finish it")
     for option, given, found in (("--id", node, identity.node), ("--zone", zone, identity.zone)):
@@ -141,7 +141,7 @@ def _read(path: Path, node: str, zone: str) -> Identity:
     return identity
 
 
-def _decoded(path: Path) -> Identity:
+def _decode_identity(path: Path) -> Identity:
     try:
         content = msgspec.json.decode((path / IDENTITY_FILE).read_bytes())
         found = content.get("format") if isinstance(content, dict) else None
@@ -152,17 +152,17 @@ def _decoded(path: Path) -> Identity:
             )
         return msgspec.structs.replace(msgspec.convert(content, Identity), format=FORMAT)
     except msgspec.MsgspecError as error:
-        raise CorruptData(f"{path / IDENTITY_FILE}: damaged at offset 0: {error}. {_WAY_OUT}") from error
+        raise CorruptData(f"{path / IDENTITY_FILE}: damaged at offset 0: {error}. {_REMEDY}") from error
 
 
-def _locked(path: Path) -> int:
+def _acquire_lock(path: Path) -> int:
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         holder = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
         os.close(descriptor)
-        raise InUse(
+        raise DirectoryInUse(
             f"data_dir {path.parent}: in use by another process ({holder or 'unknown'}); "
             f"stop it, or give another --data-dir"
         ) from None

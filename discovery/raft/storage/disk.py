@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from discovery.errors import DiskFull
 
-_NO_ROOM: Final = {
+_DISK_FULL_REMEDIES: Final = {
     errno.ENOSPC: "make room in its file system (df -h and df -i show it)",
     errno.EDQUOT: "raise the quota of the user that the daemon runs as, or make room within it",
     errno.EFBIG: "raise the limit on file sizes (ulimit -f, LimitFSIZE=)",
@@ -60,7 +60,7 @@ class Disk(Protocol):
     def sync_dir(self) -> None:
         """Wait until creations, renames and removals are on the medium."""
 
-    def room_bytes(self) -> int:
+    def free_bytes(self) -> int:
         """About how many bytes more there is room for, as far as the file system says (quotas are not asked)."""
 
 
@@ -79,7 +79,7 @@ class RealDisk:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         for place in missing:
             _sync_path(place.parent)
-        self._open: dict[str, int] = {}
+        self._descriptors: dict[str, int] = {}
 
     def list(self) -> list[str]:
         """Names of the files, unordered."""
@@ -97,15 +97,15 @@ class RealDisk:
 
     def create(self, name: str) -> None:
         """An empty file; one of that name is replaced."""
-        self._forget(name)
+        self._close_file(name)
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND | os.O_CLOEXEC
-        with self._room(name):
-            self._open[name] = os.open(self.path / name, flags, 0o600)
+        with self._translate_disk_full(name):
+            self._descriptors[name] = os.open(self.path / name, flags, 0o600)
 
     def append(self, name: str, data: bytes) -> None:
         """Add bytes at the end of an existing file."""
         descriptor = self._descriptor(name)
-        with self._room(name):
+        with self._translate_disk_full(name):
             written = os.write(descriptor, data)
             while written < len(data):  # a signal or a full disk cut the write short; the next one says which
                 written += os.write(descriptor, memoryview(data)[written:])
@@ -122,7 +122,7 @@ class RealDisk:
         """Write bytes that the file has already once more, so that the next :meth:`sync` cannot take them for clean."""
         descriptor = os.open(self.path / name, os.O_WRONLY | os.O_CLOEXEC)  # O_APPEND would override the offset
         try:
-            with self._room(name):
+            with self._translate_disk_full(name):
                 while data:
                     written = os.pwrite(descriptor, data, offset)
                     offset, data = offset + written, data[written:]
@@ -135,49 +135,49 @@ class RealDisk:
 
     def rename(self, old: str, new: str) -> None:
         """Give ``old`` the name ``new`` in one step, replacing what had it."""
-        self._forget(old)
-        self._forget(new)
-        with self._room(new):
+        self._close_file(old)
+        self._close_file(new)
+        with self._translate_disk_full(new):
             (self.path / old).rename(self.path / new)
 
     def remove(self, name: str) -> None:
         """Remove the file."""
-        self._forget(name)
+        self._close_file(name)
         (self.path / name).unlink()
 
     def sync_dir(self) -> None:
         """Wait until creations, renames and removals are on the medium."""
         _sync_path(self.path)
 
-    def room_bytes(self) -> int:
+    def free_bytes(self) -> int:
         """Free bytes of the file system that this user may fill."""
         found = os.statvfs(self.path)
         return found.f_bavail * found.f_frsize if found.f_favail or not found.f_files else 0
 
     def close(self) -> None:
         """Close all files; the disk may be used again."""
-        for name in tuple(self._open):
-            self._forget(name)
+        for name in tuple(self._descriptors):
+            self._close_file(name)
 
     @contextlib.contextmanager
-    def _room(self, name: str) -> Iterator[None]:
+    def _translate_disk_full(self, name: str) -> Iterator[None]:
         try:
             yield
         except OSError as error:
-            if error.errno not in _NO_ROOM:
+            if error.errno not in _DISK_FULL_REMEDIES:
                 raise
             raise DiskFull(
-                f"the disk is full: {self.path / name}: {error.strerror}. Way out: {_NO_ROOM[error.errno]}; this node "
+                f"the disk is full: {self.path / name}: {error.strerror}. Way out: {_DISK_FULL_REMEDIES[error.errno]}; this node "
                 f"goes on by itself as soon as there is room, the other nodes go on meanwhile"
             ) from error
 
     def _descriptor(self, name: str) -> int:
-        if name not in self._open:
-            self._open[name] = os.open(self.path / name, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
-        return self._open[name]
+        if name not in self._descriptors:
+            self._descriptors[name] = os.open(self.path / name, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
+        return self._descriptors[name]
 
-    def _forget(self, name: str) -> None:
-        descriptor = self._open.pop(name, None)
+    def _close_file(self, name: str) -> None:
+        descriptor = self._descriptors.pop(name, None)
         if descriptor is not None:
             os.close(descriptor)
 

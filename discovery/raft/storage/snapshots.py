@@ -25,13 +25,13 @@ from discovery.errors import REPLACE_MEMBER, CorruptData, DiskFull
 if TYPE_CHECKING:
     from discovery.raft.storage.disk import Disk
 
-_HEAD: Final = struct.Struct(">4sQQ")
-_CHUNK: Final = struct.Struct(">II")
+_HEADER: Final = struct.Struct(">4sQQ")
+_CHUNK_HEADER: Final = struct.Struct(">II")
 _CRC: Final = struct.Struct(">I")
 _MAGIC: Final = b"DSS1"
 _PREFIX: Final = "snapshot-"
-_TEMPORARY: Final = ".part"
-HEAD_BYTES: Final = _HEAD.size + _CRC.size
+_TEMPORARY_SUFFIX: Final = ".part"
+HEADER_BYTES: Final = _HEADER.size + _CRC.size
 CHUNK_BYTES_MAX: Final = 4 * limits.SNAPSHOT_CHUNK_BYTES
 
 
@@ -61,30 +61,30 @@ class SnapshotFile:
             CorruptData: names file, offset and way out.
             OSError: a newer snapshot replaced it.
         """
-        _check_head(self._disk, self.name, self.index, self.term)
-        offset, sums = HEAD_BYTES, 0
+        _check_header(self._disk, self.name, self.index, self.term)
+        offset, sums = HEADER_BYTES, 0
         while True:
-            length, crc = _chunk_head(self._disk, self.name, offset)
+            length, crc = _read_chunk_header(self._disk, self.name, offset)
             if not length:
                 break
-            chunk = self._disk.read(self.name, offset + _CHUNK.size, length)
+            chunk = self._disk.read(self.name, offset + _CHUNK_HEADER.size, length)
             if len(chunk) != length or zlib.crc32(chunk) != crc:
                 raise _corrupt(self.name, offset, "the checksum of a chunk fails")
             yield chunk
             sums = zlib.crc32(_CRC.pack(crc), sums)
-            offset += _CHUNK.size + length
-        if crc != sums or offset + _CHUNK.size != self._disk.size(self.name):
+            offset += _CHUNK_HEADER.size + length
+        if crc != sums or offset + _CHUNK_HEADER.size != self._disk.size(self.name):
             raise _corrupt(self.name, offset, "the end is not where the chunks say")
 
 
-class _Incoming:
+class _PartialFile:
     """A file that grows under a temporary name and is given its own only when it is durable."""
 
     def __init__(self, store: SnapshotStore, index: int, term: int) -> None:
         self._store = store
         self._disk = store.disk
         self._index, self._term = index, term
-        self._temporary = f"{file_name(index, term)}.{next(store.numbers)}{_TEMPORARY}"
+        self._temporary = f"{file_name(index, term)}.{next(store.temporary_ids)}{_TEMPORARY_SUFFIX}"
         self._disk.create(self._temporary)
         self._sha = hashlib.sha256()
         self._size = 0
@@ -115,14 +115,14 @@ class _Incoming:
             self._disk.remove(self._temporary)
 
 
-class Writer(_Incoming):
+class Writer(_PartialFile):
     """A snapshot being written from the state's chunks (for a thread: each call blocks)."""
 
     def __init__(self, store: SnapshotStore, index: int, term: int) -> None:
         super().__init__(store, index, term)
-        self._sums = 0
+        self._checksum = 0
         try:
-            self._append(_head(index, term))
+            self._append(_encode_header(index, term))
         except DiskFull:
             self.discard()
             raise
@@ -134,16 +134,16 @@ class Writer(_Incoming):
         if len(chunk) > CHUNK_BYTES_MAX:
             raise ValueError(f"a snapshot chunk of {len(chunk)} bytes is above {CHUNK_BYTES_MAX}")
         crc = zlib.crc32(chunk)
-        self._sums = zlib.crc32(_CRC.pack(crc), self._sums)
-        self._append(_CHUNK.pack(len(chunk), crc) + chunk)
+        self._checksum = zlib.crc32(_CRC.pack(crc), self._checksum)
+        self._append(_CHUNK_HEADER.pack(len(chunk), crc) + chunk)
 
     def commit_sync(self) -> SnapshotFile:
         """Make it durable and the latest; older ones are removed (blocking)."""
-        self._append(_CHUNK.pack(0, self._sums))
+        self._append(_CHUNK_HEADER.pack(0, self._checksum))
         return self._commit()
 
 
-class Receiver(_Incoming):
+class Receiver(_PartialFile):
     """A snapshot file that arrives from the leader, raw."""
 
     def __init__(self, store: SnapshotStore, index: int, term: int, size: int, digest: bytes) -> None:
@@ -177,13 +177,13 @@ class SnapshotStore:
     def __init__(self, disk: Disk) -> None:
         """Look at ``disk``; what an interrupted process left unfinished is removed."""
         self.disk = disk
-        self.numbers = itertools.count()
+        self.temporary_ids = itertools.count()
         """Makes the names of unfinished files differ: one may be discarded after its successor began."""
         for name in disk.list():
-            if name.startswith(_PREFIX) and name.endswith(_TEMPORARY):
+            if name.startswith(_PREFIX) and name.endswith(_TEMPORARY_SUFFIX):
                 disk.remove(name)
         self._latest: SnapshotFile | None = None
-        self._looked = False
+        self._scanned = False
 
     def latest(self) -> SnapshotFile | None:
         """The newest finished snapshot (blocking at the first call: its file is read whole).
@@ -191,9 +191,9 @@ class SnapshotStore:
         Raises:
             CorruptData: it cannot be read; an older one is never taken instead.
         """
-        if not self._looked:
-            self._latest = self._newest()
-            self._looked = True
+        if not self._scanned:
+            self._latest = self._load_newest()
+            self._scanned = True
         return self._latest
 
     @property
@@ -210,9 +210,9 @@ class SnapshotStore:
         """Begin to receive a snapshot file of ``size`` bytes whose SHA-256 is ``digest``."""
         return Receiver(self, index, term, size, digest)
 
-    def room_bytes(self) -> int:
+    def free_bytes(self) -> int:
         """How many bytes there is room for."""
-        return self.disk.room_bytes()
+        return self.disk.free_bytes()
 
     def replace(self, file: SnapshotFile) -> None:
         """``file`` is durable: it is the latest unless a newer one is; all others are removed."""
@@ -220,18 +220,18 @@ class SnapshotStore:
         if before is not None and (before.index, before.term) > (file.index, file.term):
             file = before
         self._latest = file
-        for name in self._finished():
+        for name in self._complete_files():
             if name != file.name:
                 self.disk.remove(name)
 
-    def _finished(self) -> list[str]:
-        return sorted(n for n in self.disk.list() if n.startswith(_PREFIX) and not n.endswith(_TEMPORARY))
+    def _complete_files(self) -> list[str]:
+        return sorted(n for n in self.disk.list() if n.startswith(_PREFIX) and not n.endswith(_TEMPORARY_SUFFIX))
 
-    def _newest(self) -> SnapshotFile | None:
-        names = self._finished()
+    def _load_newest(self) -> SnapshotFile | None:
+        names = self._complete_files()
         if not names:
             return None
-        index, term = _numbers(names[-1])
+        index, term = _parse_name(names[-1])
         size = self.disk.size(names[-1])
         _verify(self.disk, names[-1], index, term, size)
         return SnapshotFile(self.disk, index, term, size, _digest(self.disk, names[-1], size))
@@ -242,7 +242,7 @@ def file_name(index: int, term: int) -> str:
     return f"{_PREFIX}{index:016x}-{term:016x}"
 
 
-def _numbers(name: str) -> tuple[int, int]:
+def _parse_name(name: str) -> tuple[int, int]:
     try:
         index, term = (int(part, 16) for part in name.removeprefix(_PREFIX).split("-"))
     except ValueError:
@@ -250,21 +250,21 @@ def _numbers(name: str) -> tuple[int, int]:
     return index, term
 
 
-def _head(index: int, term: int) -> bytes:
-    head = _HEAD.pack(_MAGIC, index, term)
+def _encode_header(index: int, term: int) -> bytes:
+    head = _HEADER.pack(_MAGIC, index, term)
     return head + _CRC.pack(zlib.crc32(head))
 
 
-def _check_head(disk: Disk, name: str, index: int, term: int) -> None:
-    if disk.read(name, 0, HEAD_BYTES) != _head(index, term):
+def _check_header(disk: Disk, name: str, index: int, term: int) -> None:
+    if disk.read(name, 0, HEADER_BYTES) != _encode_header(index, term):
         raise _corrupt(name, 0, "its head is not that of this snapshot")
 
 
-def _chunk_head(disk: Disk, name: str, offset: int) -> tuple[int, int]:
-    raw = disk.read(name, offset, _CHUNK.size)
-    if len(raw) < _CHUNK.size:
+def _read_chunk_header(disk: Disk, name: str, offset: int) -> tuple[int, int]:
+    raw = disk.read(name, offset, _CHUNK_HEADER.size)
+    if len(raw) < _CHUNK_HEADER.size:
         raise _corrupt(name, offset, "it ends too early")
-    length, crc = _CHUNK.unpack(raw)
+    length, crc = _CHUNK_HEADER.unpack(raw)
     if length > CHUNK_BYTES_MAX:
         raise _corrupt(name, offset, f"a chunk of {length} bytes is above {CHUNK_BYTES_MAX}")
     return length, crc

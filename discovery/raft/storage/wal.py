@@ -26,7 +26,7 @@ import msgspec
 from discovery import limits
 from discovery.errors import DiskFull
 from discovery.raft.storage import wal_format
-from discovery.raft.storage.wal_segment import Batch, Entry, Segment, corrupt, ours
+from discovery.raft.storage.wal_segment import Batch, Entry, Segment, corruption_error, is_segment_name
 
 if TYPE_CHECKING:
     from discovery.raft.storage.disk import Disk
@@ -47,11 +47,11 @@ class Wal:
         self._term = 0
         self._vote: str | None = None
         self._commit = self._commit_taken = 1
-        self._hard_state_moved = False
+        self._hard_state_changed = False
         self._parts: list[tuple[int, list[Entry]]] = []
         self._taken: list[tuple[int, list[Entry]]] = []
         self._segments: list[Segment] = []
-        self._doomed: list[Segment] = []
+        self._obsolete: list[Segment] = []
         self._sequence = 1
         self._tail = (0, b"")
         self.bytes_written = 0
@@ -79,14 +79,14 @@ class Wal:
         Raises:
             CorruptData: damage that no crash explains; names file, offset and the way out.
         """
-        wal = cls(disk, wal_format.salted(salt), segment_bytes, retained_bytes)
-        names = sorted(filter(ours, disk.list()))
+        wal = cls(disk, wal_format.derive_salt(salt), segment_bytes, retained_bytes)
+        names = sorted(filter(is_segment_name, disk.list()))
         for position, name in enumerate(names):
             wal._load(name, last=position == len(names) - 1)
         last = wal._entries[-1][1] if wal._entries else 1
         wal._commit = wal._commit_taken = max(1, min(wal._commit, last))
         if names:
-            wal._prove(names[-1])
+            wal._resync_tail(names[-1])
         disk.sync_dir()
         return wal
 
@@ -100,7 +100,7 @@ class Wal:
     @term.setter
     def term(self, term: int) -> None:
         if term != self._term:
-            self._term, self._hard_state_moved = term, True
+            self._term, self._hard_state_changed = term, True
 
     @property
     def voted_for(self) -> str | None:
@@ -110,7 +110,7 @@ class Wal:
     @voted_for.setter
     def voted_for(self, node: str | None) -> None:
         if node != self._vote:
-            self._vote, self._hard_state_moved = node, True
+            self._vote, self._hard_state_changed = node, True
 
     # -- PySyncObj's journal ------------------------------------------------------------------------------------
 
@@ -170,7 +170,7 @@ class Wal:
 
     def flush_commit(self) -> None:
         """Make the next :meth:`take` return a batch even if only the commit index has advanced."""
-        self._hard_state_moved |= self.commit_pending
+        self._hard_state_changed |= self.commit_pending
 
     def onOneSecondTimer(self) -> None:
         """Nothing: the driver decides when to write."""
@@ -192,9 +192,9 @@ class Wal:
 
     def take(self) -> bytes | None:
         """All that has gathered since the last call, as one batch for :meth:`write`, or ``None``."""
-        if not self._parts and not self._hard_state_moved:
+        if not self._parts and not self._hard_state_changed:
             return None
-        self._taken, self._parts, self._hard_state_moved = self._parts, [], False
+        self._taken, self._parts, self._hard_state_changed = self._parts, [], False
         self._commit_taken = self._commit
         return _encoder.encode(Batch(self._term, self._vote, self._commit, self._taken))
 
@@ -209,15 +209,15 @@ class Wal:
             OSError: the disk failed; the process must end.
         """
         try:
-            segment = self._append_or_make_room(batch)
+            segment = self._append_or_free_space(batch)
         except DiskFull:
-            self._parts, self._taken, self._hard_state_moved = self._taken, [], True
+            self._parts, self._taken, self._hard_state_changed = self._taken, [], True
             raise
-        self._note(segment, self._taken)
+        self._update_segment_ranges(segment, self._taken)
         self._taken = []
-        self._remove_doomed()
+        self._remove_obsolete()
 
-    def begin(self) -> None:
+    def initialize(self) -> None:
         """Write a first, empty batch (blocking), so that a log that is missing later can be told from a new one."""
         if self.blank:
             self.write(self.take() or _encoder.encode(Batch(self._term, self._vote, self._commit, [])))
@@ -235,32 +235,32 @@ class Wal:
         retained = self.bytes_retained
         while len(self._segments) > 1 and self._segments[1].size:  # the hard state stands in every batch: one must stay
             segment = self._segments[0]
-            if segment.greatest >= index or retained - segment.size < self._retained_bytes:
+            if segment.max_index >= index or retained - segment.size < self._retained_bytes:
                 break
             retained -= segment.size
-            self._doomed.append(self._segments.pop(0))
-        self._forget_dropped()
+            self._obsolete.append(self._segments.pop(0))
+        self._drop_compacted_entries()
 
-    def _forget_dropped(self) -> None:
+    def _drop_compacted_entries(self) -> None:
         """Drop the entries that no segment holds any more, unless what waits to be written replaces them anyway."""
-        first = next((segment.first for segment in self._segments if segment.first is not None), None)
+        first = next((segment.first_index for segment in self._segments if segment.first_index is not None), None)
         if first is None or not self._entries or any(start <= first for start, _ in self._parts):
             return
         if self._entries[0][1] < first:
             del self._entries[: first - self._entries[0][1]]
 
-    def _append_or_make_room(self, batch: bytes) -> Segment:
+    def _append_or_free_space(self, batch: bytes) -> Segment:
         """Append durably. On a full disk, segments that are given up anyway go first, as long as a batch remains."""
         try:
             return self._append(batch)
         except DiskFull:
-            if not self._doomed or not any(segment.size for segment in self._segments):
+            if not self._obsolete or not any(segment.size for segment in self._segments):
                 raise
-        self._remove_doomed()
+        self._remove_obsolete()
         return self._append(batch)
 
     def _append(self, batch: bytes) -> Segment:
-        segment = self._segment_for_next()
+        segment = self._active_segment()
         frame = wal_format.encode(batch, self._sequence, self._salt)
         try:
             self._disk.append(segment.name, frame)
@@ -275,7 +275,7 @@ class Wal:
         self._sequence += 1
         return segment
 
-    def _segment_for_next(self) -> Segment:
+    def _active_segment(self) -> Segment:
         """The segment to append to; a new one, durably created, when there is none or the last is full."""
         if self._segments and self._segments[-1].size < self._segment_bytes:
             return self._segments[-1]
@@ -286,23 +286,23 @@ class Wal:
         self._segments.append(segment)
         return segment
 
-    def _remove_doomed(self) -> None:
+    def _remove_obsolete(self) -> None:
         """Oldest first, each durably: a crash between leaves a log without a gap."""
-        while self._doomed:
-            self._disk.remove(self._doomed[0].name)
+        while self._obsolete:
+            self._disk.remove(self._obsolete[0].name)
             self._disk.sync_dir()
-            del self._doomed[0]
+            del self._obsolete[0]
 
-    def _note(self, segment: Segment, parts: Sequence[tuple[int, list[Entry]]]) -> None:
+    def _update_segment_ranges(self, segment: Segment, parts: Sequence[tuple[int, list[Entry]]]) -> None:
         """Keep account of which indices stand in which segment."""
         for start, entries in parts:
             for other in self._segments:
-                if other.first is not None and other.first >= start:
-                    other.first = None
+                if other.first_index is not None and other.first_index >= start:
+                    other.first_index = None
             if entries:
-                segment.greatest = max(segment.greatest, entries[-1][1])
-                if segment.first is None:
-                    segment.first = entries[0][1]
+                segment.max_index = max(segment.max_index, entries[-1][1])
+                if segment.first_index is None:
+                    segment.first_index = entries[0][1]
 
     # -- loading ------------------------------------------------------------------------------------------------
 
@@ -316,9 +316,9 @@ class Wal:
             self._replay(segment, frame)
         self._tail = (begin, bytes(data[begin : segment.size]))
         if segment.size < len(data):
-            self._cut(segment, data, last=last)
+            self._truncate_torn_tail(segment, data, last=last)
 
-    def _prove(self, name: str) -> None:
+    def _resync_tail(self, name: str) -> None:
         """Make durable what may have been read from the page cache only, before anything rests on it.
 
         A killed process may not have come to its sync; and one whose sync *failed* leaves pages that the kernel calls
@@ -332,22 +332,22 @@ class Wal:
         self._disk.sync(name)
 
     def _next_segment(self, name: str) -> Segment:
-        segment = Segment.of(name)
+        segment = Segment.from_name(name)
         if not self._segments:
             self._sequence = segment.sequence
         if segment.sequence != self._sequence or segment.name != name:
-            raise corrupt(name, 0, f"the log before it ends at batch {self._sequence - 1}")
+            raise corruption_error(name, 0, f"the log before it ends at batch {self._sequence - 1}")
         return segment
 
     def _replay(self, segment: Segment, frame: wal_format.Frame) -> None:
         try:
             batch = _decoder.decode(frame.payload)
         except msgspec.MsgspecError as error:
-            raise corrupt(segment.name, segment.size, f"its checksum is right, its content is not ({error})") from error
+            raise corruption_error(segment.name, segment.size, f"its checksum is right, its content is not ({error})") from error
         for start, entries in batch.parts:
             self._replace(segment, start, entries)
         self._term, self._vote, self._commit = batch.term, batch.vote, batch.commit
-        self._note(segment, batch.parts)
+        self._update_segment_ranges(segment, batch.parts)
         segment.size = frame.end
         self._sequence = frame.sequence + 1
 
@@ -356,18 +356,18 @@ class Wal:
         if log and start <= log[-1][1]:
             del log[max(0, start - log[0][1]) :]
         if entries and log and entries[0][1] != log[-1][1] + 1:
-            raise corrupt(segment.name, segment.size, f"entry {entries[0][1]} follows entry {log[-1][1]}")
+            raise corruption_error(segment.name, segment.size, f"entry {entries[0][1]} follows entry {log[-1][1]}")
         log += entries
 
-    def _cut(self, segment: Segment, data: memoryview, *, last: bool) -> None:
+    def _truncate_torn_tail(self, segment: Segment, data: memoryview, *, last: bool) -> None:
         """Remove the torn end of the last segment, or refuse when it cannot be one."""
         offset = segment.size
-        later = wal_format.later_frame(data, offset, self._sequence, self._salt)
+        later = wal_format.find_later_frame(data, offset, self._sequence, self._salt)
         if later is not None:
-            raise corrupt(segment.name, offset, f"but a later batch begins at offset {later}")
+            raise corruption_error(segment.name, offset, f"but a later batch begins at offset {later}")
         if not last:
-            raise corrupt(segment.name, offset, "but a later segment exists")
-        if wal_format.strangers(data, offset):
-            raise corrupt(segment.name, offset, "what follows was written for another data directory (its identity)")
+            raise corruption_error(segment.name, offset, "but a later segment exists")
+        if wal_format.has_foreign_frames(data, offset):
+            raise corruption_error(segment.name, offset, "what follows was written for another data directory (its identity)")
         self._disk.truncate(segment.name, offset)
         self._disk.sync(segment.name)

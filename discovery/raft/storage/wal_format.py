@@ -20,9 +20,9 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 MAGIC: Final = b"DWL1"
-_HEAD: Final = struct.Struct(">4sIQI")
-_CHECK: Final = struct.Struct(">I")
-HEADER_BYTES: Final = _HEAD.size + _CHECK.size
+_HEADER: Final = struct.Struct(">4sIQI")
+_HEADER_CRC: Final = struct.Struct(">I")
+HEADER_BYTES: Final = _HEADER.size + _HEADER_CRC.size
 FRAME_BYTES_MAX: Final = 1 << 30
 
 
@@ -43,12 +43,12 @@ class Frame(NamedTuple):
 
 
 def encode(payload: bytes, sequence: int, salt: int) -> bytes:
-    """The frame of one batch. ``salt`` is :func:`salted` of the data directory's secret."""
-    head = _HEAD.pack(MAGIC, len(payload), sequence, zlib.crc32(payload, salt))
-    return b"".join((head, _CHECK.pack(zlib.crc32(head, salt)), payload))
+    """The frame of one batch. ``salt`` is :func:`derive_salt` of the data directory's secret."""
+    head = _HEADER.pack(MAGIC, len(payload), sequence, zlib.crc32(payload, salt))
+    return b"".join((head, _HEADER_CRC.pack(zlib.crc32(head, salt)), payload))
 
 
-def salted(secret: bytes) -> int:
+def derive_salt(secret: bytes) -> int:
     """The initial value of both checksums."""
     return zlib.crc32(secret)
 
@@ -58,11 +58,11 @@ def header_at(data: memoryview, offset: int, salt: int) -> Header | None:
     end = offset + HEADER_BYTES
     if end > len(data):
         return None
-    magic, length, sequence, crc = _HEAD.unpack_from(data, offset)
+    magic, length, sequence, crc = _HEADER.unpack_from(data, offset)
     if magic != MAGIC or length > FRAME_BYTES_MAX:
         return None
-    (check,) = _CHECK.unpack_from(data, offset + _HEAD.size)
-    if check != zlib.crc32(data[offset : offset + _HEAD.size], salt):
+    (check,) = _HEADER_CRC.unpack_from(data, offset + _HEADER.size)
+    if check != zlib.crc32(data[offset : offset + _HEADER.size], salt):
         return None
     return Header(length, sequence, crc)
 
@@ -91,7 +91,7 @@ def frames(data: memoryview, sequence: int, salt: int) -> Iterator[Frame]:
         sequence += 1
 
 
-def strangers(data: memoryview, offset: int) -> bool:
+def has_foreign_frames(data: memoryview, offset: int) -> bool:
     """Whether at least two frames of *another* salt stand at ``offset``, in a row by number and length.
 
     A torn end is one frame at most, and what follows a header of ours is the beginning of a batch, which no client
@@ -101,7 +101,7 @@ def strangers(data: memoryview, offset: int) -> bool:
     for _ in range(2):
         if offset + HEADER_BYTES > len(data):
             return False
-        magic, length, sequence, _ = _HEAD.unpack_from(data, offset)
+        magic, length, sequence, _ = _HEADER.unpack_from(data, offset)
         if magic != MAGIC:
             return False
         numbers.append(sequence)
@@ -109,7 +109,7 @@ def strangers(data: memoryview, offset: int) -> bool:
     return bool(numbers[1] == numbers[0] + 1)
 
 
-def later_frame(data: memoryview, offset: int, sequence: int, salt: int) -> int | None:
+def find_later_frame(data: memoryview, offset: int, sequence: int, salt: int) -> int | None:
     """Where a believable frame stands that proves the bad one at ``offset`` was once complete, or ``None``.
 
     ``sequence`` is the number that the frame at ``offset`` should have. A header alone is proof enough when

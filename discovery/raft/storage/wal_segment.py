@@ -27,30 +27,30 @@ class Batch(msgspec.Struct, frozen=True, array_like=True):
 class Segment:
     """One file: its first sequence number, bytes, greatest index ever in it, least index still in force."""
 
-    __slots__ = ("first", "greatest", "name", "sequence", "size")
+    __slots__ = ("first_index", "max_index", "name", "sequence", "size")
 
     def __init__(self, sequence: int) -> None:
         self.name = f"{PREFIX}{sequence:016x}{SUFFIX}"
         self.sequence = sequence
         self.size = 0
-        self.greatest = 0
-        self.first: int | None = None
+        self.max_index = 0
+        self.first_index: int | None = None
 
     @classmethod
-    def of(cls, name: str) -> Segment:
+    def from_name(cls, name: str) -> Segment:
         """The segment with that file name; raises CorruptData when it is no such name."""
         try:
             return cls(int(name[len(PREFIX) : -len(SUFFIX)], 16))
         except ValueError:
-            raise corrupt(name, 0, "its name is none of this program's") from None
+            raise corruption_error(name, 0, "its name is none of this program's") from None
 
 
-def ours(name: str) -> bool:
+def is_segment_name(name: str) -> bool:
     """Whether a file is (or claims to be) a segment."""
     return name.startswith(PREFIX) and name.endswith(SUFFIX)
 
 
-def corrupt(name: str, offset: int, why: str) -> CorruptData:
+def corruption_error(name: str, offset: int, why: str) -> CorruptData:
     """The error that stops a node: what is damaged, where, and the way out."""
     return CorruptData(
         f"{name}: damaged at offset {offset}: {why}. No crash explains this; acknowledged writes may be missing here. "

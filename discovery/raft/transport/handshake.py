@@ -10,10 +10,10 @@ The node with the lesser id dials::
 
 A proof is HMAC-SHA256 under the cluster secret over the role, both ids, both nonces and the announcement, so that
 none can be replayed, reflected or moved to another connection. Without a secret proofs are empty. Over TLS the id must
-moreover be a DNS name of the certificate that the other side proved (:meth:`Handshake.certified`). With neither, the
+moreover be a DNS name of the certificate that the other side proved (:meth:`Handshake.set_certificate_names`). With neither, the
 transport lets only loopback peers in.
 
-With a secret and without TLS (protocol 2) every frame that follows carries a tag (:class:`Seal`) under keys of this
+With a secret and without TLS (protocol 2) every frame that follows carries a tag (:class:`FrameMac`) under keys of this
 connection, so that nobody on the way can change, replay, reorder or leave out one. Frames are not encrypted: TLS does
 that.
 """
@@ -29,10 +29,10 @@ from typing import Final
 import msgspec
 
 from discovery import limits
-from discovery.raft.protocol.bootstrap import Announced
+from discovery.raft.protocol.bootstrap import Announcement
 
 PROTOCOL: Final = 1
-TAGGED: Final = 2
+PROTOCOL_TAGGED: Final = 2
 """The protocol whose frames carry tags."""
 TAG_BYTES: Final = 16
 NONCE_BYTES: Final = 32
@@ -53,18 +53,18 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag="welcome"):
-    """The listener's answer; ``announced`` is an encoded :class:`Announced`."""
+    """The listener's answer; ``announced`` is an encoded :class:`Announcement`."""
 
     node: str
     nonce: bytes
-    announced: bytes
+    announcement: bytes
     proof: bytes
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True, tag="proof"):
     """The dialer's proof."""
 
-    announced: bytes
+    announcement: bytes
     proof: bytes
 
 
@@ -75,10 +75,10 @@ class Accepted(msgspec.Struct, frozen=True, array_like=True, tag="accepted"):
 _Frame = Hello | Welcome | Proof | Accepted
 _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(_Frame)
-_announced: Final = msgspec.msgpack.Decoder(Announced)
+_announcement_decoder: Final = msgspec.msgpack.Decoder(Announcement)
 
 
-def encode_announced(announced: Announced) -> bytes:
+def encode_announcement(announced: Announcement) -> bytes:
     """The announcement's bytes.
 
     Raises:
@@ -90,19 +90,19 @@ def encode_announced(announced: Announced) -> bytes:
     return data
 
 
-def decode_announced(data: bytes) -> Announced:
+def decode_announcement(data: bytes) -> Announcement:
     """The announcement.
 
     Raises:
         Refused: the bytes are none.
     """
     try:
-        return _announced.decode(data)
+        return _announcement_decoder.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise Refused(f"sent an announcement that is none: {error}") from error
 
 
-class Seal:
+class FrameMac:
     """Makes, or expects, the tag after each frame of one direction of one connection: BLAKE2b under its own key.
 
     The number of the frame goes in as the salt, so that each stands at its place in the stream.
@@ -132,14 +132,14 @@ class Seal:
 class Handshake(abc.ABC):
     """What both sides share. After an exchange :attr:`peer` says who the other is, :attr:`done` that both agree."""
 
-    def __init__(self, node: str, announced: Announced, secret: bytes | None, nonce: bytes) -> None:
+    def __init__(self, node: str, announced: Announcement, secret: bytes | None, nonce: bytes) -> None:
         self._node = node
-        self._announced = encode_announced(announced)
+        self._announcement = encode_announcement(announced)
         self._secret = secret
         self._nonce = nonce
-        self._other_nonce = b""
-        self._names: frozenset[str] | None = None
-        self.peer: Announced | None = None
+        self._peer_nonce = b""
+        self._certificate_names: frozenset[str] | None = None
+        self.peer: Announcement | None = None
         self.peer_id = ""
         self.done = False
 
@@ -153,20 +153,20 @@ class Handshake(abc.ABC):
             frame = _decoder.decode(payload)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise Refused(f"sent something that is no handshake: {error}") from error
-        return self._next(frame)
+        return self._on_frame(frame)
 
-    def certified(self, names: frozenset[str]) -> None:
+    def set_certificate_names(self, names: frozenset[str]) -> None:
         """The other side proved a certificate with these DNS names: its id must be one of them.
 
         Raises:
             Refused: close the connection.
         """
-        self._names = names
+        self._certificate_names = names
         self._check_name()
 
     def _check_name(self) -> None:
-        if self._names is not None and self.peer_id and self.peer_id not in self._names:
-            found = ", ".join(sorted(self._names)) or "no name"
+        if self._certificate_names is not None and self.peer_id and self.peer_id not in self._certificate_names:
+            found = ", ".join(sorted(self._certificate_names)) or "no name"
             raise Refused(
                 f"shows a certificate for {found}, not for {self.peer_id}: either the address leads to another node, "
                 f"or its certificate lacks the DNS name {self.peer_id}"
@@ -175,19 +175,19 @@ class Handshake(abc.ABC):
     @property
     def protocol(self) -> int:
         """What this side speaks."""
-        return TAGGED if self._secret is not None and self._names is None else PROTOCOL
+        return PROTOCOL_TAGGED if self._secret is not None and self._certificate_names is None else PROTOCOL
 
-    def seals(self) -> tuple[Seal, Seal] | None:
+    def frame_macs(self) -> tuple[FrameMac, FrameMac] | None:
         """For what this side sends and receives after the handshake; ``None``: TLS does it, or nothing has to."""
-        if self._secret is None or self.protocol != TAGGED:
+        if self._secret is None or self.protocol != PROTOCOL_TAGGED:
             return None
         dialing = isinstance(self, Dialer)
         ids = (self._node, self.peer_id) if dialing else (self.peer_id, self._node)
-        of_dialer, of_listener = (Seal(self._mac(f"{role} frames", *ids)) for role in ("dialer", "listener"))
+        of_dialer, of_listener = (FrameMac(self._mac(f"{role} frames", *ids)) for role in ("dialer", "listener"))
         return (of_dialer, of_listener) if dialing else (of_listener, of_dialer)
 
     @abc.abstractmethod
-    def _next(self, frame: _Frame) -> bytes | None:
+    def _on_frame(self, frame: _Frame) -> bytes | None:
         """Take a frame of this side's turn."""
 
     def _proof(self, role: str, dialer: str, listener: str, announced: bytes) -> bytes:
@@ -195,37 +195,37 @@ class Handshake(abc.ABC):
 
     def _mac(self, role: str, dialer: str, listener: str, announced: bytes = b"") -> bytes:
         assert self._secret is not None
-        nonces = (self._nonce, self._other_nonce) if self._node == dialer else (self._other_nonce, self._nonce)
+        nonces = (self._nonce, self._peer_nonce) if self._node == dialer else (self._peer_nonce, self._nonce)
         tag = b"discovery-peer-%d" % self.protocol
         parts = (tag, role.encode(), dialer.encode(), listener.encode(), *nonces, announced)
         text = b"".join(len(part).to_bytes(4, "big") + part for part in parts)
         return hmac.new(self._secret, text, hashlib.sha256).digest()
 
-    def _check(self, expected: bytes, proof: bytes) -> None:
+    def _check_proof(self, expected: bytes, proof: bytes) -> None:
         if not hmac.compare_digest(expected, proof):
             raise Refused(
                 "does not know the cluster secret" if self._secret else "uses a cluster secret, this node none"
             )
 
-    def _believe(self, announced: bytes) -> None:
-        peer = decode_announced(announced)
+    def _accept_announcement(self, announced: bytes) -> None:
+        peer = decode_announcement(announced)
         if peer.node != self.peer_id:
             raise Refused(f"calls itself {self.peer_id} and {peer.node}")
         self.peer = peer
 
 
 class Dialer(Handshake):
-    """The side that connects; send :meth:`first` at once."""
+    """The side that connects; send :meth:`hello` at once."""
 
-    def __init__(self, node: str, to: str, announced: Announced, secret: bytes | None, nonce: bytes) -> None:
+    def __init__(self, node: str, to: str, announced: Announcement, secret: bytes | None, nonce: bytes) -> None:
         super().__init__(node, announced, secret, nonce)
         self.peer_id = to
 
-    def first(self) -> bytes:
+    def hello(self) -> bytes:
         """The payload of the first frame."""
         return _encoder.encode(Hello(self.protocol, self._node, self.peer_id, self._nonce))
 
-    def _next(self, frame: _Frame) -> bytes | None:
+    def _on_frame(self, frame: _Frame) -> bytes | None:
         if isinstance(frame, Accepted) and self.peer is not None:
             self.done = True
             return None
@@ -233,11 +233,11 @@ class Dialer(Handshake):
             raise Refused(f"answered with {type(frame).__name__} out of turn")
         if frame.node != self.peer_id:
             raise Refused(f"is {frame.node} and not {self.peer_id}: the address leads to another node")
-        self._other_nonce = _nonce(frame.nonce, self._nonce)
-        self._check(self._proof("listener", self._node, self.peer_id, frame.announced), frame.proof)
-        self._believe(frame.announced)
+        self._peer_nonce = _validate_nonce(frame.nonce, self._nonce)
+        self._check_proof(self._proof("listener", self._node, self.peer_id, frame.announcement), frame.proof)
+        self._accept_announcement(frame.announcement)
         return _encoder.encode(
-            Proof(self._announced, self._proof("dialer", self._node, self.peer_id, self._announced)),
+            Proof(self._announcement, self._proof("dialer", self._node, self.peer_id, self._announcement)),
         )
 
 
@@ -245,23 +245,23 @@ class Listener(Handshake):
     """The side that was connected to; ``peers`` are the ids that may dial it."""
 
     def __init__(
-        self, node: str, peers: Container[str], announced: Announced, secret: bytes | None, nonce: bytes
+        self, node: str, peers: Container[str], announced: Announcement, secret: bytes | None, nonce: bytes
     ) -> None:
         super().__init__(node, announced, secret, nonce)
         self._peers = peers
 
-    def _next(self, frame: _Frame) -> bytes | None:
+    def _on_frame(self, frame: _Frame) -> bytes | None:
         if isinstance(frame, Hello) and not self.peer_id:
             return self._welcome(frame)
         if isinstance(frame, Proof) and self.peer_id and not self.done:
-            self._check(self._proof("dialer", self.peer_id, self._node, frame.announced), frame.proof)
-            self._believe(frame.announced)
+            self._check_proof(self._proof("dialer", self.peer_id, self._node, frame.announcement), frame.proof)
+            self._accept_announcement(frame.announcement)
             self.done = True
             return _encoder.encode(Accepted())
         raise Refused(f"sent {type(frame).__name__} out of turn")
 
     def _welcome(self, hello: Hello) -> bytes:
-        if hello.protocol not in (PROTOCOL, TAGGED):
+        if hello.protocol not in (PROTOCOL, PROTOCOL_TAGGED):
             raise Refused(f"speaks protocol {hello.protocol}, this node {self.protocol}")
         if hello.protocol < self.protocol:
             raise Refused("has no cluster secret, or a version that does not protect messages with it")
@@ -271,12 +271,12 @@ class Listener(Handshake):
             raise Refused(f"{hello.node!r} is no peer that dials this node")
         self.peer_id = hello.node
         self._check_name()
-        self._other_nonce = _nonce(hello.nonce, self._nonce)
-        proof = self._proof("listener", self.peer_id, self._node, self._announced)
-        return _encoder.encode(Welcome(self._node, self._nonce, self._announced, proof))
+        self._peer_nonce = _validate_nonce(hello.nonce, self._nonce)
+        proof = self._proof("listener", self.peer_id, self._node, self._announcement)
+        return _encoder.encode(Welcome(self._node, self._nonce, self._announcement, proof))
 
 
-def _nonce(nonce: bytes, own: bytes) -> bytes:
+def _validate_nonce(nonce: bytes, own: bytes) -> bytes:
     if len(nonce) != NONCE_BYTES or nonce == own:
         raise Refused("sent no proper nonce")
     return nonce

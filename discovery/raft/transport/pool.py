@@ -20,30 +20,30 @@ from typing import Final, Protocol
 
 from discovery import limits
 from discovery.raft.protocol import messages
-from discovery.raft.protocol.bootstrap import Announced
+from discovery.raft.protocol.bootstrap import Announcement
 from discovery.raft.transport.connection import Connection
 from discovery.raft.transport.handshake import NONCE_BYTES, Dialer, Listener, Refused
-from discovery.raft.transport.tls import Stream
-from discovery.security.cert_reloader import Keeper
+from discovery.raft.transport.tls import TlsStream
+from discovery.security.cert_reloader import CertReloader
 
 _log: Final = logging.getLogger(__name__)
-_DIAL_S: Final = 1.0
+_DIAL_TIMEOUT_S: Final = 1.0
 _REDIAL_S: Final = (0.05, 0.2)
-_RARELY_S: Final = (2.0, 4.0)
-_SELDOM_S: Final = (60.0, 120.0)
-_COMPLAIN_EVERY_S: Final = 10.0
+_SLOW_REDIAL_S: Final = (2.0, 4.0)
+_FOREIGN_REDIAL_S: Final = (60.0, 120.0)
+_WARNING_INTERVAL_S: Final = 10.0
 
 
-class Events(Protocol):
+class TransportEvents(Protocol):
     """What the owner of a transport implements; all are called in the loop and must not block."""
 
-    def peer_refused(self, announced: Announced) -> str:
+    def duplicate_reason(self, announced: Announcement) -> str:
         """Why a peer that proved who it is must not take the place of the connection that stands; empty: it may."""
 
-    def peer_turned_away(self, announced: Announced) -> None:
+    def rejected_by_peer(self, announced: Announcement) -> None:
         """A peer that was dialed proved who it is, and ended the connection without taking this node."""
 
-    def peer_connected(self, peer: str, announced: Announced) -> None:
+    def peer_connected(self, peer: str, announced: Announcement) -> None:
         """A stream to and from the peer begins."""
 
     def peer_disconnected(self, peer: str, hint: bool) -> None:
@@ -68,43 +68,43 @@ class Transport:
     def __init__(
         self,
         node: str,
-        events: Events,
-        announce: Callable[[], Announced],
+        events: TransportEvents,
+        announce: Callable[[], Announcement],
         addresses: Mapping[str, Sequence[str]],
         secret: bytes | None,
-        keeper: Keeper | None = None,
+        cert_reloader: CertReloader | None = None,
     ) -> None:
         self._node = node
         self._events = events
         self._announce = announce
         self._addresses = {peer: tuple(places) for peer, places in addresses.items() if peer != node}
         self._secret = secret
-        self._keeper = keeper
+        self._cert_reloader = cert_reloader
         self._connections: dict[str, Connection] = {}
         self._handshakes: dict[Connection, None] = {}
         self._dialers: dict[str, asyncio.Task[None]] = {}
-        self._rarely: frozenset[str] = frozenset()
-        self._tellers: dict[tuple[str, str], asyncio.Task[None]] = {}
+        self._slow_peers: frozenset[str] = frozenset()
+        self._notifiers: dict[tuple[str, str], asyncio.Task[None]] = {}
         self._servers: list[asyncio.Server] = []
-        self._complained: dict[str, float] = {}
+        self._warned_at: dict[str, float] = {}
         self._started = False
         self._stopping = False
 
     @property
     def is_protected(self) -> bool:
         """Whether peers must prove who they are, by a certificate or with the cluster's secret."""
-        return self._secret is not None or self._keeper is not None
+        return self._secret is not None or self._cert_reloader is not None
 
     @property
-    def unfit(self) -> str:
+    def certificate_error(self) -> str:
         """Why no peer can be spoken to: this node should have a certificate and has none that fits."""
-        return self._keeper.unfit if self._keeper is not None and self._keeper.current is None else ""
+        return self._cert_reloader.load_error if self._cert_reloader is not None and self._cert_reloader.current is None else ""
 
-    def secure(self, *, server: bool) -> Stream | None:
+    def create_tls_stream(self, *, server: bool) -> TlsStream | None:
         """TLS for a new connection, with the certificate of the moment; ``None``: this node speaks plainly."""
-        if self._keeper is None or (current := self._keeper.current) is None:
+        if self._cert_reloader is None or (current := self._cert_reloader.current) is None:
             return None
-        return Stream(current.server if server else current.client, server=server)
+        return TlsStream(current.server if server else current.client, server=server)
 
     @property
     def peers(self) -> frozenset[str]:
@@ -118,28 +118,28 @@ class Transport:
             self._servers.append(await loop.create_server(self._accept, sock=sock))
         self._started = True
         for peer in self._addresses:
-            self._dial_for_ever(peer)
+            self._start_dialer(peer)
 
     def add_peer(self, peer: str, places: Sequence[str]) -> None:
         """Know another peer, or an old one's other addresses."""
         known = peer in self._addresses
         self._addresses[peer] = tuple(places)
         if self._started and not known:
-            self._dial_for_ever(peer)
+            self._start_dialer(peer)
 
-    def tell(self, replaced: Collection[tuple[str, str]]) -> None:
+    def notify_replaced(self, replaced: Collection[tuple[str, str]]) -> None:
         """Say once at each of these ``(peer, place)`` who we are: a former data directory of that peer may run there.
 
         The connection to the peer itself stays. A former one with the lesser id dials by itself, and is told then.
         """
-        for one in set(self._tellers) - set(replaced):
-            self._tellers.pop(one).cancel()
+        for one in set(self._notifiers) - set(replaced):
+            self._notifiers.pop(one).cancel()
         for peer, place in replaced:
-            if self._node < peer and (peer, place) not in self._tellers:
-                task = asyncio.get_running_loop().create_task(self._keep_telling(peer, place), name=f"tell {peer}")
-                self._tellers[peer, place] = task
+            if self._node < peer and (peer, place) not in self._notifiers:
+                task = asyncio.get_running_loop().create_task(self._notify_loop(peer, place), name=f"tell {peer}")
+                self._notifiers[peer, place] = task
 
-    def set_peers(self, addresses: Mapping[str, Sequence[str]], rarely: Collection[str] = ()) -> None:
+    def set_peers(self, addresses: Mapping[str, Sequence[str]], slow_peers: Collection[str] = ()) -> None:
         """Know these peers and no others; those in ``rarely`` are dialed only now and then."""
         for peer in set(self._addresses) - set(addresses):
             del self._addresses[peer]
@@ -150,12 +150,12 @@ class Transport:
             if connection is not None:
                 connection.close()
                 self._events.peer_disconnected(peer, hint=False)
-        self._rarely = frozenset(rarely)
+        self._slow_peers = frozenset(slow_peers)
         for peer, places in addresses.items():
             if peer != self._node:
                 self.add_peer(peer, places)
 
-    def hang_up(self, peer: str) -> None:
+    def disconnect(self, peer: str) -> None:
         """End a connection that leads to another node than is meant. Who dials begins with the first address again."""
         connection = self._connections.pop(peer, None)
         if connection is not None:
@@ -167,7 +167,7 @@ class Transport:
         self._stopping = True
         for server in self._servers:
             server.close()
-        dialers = (*self._dialers.values(), *self._tellers.values())
+        dialers = (*self._dialers.values(), *self._notifiers.values())
         for task in dialers:
             task.cancel()
         await asyncio.gather(*dialers, return_exceptions=True)
@@ -189,15 +189,15 @@ class Transport:
         connection.send(frames)
         return True
 
-    def worked_off(self) -> None:
+    def mark_processed(self) -> None:
         """All messages handed on so far are done: those that paused may read on."""
         for connection in self._connections.values():
-            if connection.unread:
-                connection.worked_off()
+            if connection.unprocessed_bytes:
+                connection.mark_processed()
 
     # -- the connections' calls ---------------------------------------------------------------------------------
 
-    def handshake_began(self, connection: Connection) -> None:
+    def handshake_started(self, connection: Connection) -> None:
         """Count it; when too many that came are unfinished one must go.
 
         A flood must not lock real peers out, who need some round trips. It mostly comes from few addresses and says
@@ -207,25 +207,25 @@ class Transport:
         came = [one for one in self._handshakes if not one.dialed]
         if len(came) > limits.PEER_HANDSHAKES_MAX:
             crowds = Counter(one.host for one in came)
-            victim = min(came[:-1], key=lambda one: (-crowds[one.host], one.spoke))
+            victim = min(came[:-1], key=lambda one: (-crowds[one.host], one.received_data))
             del self._handshakes[victim]
             victim.close()
 
-    def check(self, announced: Announced) -> None:
+    def check_duplicate(self, announced: Announcement) -> None:
         """Called before the handshake is accepted.
 
         Raises:
             Refused: another connection under this id stands, and has more right to it.
         """
-        why = self._events.peer_refused(announced) if announced.node in self._connections else ""
+        why = self._events.duplicate_reason(announced) if announced.node in self._connections else ""
         if why:
             raise Refused(why)
 
-    def turned_away(self, announced: Announced) -> None:
+    def rejected_by_peer(self, announced: Announcement) -> None:
         """A peer that was dialed ended the connection before it accepted, but after it said and proved this."""
-        self._events.peer_turned_away(announced)
+        self._events.rejected_by_peer(announced)
 
-    def opened(self, connection: Connection, announced: Announced) -> None:
+    def opened(self, connection: Connection, announced: Announcement) -> None:
         """The handshake is done; the connection takes the place of an older one."""
         self._handshakes.pop(connection, None)
         before = self._connections.pop(connection.peer, None)
@@ -233,7 +233,7 @@ class Transport:
             before.close()
             self._events.peer_disconnected(connection.peer, hint=False)
         self._connections[connection.peer] = connection
-        self._complained.pop(connection.peer, None)
+        self._warned_at.pop(connection.peer, None)
         self._events.peer_connected(connection.peer, announced)
 
     def received(self, connection: Connection, message: messages.Message) -> None:
@@ -246,14 +246,14 @@ class Transport:
         self._handshakes.pop(connection, None)
         if self._connections.get(connection.peer) is connection:
             del self._connections[connection.peer]
-            self._events.peer_disconnected(connection.peer, hint=not connection.replaced)
+            self._events.peer_disconnected(connection.peer, hint=not connection.closed_locally)
 
-    def complain(self, peer: str, text: str) -> None:
+    def log_refusal(self, peer: str, text: str) -> None:
         """Warn about a peer, but not more than every few seconds about the same one (strangers are one)."""
         now = time.monotonic()
         known = peer if peer in self._addresses else ""
-        if now - self._complained.get(known, -_COMPLAIN_EVERY_S) >= _COMPLAIN_EVERY_S:
-            self._complained[known] = now
+        if now - self._warned_at.get(known, -_WARNING_INTERVAL_S) >= _WARNING_INTERVAL_S:
+            self._warned_at[known] = now
             _log.warning("peer connection refused: %s", text)
 
     # -- inside -------------------------------------------------------------------------------------------------
@@ -262,13 +262,13 @@ class Transport:
         nonce = os.urandom(NONCE_BYTES)
         return Connection(self, Listener(self._node, self._addresses, self._announce(), self._secret, nonce))
 
-    def _dial_for_ever(self, peer: str) -> None:
+    def _start_dialer(self, peer: str) -> None:
         """Of two nodes the lesser id dials, so that there is one connection a pair."""
         if self._node < peer:
-            task = asyncio.get_running_loop().create_task(self._keep_dialing(peer), name=f"dial {peer}")
+            task = asyncio.get_running_loop().create_task(self._dial_loop(peer), name=f"dial {peer}")
             self._dialers[peer] = task
 
-    async def _keep_dialing(self, peer: str) -> None:
+    async def _dial_loop(self, peer: str) -> None:
         """Dial for ever; names are resolved again at each attempt, by the loop's threads."""
         attempt = 0
         while not self._stopping:
@@ -277,18 +277,18 @@ class Transport:
             if connection is not None:
                 await asyncio.shield(connection.closed)
             attempt = 0 if connection is not None and connection.peer else attempt + 1
-            wait = _RARELY_S if peer in self._rarely else _REDIAL_S
+            wait = _SLOW_REDIAL_S if peer in self._slow_peers else _REDIAL_S
             await asyncio.sleep(random.uniform(*wait))  # noqa: S311 - spreads attempts, protects nothing
 
-    async def _keep_telling(self, peer: str, place: str) -> None:
+    async def _notify_loop(self, peer: str, place: str) -> None:
         """Until it was heard: who was replaced stores that. Whoever else answers there is not asked often."""
         heard = False
         while not (heard or self._stopping):
             connection = await self._dial(peer, place)
             if connection is not None:
                 await asyncio.shield(connection.closed)
-                heard = connection.agreed
-            wait = _SELDOM_S if connection is not None and connection.spoke else _RARELY_S  # a starting node is silent
+                heard = connection.accepted_by_peer
+            wait = _FOREIGN_REDIAL_S if connection is not None and connection.received_data else _SLOW_REDIAL_S  # a starting node is silent
             await asyncio.sleep(random.uniform(*wait))  # noqa: S311 - as above
 
     async def _dial(self, peer: str, place: str) -> Connection | None:
@@ -300,7 +300,7 @@ class Transport:
             return Connection(self, Dialer(self._node, peer, self._announce(), self._secret, nonce))
 
         with contextlib.suppress(OSError, TimeoutError, UnicodeError):
-            async with asyncio.timeout(_DIAL_S):
+            async with asyncio.timeout(_DIAL_TIMEOUT_S):
                 _, made = await loop.create_connection(connection, host.strip("[]"), int(port))
                 return made
         return None

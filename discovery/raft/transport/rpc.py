@@ -36,11 +36,11 @@ class Rpc:
         self._node = node
         self._send = send
         self._handlers: dict[str, Handler] = {}
-        self._asked: dict[int, tuple[str, asyncio.Future[bytes]]] = {}
+        self._pending: dict[int, tuple[str, asyncio.Future[bytes]]] = {}
         # A peer may still answer what a former process of this node asked: that must not fit a question of ours.
-        self._number = secrets.randbits(48)
-        self._answering: dict[asyncio.Task[None], str] = {}
-        self._load: Counter[str] = Counter()
+        self._last_id = secrets.randbits(48)
+        self._handler_tasks: dict[asyncio.Task[None], str] = {}
+        self._active_requests: Counter[str] = Counter()
 
     def on_request(self, kind: str, handler: Handler) -> None:
         """Answer questions of this kind with ``handler``; its :class:`RegistryError` goes to the one who asked."""
@@ -57,13 +57,13 @@ class Rpc:
         loop = asyncio.get_running_loop()
         future: asyncio.Future[bytes] = loop.create_future()
         if peer == self._node:
-            self._answer_here(future, kind, payload)
+            self._call_locally(future, kind, payload)
             return future
-        self._number += 1
-        number = self._number
-        self._asked[number] = (peer, future)
-        timer = loop.call_later(timeout_s, self._give_up, number, f"{peer} did not answer within {timeout_s:g} s")
-        future.add_done_callback(lambda _: self._forget(number, timer))
+        self._last_id += 1
+        number = self._last_id
+        self._pending[number] = (peer, future)
+        timer = loop.call_later(timeout_s, self._fail_request, number, f"{peer} did not answer within {timeout_s:g} s")
+        future.add_done_callback(lambda _: self._remove_request(number, timer))
         if not self._send(peer, AppRequest(number, kind, payload)):
             future.set_exception(Unavailable(f"there is no connection to {peer}"))
         return future
@@ -71,35 +71,35 @@ class Rpc:
     def message(self, peer: str, message: AppRequest | AppResponse) -> None:
         """A question or an answer came."""
         if isinstance(message, AppResponse):
-            self._answered(peer, message)
-        elif self._load[peer] >= limits.PEER_REQUESTS_MAX:
-            self._refuse(peer, message.id, Overloaded("too many unanswered questions"))
+            self._on_response(peer, message)
+        elif self._active_requests[peer] >= limits.PEER_REQUESTS_MAX:
+            self._send_error(peer, message.id, Overloaded("too many unanswered questions"))
         else:
-            self._answer(peer, message)
+            self._on_request(peer, message)
 
     def disconnected(self, peer: str) -> None:
         """The stream ended: what was asked there has no answer any more."""
-        for number in [number for number, (asked, _) in self._asked.items() if asked == peer]:
-            self._give_up(number, f"the connection to {peer} ended before its answer")
+        for number in [number for number, (asked, _) in self._pending.items() if asked == peer]:
+            self._fail_request(number, f"the connection to {peer} ended before its answer")
 
     def close(self) -> None:
         """Drop everything."""
-        for task in tuple(self._answering):
+        for task in tuple(self._handler_tasks):
             task.cancel()
-        for number in tuple(self._asked):
-            self._give_up(number, "this node stops")
+        for number in tuple(self._pending):
+            self._fail_request(number, "this node stops")
 
-    def _give_up(self, number: int, why: str) -> None:
-        asked = self._asked.pop(number, None)
+    def _fail_request(self, number: int, why: str) -> None:
+        asked = self._pending.pop(number, None)
         if asked is not None and not asked[1].done():
             asked[1].set_exception(OutcomeUnknown(why))
 
-    def _forget(self, number: int, timer: asyncio.TimerHandle) -> None:
+    def _remove_request(self, number: int, timer: asyncio.TimerHandle) -> None:
         timer.cancel()
-        self._asked.pop(number, None)
+        self._pending.pop(number, None)
 
-    def _answered(self, peer: str, message: AppResponse) -> None:
-        asked = self._asked.get(message.id)
+    def _on_response(self, peer: str, message: AppResponse) -> None:
+        asked = self._pending.get(message.id)
         if asked is None or asked[0] != peer or asked[1].done():
             return
         if message.error:
@@ -113,36 +113,36 @@ class Rpc:
             raise NotFound(f"this node answers no question of kind {kind!r}")
         return handler(peer, payload)
 
-    def _answer(self, peer: str, message: AppRequest) -> None:
+    def _on_request(self, peer: str, message: AppRequest) -> None:
         try:
             answer = self._call(peer, message.kind, message.payload)
         except Exception as error:
-            self._refuse(peer, message.id, error)
+            self._send_error(peer, message.id, error)
             return
         if isinstance(answer, bytes):
             self._send(peer, AppResponse(message.id, "", answer))
             return
-        task = asyncio.get_running_loop().create_task(self._answer_later(peer, message.id, answer))
-        self._answering[task] = peer
-        self._load[peer] += 1
-        task.add_done_callback(self._finished)
+        task = asyncio.get_running_loop().create_task(self._respond_async(peer, message.id, answer))
+        self._handler_tasks[task] = peer
+        self._active_requests[peer] += 1
+        task.add_done_callback(self._on_handler_done)
 
-    async def _answer_later(self, peer: str, number: int, answer: Awaitable[bytes]) -> None:
+    async def _respond_async(self, peer: str, number: int, answer: Awaitable[bytes]) -> None:
         try:
             self._send(peer, AppResponse(number, "", await answer))
         except Exception as error:
-            self._refuse(peer, number, error)
+            self._send_error(peer, number, error)
 
-    def _finished(self, task: asyncio.Task[None]) -> None:
-        self._load[self._answering.pop(task)] -= 1
+    def _on_handler_done(self, task: asyncio.Task[None]) -> None:
+        self._active_requests[self._handler_tasks.pop(task)] -= 1
 
-    def _refuse(self, peer: str, number: int, error: Exception) -> None:
+    def _send_error(self, peer: str, number: int, error: Exception) -> None:
         if not isinstance(error, RegistryError):
             _log.error("answering peer %s failed: a defect, report it", peer, exc_info=error)
             error = InvalidInput(f"the question could not be answered: {type(error).__name__}")
         self._send(peer, AppResponse(number, error.code, error.detail.encode()))
 
-    def _answer_here(self, future: asyncio.Future[bytes], kind: str, payload: bytes) -> None:
+    def _call_locally(self, future: asyncio.Future[bytes], kind: str, payload: bytes) -> None:
         try:
             answer = self._call(self._node, kind, payload)
         except RegistryError as error:
@@ -152,10 +152,10 @@ class Rpc:
             future.set_result(answer)
             return
         task = asyncio.ensure_future(answer)
-        task.add_done_callback(lambda done: _copy(done, future))
+        task.add_done_callback(lambda done: _copy_result(done, future))
 
 
-def _copy(done: asyncio.Future[bytes], future: asyncio.Future[bytes]) -> None:
+def _copy_result(done: asyncio.Future[bytes], future: asyncio.Future[bytes]) -> None:
     if future.done():
         done.cancelled() or done.exception()
     elif done.cancelled():

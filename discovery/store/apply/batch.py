@@ -12,18 +12,18 @@ from discovery.command import Batch, Deregister, Failure, Guards, Register, Resu
 from discovery.core import feature_levels, validation
 from discovery.errors import FieldError
 from discovery.store.apply import catalog as registrations
-from discovery.store.apply.context import Work, full, invalid, unknown_lease
-from discovery.store.apply.kv import over_former_limits
+from discovery.store.apply.context import ApplyContext, limit_reached, invalid, unknown_lease
+from discovery.store.apply.kv import check_legacy_limits
 from discovery.store.apply.quotas import Growth
 from discovery.store.tables.state import Tables
 
 
-def apply(work: Work, batch: Batch) -> Result:
+def apply(work: ApplyContext, batch: Batch) -> Result:
     """Apply all changes of a batch, or none."""
     if failure := refusal(work, batch):
         return failure
     for grant in batch.grants:
-        work.start_lease(grant.id, grant.ttl_ms, own=True)
+        work.start_lease(grant.id, grant.ttl_ms, implicit=True)
     for key in batch.deletes:
         if key in work.tables.keys.records:
             work.remove_key(key, "deleted")
@@ -39,11 +39,11 @@ def apply(work: Work, batch: Batch) -> Result:
     return work.written()
 
 
-def refusal(work: Work, batch: Batch) -> Failure | None:
+def refusal(work: ApplyContext, batch: Batch) -> Failure | None:
     """Return the reason why a batch cannot be applied, or ``None``. Changes nothing."""
-    if errors := _errors(batch):
+    if errors := _validate(batch):
         return invalid(errors)
-    if not _unchanged(work.tables, batch.guards):
+    if not _guards_hold(work.tables, batch.guards):
         return Failure("precondition_failed", "the state changed after it was read: read it again and retry")
     return _instance_refusal(work, batch) or _lease_refusal(work, batch) or _capacity_refusal(work, batch)
 
@@ -54,7 +54,7 @@ def target(change: Register | SetStatus | Deregister) -> tuple[str, str, str]:
     return named.namespace, named.service, named.id
 
 
-def _errors(batch: Batch) -> list[FieldError]:
+def _validate(batch: Batch) -> list[FieldError]:
     errors: list[FieldError] = []
     for grant in batch.grants:
         errors += validation.lease_id(grant.id, "id") + validation.stored_ttl(grant.ttl_ms)
@@ -78,7 +78,7 @@ def _is_plain(change: Register | SetStatus | Deregister) -> bool:
     return not change.holder and (isinstance(change, SetStatus) or change.if_revision is None)
 
 
-def _unchanged(tables: Tables, guards: Guards) -> bool:
+def _guards_hold(tables: Tables, guards: Guards) -> bool:
     records = tables.keys.records
     for key, revision in guards.keys:
         if (records[key].mod_revision if key in records else 0) != revision:
@@ -94,7 +94,7 @@ def _unchanged(tables: Tables, guards: Guards) -> bool:
     return True
 
 
-def _instance_refusal(work: Work, batch: Batch) -> Failure | None:
+def _instance_refusal(work: ApplyContext, batch: Batch) -> Failure | None:
     for change in batch.instances:
         if isinstance(change, Register) and (failure := registrations.permanent_refusal(work, change)):
             return failure
@@ -103,27 +103,27 @@ def _instance_refusal(work: Work, batch: Batch) -> Failure | None:
     return None
 
 
-def _lease_refusal(work: Work, batch: Batch) -> Failure | None:
-    held = work.tables.leases.held
+def _lease_refusal(work: ApplyContext, batch: Batch) -> Failure | None:
+    held = work.tables.leases.records
     attached: dict[int, list[str]] = {}
     for put in batch.puts:
         if put.lease:
             attached.setdefault(put.lease, []).append(put.key)
     for grant in batch.grants:
         if grant.id in held:
-            return registrations.taken(grant.id)
+            return registrations.lease_exists(grant.id)
         if len(attached.pop(grant.id)) > limits.LEASE_ATTACHMENTS_MAX:
             return invalid([FieldError("lease", f"must carry at most {limits.LEASE_ATTACHMENTS_MAX} keys")])
     for lease_id, keys in attached.items():
-        if failure := registrations.crowded(work, lease_id, keys) if lease_id in held else unknown_lease(lease_id):
+        if failure := registrations.check_attachment_limit(work, lease_id, keys) if lease_id in held else unknown_lease(lease_id):
             return failure
     return None
 
 
-def _capacity_refusal(work: Work, batch: Batch) -> Failure | None:
+def _capacity_refusal(work: ApplyContext, batch: Batch) -> Failure | None:
     """Check the net growth against the quotas."""
     if work.level < feature_levels.QUOTAS:
-        return _former_capacity_refusal(work, batch)
+        return _legacy_capacity_refusal(work, batch)
     growth = Growth(work)
     growth.add_leases(len(batch.grants))
     for key in batch.deletes:
@@ -138,17 +138,17 @@ def _capacity_refusal(work: Work, batch: Batch) -> Failure | None:
     return growth.refusal(use_reserve=batch.use_reserve)
 
 
-def _former_capacity_refusal(work: Work, batch: Batch) -> Failure | None:
+def _legacy_capacity_refusal(work: ApplyContext, batch: Batch) -> Failure | None:
     """Check a dry run against the limits of levels 1 to 6, where deletions earn no credit."""
     catalog = work.tables.catalog
     registered = [target(change) for change in batch.instances if isinstance(change, Register)]
     instances = [names for names in registered if catalog.instance(*names) is None]
     services = {names[:2] for names in instances if catalog.find(*names[:2]) is None}
     for what, added, present, limit in (
-        ("leases", len(batch.grants), len(work.tables.leases.held), limits.LEASES_MAX),
+        ("leases", len(batch.grants), len(work.tables.leases.records), limits.LEASES_MAX),
         ("instances", len(instances), catalog.instances, limits.INSTANCES_MAX),
         ("services", len(services), catalog.services, limits.SERVICES_MAX),
     ):
         if added and present + added > limit:
-            return full(what, limit)
-    return over_former_limits(work, batch.puts)
+            return limit_reached(what, limit)
+    return check_legacy_limits(work, batch.puts)

@@ -9,12 +9,12 @@ from __future__ import annotations
 import msgspec
 
 from discovery import limits
-from discovery.command import Failure, Judge, Result
+from discovery.command import Failure, ReportChecks, Result
 from discovery.model import InstanceRecord, Status, Verdict
-from discovery.store.apply.context import Work
+from discovery.store.apply.context import ApplyContext
 from discovery.store.tables.brakes import policy_of
 
-_BEFORE: dict[str, tuple[Status, ...]] = {
+_APPLIES_TO: dict[str, tuple[Status, ...]] = {
     "ready": ("not_ready",),
     "not_ready": ("ready",),
     "gone": ("ready", "not_ready", "draining"),
@@ -22,7 +22,7 @@ _BEFORE: dict[str, tuple[Status, ...]] = {
 """The statuses that a verdict changes."""
 
 
-def judge(work: Work, command: Judge) -> Result:
+def report_checks(work: ApplyContext, command: ReportChecks) -> Result:
     """Apply each verdict whose instance is as it was when it was judged; others are passed over."""
     most = limits.VERDICTS_PER_COMMAND_MAX
     if len(command.verdicts) > most:
@@ -35,9 +35,9 @@ def judge(work: Work, command: Judge) -> Result:
     return work.written()
 
 
-def _apply(work: Work, verdict: Verdict, record: InstanceRecord) -> None:
+def _apply(work: ApplyContext, verdict: Verdict, record: InstanceRecord) -> None:
     status = record.spec.status
-    if status not in _BEFORE[verdict.to] or (status == "ready" and _held_back(work, verdict)):
+    if status not in _APPLIES_TO[verdict.to] or (status == "ready" and _is_braked(work, verdict)):
         return
     if verdict.to == "gone":
         work.remove_instance(record, "check_failed", None, verdict.detail)
@@ -51,15 +51,15 @@ def _apply(work: Work, verdict: Verdict, record: InstanceRecord) -> None:
         work.attach(record.lease, spec)
 
 
-def _held_back(work: Work, verdict: Verdict) -> bool:
+def _is_braked(work: ApplyContext, verdict: Verdict) -> bool:
     """Whether the service's brake keeps a ready instance; if not, its loss is noted."""
     key = (verdict.namespace, verdict.service)
     brakes, policy = work.tables.brakes, policy_of(work.tables.catalog, key, work.level)
     if policy is None:
         return False
-    if not verdict.overdue and brakes.room(policy, work.time_ms) < 1:
+    if not verdict.overdue and brakes.headroom(policy, work.time_ms) < 1:
         return True
-    brakes.lost(key, 1, work.time_ms, policy.timeout_ms)
+    brakes.record_loss(key, 1, work.time_ms, policy.timeout_ms)
     if verdict.overdue:
-        brakes.of(key).losses.clear()
+        brakes.get_or_create(key).losses.clear()
     return False

@@ -31,12 +31,12 @@ from discovery.model import (
 from discovery.store.tables.brakes import dependent_instances
 from discovery.store.tables.catalog import settings_size
 from discovery.store.tables.keyspace import key_scope
-from discovery.store.tables.leases import sorted_things
+from discovery.store.tables.leases import sorted_attachments
 from discovery.store.tables.ledger import LEASES, owner_of
 from discovery.store.tables.state import Tables
 
 
-class Work:
+class ApplyContext:
     """The changes of one command, made through these methods only.
 
     Args:
@@ -54,8 +54,8 @@ class Work:
         "_events",
         "_leases",
         "_ledger",
-        "_loose",
-        "_shown",
+        "_detached",
+        "_published_brakes",
         "_touches_dns",
         "effects",
         "level",
@@ -80,8 +80,8 @@ class Work:
         self._leases = tables.leases
         self._changes: list[Change] = []
         self._events: list[Event] = []
-        self._loose: dict[int, None] = {}
-        self._shown: set[tuple[str, str]] = set()
+        self._detached: dict[int, None] = {}
+        self._published_brakes: set[tuple[str, str]] = set()
         self._touches_dns = False
 
     # Instances and services
@@ -96,14 +96,14 @@ class Work:
         if self.level >= feature_levels.EXACT and spec.status == "ready" and self.tables.brakes.services:
             old = self._catalog.instance(spec.namespace, spec.service, spec.id)
             if old is None or old.spec.status == "not_ready":  # who was drained was no loss
-                self.tables.brakes.returned((spec.namespace, spec.service))
+                self.tables.brakes.record_return((spec.namespace, spec.service))
         if self.owner and self._catalog.find(spec.namespace, spec.service) is None:
             self._ledger.add(("services", spec.namespace, ""), spec.service, self.owner)
         before, after = self._catalog.put_instance(record)
         if self.owner or self._ledger.owners:
             self._ledger.put(("instances", spec.namespace, spec.service), spec.id, self.owner, before, after)
         self._changes.append(Change("put", "instance", spec.namespace, spec.service, spec.id, record))
-        self._tell(kind, spec, None, detail)
+        self._add_event(kind, spec, None, detail)
         self._touches_dns = True
 
     def remove_instance(
@@ -120,10 +120,10 @@ class Work:
         if self.tables.brakes.services:
             self._prune_brake((spec.namespace, spec.service))
         self._changes.append(Change("delete", "instance", spec.namespace, spec.service, spec.id, None, kind))
-        self._tell(kind, spec, heard_ms, detail)
+        self._add_event(kind, spec, heard_ms, detail)
         self._touches_dns = True
 
-    def _tell(self, kind: EventKind, spec: Instance, heard_ms: int | None, detail: str) -> None:
+    def _add_event(self, kind: EventKind, spec: Instance, heard_ms: int | None, detail: str) -> None:
         self._events.append(
             Event(
                 kind,
@@ -184,12 +184,12 @@ class Work:
 
     # Leases
 
-    def start_lease(self, lease_id: int, ttl_ms: int, *, own: bool) -> None:
+    def start_lease(self, lease_id: int, ttl_ms: int, *, implicit: bool) -> None:
         """Grant a lease, or begin its TTL anew under a new version."""
-        ttl_ms = self.tables.shared.ttls.admit(ttl_ms, [])
-        if self.owner and lease_id not in self._leases.held:
+        ttl_ms = self.tables.interner.ttls.intern(ttl_ms, [])
+        if self.owner and lease_id not in self._leases.records:
             self._ledger.add(LEASES, lease_id, self.owner)
-        held = self._leases.replace(lease_id, ttl_ms, own=own)
+        held = self._leases.replace(lease_id, ttl_ms, own=implicit)
         self.unbrake(lease_id)
         self.effects.append(LeaseEffect("started", lease_id, held.version, ttl_ms))
 
@@ -200,11 +200,11 @@ class Work:
     def detach(self, lease_id: int, what: Instance | str) -> None:
         """Take an instance or a key off its lease; a lease of its own goes at the end when nothing came instead."""
         self._leases.detach(lease_id, what)
-        self._loose[lease_id] = None
+        self._detached[lease_id] = None
 
     def drop_lease(self, lease_id: int, kind: EventKind, heard_ms: int | None = None, detail: str = "") -> None:
         """Remove a lease and all that hangs on it."""
-        held = self._leases.held.pop(lease_id)
+        held = self._leases.records.pop(lease_id)
         self._ledger.remove(LEASES, lease_id)
         self._release(lease_id)
         self.effects.append(LeaseEffect("gone", lease_id))
@@ -213,7 +213,7 @@ class Work:
             state = self._catalog.namespaces[spec.namespace].services[spec.service]
             self.remove_instance(state.instances[spec.id], kind, heard_ms, detail)
             return
-        instances, keys = sorted_things(held)
+        instances, keys = sorted_attachments(held)
         for namespace, service, instance_id in instances:
             record = self._catalog.namespaces[namespace].services[service].instances[instance_id]
             self.remove_instance(record, kind, heard_ms, detail)
@@ -223,26 +223,26 @@ class Work:
     def brake(self, lease_id: int, key: tuple[str, str], heard_ms: int | None, detail: str) -> None:
         """Hold a lease back that has expired; its instances of that service stay, with an event that says so."""
         self.tables.brakes.hold(lease_id, key, self.time_ms)
-        self._show_brake(key, lease_id)
+        self._publish_brake(key, lease_id)
         for record in self._dependents(lease_id, key):
-            self._tell("braked", record.spec, heard_ms, detail)
+            self._add_event("braked", record.spec, heard_ms, detail)
 
     def _dependents(self, lease_id: int, key: tuple[str, str]) -> list[InstanceRecord]:
-        records = dependent_instances(self._leases.held[lease_id], self._catalog, self.level)
+        records = dependent_instances(self._leases.records[lease_id], self._catalog, self.level)
         return [record for record in records if (record.spec.namespace, record.spec.service) == key]
 
     def unbrake(self, lease_id: int) -> None:
         """Hold a lease back no longer: it was renewed."""
         key = self._release(lease_id)
         if key is not None:
-            self._show_brake(key, lease_id)
+            self._publish_brake(key, lease_id)
 
-    def _show_brake(self, key: tuple[str, str], lease_id: int) -> None:
+    def _publish_brake(self, key: tuple[str, str], lease_id: int) -> None:
         """A brake is part of how a service is shown: who follows the service hears of it, DNS answers stay."""
-        if key in self._shown:
+        if key in self._published_brakes:
             return
-        self._shown.add(key)
-        record = self._catalog.note_change(*key, self.revision)
+        self._published_brakes.add(key)
+        record = self._catalog.mark_changed(*key, self.revision)
         if record is not None:
             self._changes.append(Change("put", "service", *key, "", record))
         elif (
@@ -267,11 +267,11 @@ class Work:
         if self.level >= feature_levels.RETENTION and self._catalog.find(*key) is None:
             self.tables.brakes.forget(key)
 
-    def _drop_loose(self) -> None:
-        for lease_id in self._loose:
-            held = self._leases.held.get(lease_id)
-            if held is not None and held.own and held.attached is None:
-                del self._leases.held[lease_id]
+    def _drop_unused_leases(self) -> None:
+        for lease_id in self._detached:
+            held = self._leases.records.get(lease_id)
+            if held is not None and held.implicit and held.attached is None:
+                del self._leases.records[lease_id]
                 self._ledger.remove(LEASES, lease_id)
                 self._release(lease_id)
                 self.effects.append(LeaseEffect("gone", lease_id))
@@ -293,17 +293,17 @@ class Work:
 
     def finish(self) -> Group | None:
         """Move the revision if anything changed, and note it for followers and readers of events."""
-        if self._loose:
-            self._drop_loose()
+        if self._detached:
+            self._drop_unused_leases()
         if not self._changes:
             return None
         tables = self.tables
         group = Group(self.revision, tables.serial + self._touches_dns, self.time_ms, tuple(self._changes))
         tables.events.extend(self._events)
-        tables.note(group)
+        tables.commit(group)
         return group
 
-    def brief(self, lease_id: int) -> Lease | None:
+    def brief_lease(self, lease_id: int) -> Lease | None:
         """The lease for a result (without what hangs on it), ``None`` for 0."""
         return self._leases.brief(lease_id) if lease_id else None
 
@@ -313,7 +313,7 @@ def invalid(errors: list[FieldError]) -> Failure:
     return Failure("invalid_input", summary(errors), errors[0].field, errors[0].rule)
 
 
-def moved(expected: int | None, actual: int) -> Failure | None:
+def check_revision(expected: int | None, actual: int) -> Failure | None:
     """The refusal when a thing no longer stands at the revision expected (0: must not exist)."""
     if expected is None or expected == actual:
         return None
@@ -328,6 +328,6 @@ def unknown_lease(lease_id: int) -> Failure:
     return Failure("not_found", text, "lease", "must exist")
 
 
-def full(what: str, most: int) -> Failure:
+def limit_reached(what: str, most: int) -> Failure:
     """The refusal when a limit of the whole state is reached."""
     return Failure("overloaded", f"the registry holds {most} {what}, its limit: remove some first", what)

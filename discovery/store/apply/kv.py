@@ -12,8 +12,8 @@ from discovery.command import Compare, Delete, Failure, Get, OpResult, Put, Resu
 from discovery.core import feature_levels, validation
 from discovery.errors import FieldError
 from discovery.model import KeyRecord
-from discovery.store.apply.catalog import crowded
-from discovery.store.apply.context import Work, full, invalid, moved, unknown_lease
+from discovery.store.apply.catalog import check_attachment_limit
+from discovery.store.apply.context import ApplyContext, limit_reached, invalid, check_revision, unknown_lease
 from discovery.store.apply.quotas import Growth
 
 _OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {"==": eq, "!=": ne, "<": lt, ">": gt}
@@ -27,19 +27,19 @@ _TARGETS: Final[dict[str, Callable[[KeyRecord], int | bytes]]] = {
 }
 
 
-def put(work: Work, command: Put) -> Result:
+def put(work: ApplyContext, command: Put) -> Result:
     """Write a key."""
     if errors := _put_errors(command) + validation.revision(command.if_revision):
         return invalid(errors)
     old = work.tables.keys.records.get(command.key)
-    refusal = moved(command.if_revision, old.mod_revision if old else 0) or _no_room(work, [command])
+    refusal = check_revision(command.if_revision, old.mod_revision if old else 0) or _check_capacity(work, [command])
     if refusal is not None:
         return refusal
     work.put_key(command.key, command.value, command.lease)
     return work.written(created=old is None)
 
 
-def delete(work: Work, command: Delete) -> Result:
+def delete(work: ApplyContext, command: Delete) -> Result:
     """Delete a key or all keys with a prefix; what is absent is no error."""
     errors = validation.key(command.key, prefix=command.prefix) + validation.revision(command.if_revision)
     if command.prefix and command.if_revision is not None:
@@ -47,7 +47,7 @@ def delete(work: Work, command: Delete) -> Result:
     if errors := errors + _limit_errors(command):
         return invalid(errors)
     old = work.tables.keys.records.get(command.key)
-    refusal = moved(command.if_revision, old.mod_revision if old else 0) or _too_many(work, [command])
+    refusal = check_revision(command.if_revision, old.mod_revision if old else 0) or _check_delete_limit(work, [command])
     return work.written(deleted=_delete(work, command)) if refusal is None else refusal
 
 
@@ -56,7 +56,7 @@ def _limit_errors(op: Delete) -> list[FieldError]:
     return [] if 0 <= op.limit <= most else [FieldError("limit", f"must be 0..{most}", op.limit)]
 
 
-def _too_many(work: Work, ops: Iterable[TxnOp]) -> Failure | None:
+def _check_delete_limit(work: ApplyContext, ops: Iterable[TxnOp]) -> Failure | None:
     """The refusal when deletes would remove more than a command may: it would hold up every node.
 
     It stops to count at the limit. A key that two of them name is counted twice. Older versions have no such rule, and
@@ -73,14 +73,14 @@ def _too_many(work: Work, ops: Iterable[TxnOp]) -> Failure | None:
     return Failure("too_large", text, "prefix", f"must be of at most {most} keys")
 
 
-def _matching(work: Work, op: Delete | Get) -> Iterable[str]:
+def _matching(work: ApplyContext, op: Delete | Get) -> Iterable[str]:
     if op.prefix:
         most = op.limit or None if isinstance(op, Delete) else None
         return islice(work.tables.keys.with_prefix(op.key), most)
     return [op.key] if op.key in work.tables.keys.records else []
 
 
-def _delete(work: Work, op: Delete) -> int:
+def _delete(work: ApplyContext, op: Delete) -> int:
     keys = list(_matching(work, op))
     for key in keys:
         work.remove_key(key, "deleted")
@@ -92,59 +92,59 @@ def _put_errors(op: Put) -> list[FieldError]:
     return errors + validation.lease_id(op.lease) if op.lease else errors
 
 
-def _no_room(work: Work, ops: Sequence[TxnOp]) -> Failure | None:
+def _check_capacity(work: ApplyContext, ops: Sequence[TxnOp]) -> Failure | None:
     """The refusal when leases are unknown or crowded, or the keys would pass a limit of the state."""
     puts = [op for op in ops if isinstance(op, Put)]
     if not puts:
         return None
     if work.level < feature_levels.QUOTAS:
-        return over_former_limits(work, puts) or _unusable_lease(work, puts)
+        return check_legacy_limits(work, puts) or _check_leases(work, puts)
     growth = Growth(work)
     deleted = chain.from_iterable(_matching(work, op) for op in ops if isinstance(op, Delete))
     for key in dict.fromkeys(islice(deleted, limits.DELETIONS_PER_COMMAND_MAX)):
         growth.delete_key(key)
     for op in puts:
         growth.put_key(op.key, op.value)
-    return growth.refusal() or _unusable_lease(work, puts)
+    return growth.refusal() or _check_leases(work, puts)
 
 
-def over_former_limits(work: Work, puts: Sequence[Put]) -> Failure | None:
+def check_legacy_limits(work: ApplyContext, puts: Sequence[Put]) -> Failure | None:
     """Apply the limits of levels 1 to 6, which all keys share."""
     keys = work.tables.keys
     new = [op for op in puts if op.key not in keys.records]
     if new and len(keys.records) + len(new) > limits.KEYS_MAX:
-        return full("keys", limits.KEYS_MAX)
+        return limit_reached("keys", limits.KEYS_MAX)
     growth = sum(len(op.key) + len(op.value) for op in puts)
     if work.level >= feature_levels.EXACT:  # what is replaced makes room; older versions have no such rule
         growth -= sum(len(op.key) + len(keys.records[op.key].value) for op in puts if op.key in keys.records)
     if growth > 0 and keys.bytes + growth > limits.KEYS_BYTES_MAX:
-        return full("bytes of keys and values", limits.KEYS_BYTES_MAX)
+        return limit_reached("bytes of keys and values", limits.KEYS_BYTES_MAX)
     return None
 
 
-def _unusable_lease(work: Work, puts: list[Put]) -> Failure | None:
+def _check_leases(work: ApplyContext, puts: list[Put]) -> Failure | None:
     by_lease: dict[int, list[str]] = {}
     for op in puts:
         if op.lease:
             by_lease.setdefault(op.lease, []).append(op.key)
     for lease_id, attached in by_lease.items():
-        if lease_id not in work.tables.leases.held:
+        if lease_id not in work.tables.leases.records:
             return unknown_lease(lease_id)
-        if refusal := crowded(work, lease_id, attached):
+        if refusal := check_attachment_limit(work, lease_id, attached):
             return refusal
     return None
 
 
-def txn(work: Work, command: Txn) -> Result:
+def txn(work: ApplyContext, command: Txn) -> Result:
     """Evaluate the conditions and do one of the two branches, all of it in one revision or none."""
     if errors := _txn_errors(command):
         return invalid(errors)
     succeeded = all(_holds(work, compare) for compare in command.compare)
     ops = command.then if succeeded else command.orelse
-    refusal = _no_room(work, ops) or _too_many(work, ops) or _answer_too_large(work, ops)
+    refusal = _check_capacity(work, ops) or _check_delete_limit(work, ops) or _check_result_size(work, ops)
     if refusal is not None:
         return refusal
-    results = tuple(_do(work, op) for op in ops)
+    results = tuple(_execute(work, op) for op in ops)
     written = work.written()
     return TxnDone(written.revision, written.changed, succeeded, results)
 
@@ -157,11 +157,11 @@ def _txn_errors(command: Txn) -> list[FieldError]:
     if errors:
         return errors
     for position, compare in enumerate(command.compare):
-        errors += _within(f"compare[{position}]", _compare_errors(compare))
+        errors += _prefix_fields(f"compare[{position}]", _compare_errors(compare))
     return errors + _branch_errors("then", command.then) + _branch_errors("else", command.orelse)
 
 
-def _within(path: str, errors: Iterable[FieldError]) -> list[FieldError]:
+def _prefix_fields(path: str, errors: Iterable[FieldError]) -> list[FieldError]:
     return [FieldError(f"{path}.{error.field}", error.rule, error.value) for error in errors]
 
 
@@ -175,7 +175,7 @@ def _compare_errors(compare: Compare) -> list[FieldError]:
 def _branch_errors(branch: str, ops: tuple[TxnOp, ...]) -> list[FieldError]:
     errors: list[FieldError] = []
     for position, op in enumerate(ops):
-        errors += _within(f"{branch}[{position}]", _op_errors(op))
+        errors += _prefix_fields(f"{branch}[{position}]", _op_errors(op))
     return errors or _overlaps(branch, ops)
 
 
@@ -201,14 +201,14 @@ def _overlaps(branch: str, ops: tuple[TxnOp, ...]) -> list[FieldError]:
     return []
 
 
-def _holds(work: Work, compare: Compare) -> bool:
+def _holds(work: ApplyContext, compare: Compare) -> bool:
     record = work.tables.keys.records.get(compare.key, _ABSENT)
     if record is _ABSENT and compare.target == "value":
         return False
     return _OPERATORS[compare.op](_TARGETS[compare.target](record), compare.value)
 
 
-def _answer_too_large(work: Work, ops: tuple[TxnOp, ...]) -> Failure | None:
+def _check_result_size(work: ApplyContext, ops: tuple[TxnOp, ...]) -> Failure | None:
     """Refuses reads of a transaction that could answer more than the limit, counting what it puts itself as read.
 
     It stops to count at the limit: a hundred reads of a million keys must not hold up every node.
@@ -227,7 +227,7 @@ def _answer_too_large(work: Work, ops: tuple[TxnOp, ...]) -> Failure | None:
     return Failure("too_large", f"the gets of a transaction {rule}: read fewer keys, or outside of it", "get", rule)
 
 
-def _do(work: Work, op: TxnOp) -> OpResult:
+def _execute(work: ApplyContext, op: TxnOp) -> OpResult:
     if isinstance(op, Put):
         work.put_key(op.key, op.value, op.lease)
         return OpResult("put")

@@ -15,7 +15,7 @@ from discovery import limits
 from discovery.command import Failure
 from discovery.core import feature_levels
 from discovery.model import Instance, InstanceRecord, Service
-from discovery.store.apply.context import Work, full
+from discovery.store.apply.context import ApplyContext, limit_reached
 from discovery.store.tables.catalog import instance_size, settings_size
 from discovery.store.tables.keyspace import key_scope
 from discovery.store.tables.ledger import BYTES_RESOURCE, TSIG_PREFIX, Kind, share
@@ -33,7 +33,7 @@ _RESOURCES: Final[Mapping[str, _Resource]] = {
     "catalog_bytes": _Resource(
         "bytes of instances and service settings", lambda tables: (tables.catalog.bytes, limits.CATALOG_BYTES_MAX)
     ),
-    "leases": _Resource("leases", lambda tables: (len(tables.leases.held), limits.LEASES_MAX)),
+    "leases": _Resource("leases", lambda tables: (len(tables.leases.records), limits.LEASES_MAX)),
     "keys": _Resource("keys", lambda tables: (len(tables.keys.records) - tables.keys.consul_records, limits.KEYS_MAX)),
     "key_bytes": _Resource(
         "bytes of keys and values", lambda tables: (tables.keys.bytes - tables.keys.consul_bytes, limits.KEYS_BYTES_MAX)
@@ -55,7 +55,7 @@ def fits_any_registration(tables: Tables) -> bool:
         catalog.instances < limits.INSTANCES_MAX // 2
         and catalog.services < limits.SERVICES_MAX // 2
         and catalog.bytes + limits.COMMAND_BYTES_MAX < limits.CATALOG_BYTES_MAX // 2
-        and len(tables.leases.held) < limits.LEASES_MAX // 2
+        and len(tables.leases.records) < limits.LEASES_MAX // 2
     )
 
 
@@ -64,7 +64,7 @@ class Growth:
 
     __slots__ = ("_amounts", "_new_services", "_tables", "_work")
 
-    def __init__(self, work: Work) -> None:
+    def __init__(self, work: ApplyContext) -> None:
         self._work = work
         self._tables = work.tables
         self._amounts: dict[str, int] = {}
@@ -125,7 +125,7 @@ class Growth:
         description, measure = _RESOURCES[resource]
         used, limit = measure(self._tables)
         if used + amount > limit:
-            return full(description, limit)
+            return limit_reached(description, limit)
         owner = self._work.owner
         if not owner:
             return None
@@ -179,7 +179,7 @@ def usage(tables: Tables, now_ms: int, level: int) -> list[Usage]:
     if level < feature_levels.QUOTAS:  # Consul's records still count as keys
         totals["keys"] = len(tables.keys.records), limits.KEYS_MAX
         totals["key_bytes"] = tables.keys.bytes, limits.KEYS_BYTES_MAX
-    counts, sizes = tables.dedup.unexpired(now_ms)
+    counts, sizes = tables.idempotency.unexpired(now_ms)
     return [
         *(report(name, *total, tables.ledger.usage[name]) for name, total in totals.items()),
         report("idempotency_keys", sum(counts.values()), limits.IDEMPOTENCY_KEYS_MAX, counts),

@@ -7,10 +7,10 @@ import msgspec
 from discovery import limits
 from discovery.command import DropToken, Failure, PutToken, Result
 from discovery.core import validation
-from discovery.store.apply.context import Work, full, invalid
+from discovery.store.apply.context import ApplyContext, limit_reached, invalid
 
 
-def put(work: Work, command: PutToken) -> Result:
+def put(work: ApplyContext, command: PutToken) -> Result:
     """Add a token. Those that have expired are dropped then, and their names are free."""
     token = command.token
     if errors := validation.token(token):
@@ -21,12 +21,12 @@ def put(work: Work, command: PutToken) -> Result:
         text = f"there is a token {token.name} already: revoke it first, or take another name"
         return Failure("conflict", text, "name", "must be new")
     if len(living) >= limits.TOKENS_MAX:
-        return full("tokens", limits.TOKENS_MAX)
+        return limit_reached("tokens", limits.TOKENS_MAX)
     work.tables.tokens = {**living, token.name: msgspec.structs.replace(token, created_ms=work.time_ms)}
     return work.written(created=True)
 
 
-def drop(work: Work, command: DropToken) -> Result:
+def drop(work: ApplyContext, command: DropToken) -> Result:
     """Revoke a token (``deleted`` is 1 then). The others stand in a new table, by which edges hear of it."""
     known = work.tables.tokens
     if command.name in known:

@@ -33,7 +33,7 @@ MAGIC: Final = b"discovery-snapshot "
 _END: Final = LENGTH.pack(0)
 SERIALS_PER_S: Final = 100
 """How fast the serials go up that restores begin with: faster than changes let one grow in the long run."""
-_LAP: Final = 2**30
+_SERIAL_PERIOD: Final = 2**30
 _DIGEST_BYTES: Final = 32
 _LINE_BYTES_MAX: Final = 64 * 1024
 _FRAME_BYTES_MAX: Final = limits.COMMAND_BYTES_MAX - 4096  # a frame must fit in a command
@@ -80,7 +80,7 @@ def restored_serial(serial: int, now_ms: int) -> int:
         serial: of the backup.
         now_ms: Unix ms.
     """
-    return serial + (now_ms * SERIALS_PER_S // 1000 - serial) % _LAP
+    return serial + (now_ms * SERIALS_PER_S // 1000 - serial) % _SERIAL_PERIOD
 
 
 def header(snapshot: Snapshot, *, version: str, node: str, zone: str, time_ms: int) -> Header:
@@ -154,7 +154,7 @@ class Reader:
         self.complete = False
         self.size = 0
         self._pending = bytearray()
-        self._whole = hashlib.sha256()
+        self._checksum = hashlib.sha256()
         self._counts = dict.fromkeys(CONTENT, 0)
         self._ended = False
 
@@ -166,9 +166,9 @@ class Reader:
         """
         self.size += len(data)
         self._pending += data
-        if self.header is None and not self._head():
+        if self.header is None and not self._read_header():
             return []
-        return self._frames()
+        return self._read_frames()
 
     def finish(self) -> Header:
         """Everything has come.
@@ -180,13 +180,13 @@ class Reader:
             raise CorruptData(f"the file is no whole snapshot of discovery: it ends after {self.size} bytes")
         return self.header
 
-    def _take(self, size: int) -> bytes:
+    def _consume(self, size: int) -> bytes:
         taken = bytes(self._pending[:size])
-        self._whole.update(taken)
+        self._checksum.update(taken)
         del self._pending[:size]
         return taken
 
-    def _head(self) -> bool:
+    def _read_header(self) -> bool:
         """Read the two lines; whether they have come."""
         start = bytes(self._pending[: len(MAGIC)])
         if not MAGIC.startswith(start):
@@ -209,22 +209,22 @@ class Reader:
                 f"the snapshot needs feature level {self.header.level}, this version knows up to {feature_levels.LEVEL}: "
                 "use the one that wrote it"
             )
-        self._take(len(lines[0]) + len(lines[1]) + 2)
+        self._consume(len(lines[0]) + len(lines[1]) + 2)
         return True
 
-    def _frames(self) -> list[bytes]:
+    def _read_frames(self) -> list[bytes]:
         taken = []
         while not self._ended and len(self._pending) >= LENGTH.size:
             length = LENGTH.unpack_from(self._pending)[0]
             if length > _FRAME_BYTES_MAX:
                 raise self._damaged(f"a frame of {length} bytes")
             if not length:
-                self._take(LENGTH.size)
+                self._consume(LENGTH.size)
                 self._ended = True
             elif len(self._pending) < LENGTH.size + length:
                 break
             else:
-                frame = self._take(LENGTH.size + length)
+                frame = self._consume(LENGTH.size + length)
                 self._count(frame)
                 taken.append(frame)
         if self._ended:
@@ -247,7 +247,7 @@ class Reader:
             raise self._damaged("bytes after its end")
         if len(self._pending) < _DIGEST_BYTES:
             return
-        if bytes(self._pending) != self._whole.digest():
+        if bytes(self._pending) != self._checksum.digest():
             raise self._damaged("the checksum fails")
         if self._counts != dict.fromkeys(CONTENT, 0) | self.header.counts:
             raise self._damaged(f"it holds {self._counts}, its header says {self.header.counts}")

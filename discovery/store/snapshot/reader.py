@@ -17,8 +17,8 @@ from discovery.store.snapshot.writer import (
     SECTIONS,
     BrakeRow,
     ChangeRow,
-    DedupRow,
-    Head,
+    IdempotencyRow,
+    SnapshotHeader,
     KeyRow,
     LeaseRow,
     NamespaceRow,
@@ -28,15 +28,15 @@ from discovery.store.snapshot.writer import (
 from discovery.store.tables.catalog import NamespaceState, ServiceState, instance_size, settings_size
 from discovery.store.tables.changelog import ChangeLog
 from discovery.store.tables.drains import Drain
-from discovery.store.tables.leases import Held
+from discovery.store.tables.leases import LeaseRecord
 from discovery.store.tables.ledger import OwnerRow, Scope
-from discovery.store.tables.state import Staged, Tables
+from discovery.store.tables.state import StagedRestore, Tables
 
-_WAY_OUT = "take the snapshot of another node"
+_REMEDY = "take the snapshot of another node"
 frame_decoder: Final = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])
 _decoders: Final = {
     section: msgspec.msgpack.Decoder(list[row])  # type: ignore[valid-type]
-    for section, row in {"head": Head, **SECTIONS, "end": int}.items()
+    for section, row in {"head": SnapshotHeader, **SECTIONS, "end": int}.items()
 }
 _ORDER: Final = {section: position for position, section in enumerate(_decoders)}
 
@@ -50,9 +50,9 @@ def load(chunks: Iterable[bytes]) -> Tables:
     try:
         return Loader().load(chunks)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, OverflowError) as error:
-        raise CorruptData(f"the snapshot does not decode: {error}; {_WAY_OUT}") from error
+        raise CorruptData(f"the snapshot does not decode: {error}; {_REMEDY}") from error
     except KeyError as error:
-        raise CorruptData(f"the snapshot names what it does not hold: {error}; {_WAY_OUT}") from error
+        raise CorruptData(f"the snapshot names what it does not hold: {error}; {_REMEDY}") from error
 
 
 def frames(chunks: Iterable[bytes]) -> Iterator[bytes]:
@@ -73,7 +73,7 @@ def frames(chunks: Iterable[bytes]) -> Iterator[bytes]:
             start = end
         del pending[:start]
     if pending:
-        raise CorruptData(f"the snapshot stops in the middle of a frame; {_WAY_OUT}")
+        raise CorruptData(f"the snapshot stops in the middle of a frame; {_REMEDY}")
 
 
 class Loader:
@@ -99,13 +99,13 @@ class Loader:
             "owners": self._owners,
         }
 
-    def rows(self, section: str, raw: msgspec.Raw) -> None:
+    def load_rows(self, section: str, raw: msgspec.Raw) -> None:
         """Take rows of a section that has no special place."""
         self._readers[section](_decoders[section].decode(raw))
 
     def load(self, chunks: Iterable[bytes]) -> Tables:
         """The state of a whole snapshot; see :func:`load`."""
-        head: Head | None = None
+        head: SnapshotHeader | None = None
         section, count = "", 0
         for count, frame in enumerate(frames(chunks)):
             last = section
@@ -115,21 +115,21 @@ class Loader:
                 or last == "end"
                 or (_ORDER[section] < _ORDER[last] if last else section != "head")
             ):
-                raise CorruptData(f"the snapshot has a section {section!r} out of place; {_WAY_OUT}")
+                raise CorruptData(f"the snapshot has a section {section!r} out of place; {_REMEDY}")
             if section == "head":
                 head = self._head(head, _decoders[section].decode(raw))
             elif section == "end":
                 self._end(_decoders[section].decode(raw), count)
             else:
-                self.rows(section, raw)
+                self.load_rows(section, raw)
         if head is None or section != "end":
-            raise CorruptData(f"the snapshot is incomplete: it ends after {count} frames without its end; {_WAY_OUT}")
-        self._settle(head)
+            raise CorruptData(f"the snapshot is incomplete: it ends after {count} frames without its end; {_REMEDY}")
+        self._finish(head)
         return self.tables
 
-    def _head(self, seen: Head | None, rows: list[Head]) -> Head:
+    def _head(self, seen: SnapshotHeader | None, rows: list[SnapshotHeader]) -> SnapshotHeader:
         if seen is not None or len(rows) != 1:
-            raise CorruptData(f"the snapshot has more than one head; {_WAY_OUT}")
+            raise CorruptData(f"the snapshot has more than one head; {_REMEDY}")
         head = rows[0]
         if head.format != FORMAT:
             text = f"the snapshot has format {head.format}, this version reads {FORMAT}: run the version that wrote it"
@@ -138,7 +138,7 @@ class Loader:
 
     def _end(self, rows: list[int], count: int) -> None:
         if rows != [count]:
-            raise CorruptData(f"the snapshot has {count} frames before its end, which counted {rows}; {_WAY_OUT}")
+            raise CorruptData(f"the snapshot has {count} frames before its end, which counted {rows}; {_REMEDY}")
 
     def _namespaces(self, rows: list[NamespaceRow]) -> None:
         for name, changed in rows:
@@ -153,19 +153,19 @@ class Loader:
             catalog.bytes += 0 if record is None else settings_size(record.spec)
 
     def _leases(self, rows: list[LeaseRow]) -> None:
-        ttls = self.tables.shared.ttls
+        ttls = self.tables.interner.ttls
         for number, ttl_ms, version, remaining_ms, own in rows:
             self.lease_ids[number] = number
-            self.tables.leases.held[number] = Held(ttls.admit(ttl_ms, []), version, remaining_ms, own)
+            self.tables.leases.records[number] = LeaseRecord(ttls.intern(ttl_ms, []), version, remaining_ms, own)
 
     def _instances(self, rows: list[InstanceRecord]) -> None:
         catalog, leases = self.tables.catalog, self.tables.leases
         for row in rows:
             state = catalog.namespaces[row.spec.namespace].services[row.spec.service]
-            record = self._shared(row, state)
+            record = self._intern(row, state)
             spec = record.spec
             if spec.id in state.instances:
-                raise CorruptData(f"the snapshot holds instance {spec.id} of {state.name} twice; {_WAY_OUT}")
+                raise CorruptData(f"the snapshot holds instance {spec.id} of {state.name} twice; {_REMEDY}")
             state.instances[spec.id] = record
             state.ready += spec.status == "ready"
             catalog.instances += 1
@@ -173,9 +173,9 @@ class Loader:
             if record.lease:
                 leases.attach(record.lease, spec)
 
-    def _shared(self, row: InstanceRecord, state: ServiceState) -> InstanceRecord:
+    def _intern(self, row: InstanceRecord, state: ServiceState) -> InstanceRecord:
         """The record made of shared parts: decoding gives each its own copy of everything."""
-        spec = self.tables.shared.instance(row.spec, state.namespace, state.name, [])
+        spec = self.tables.interner.instance(row.spec, state.namespace, state.name, [])
         lease = self.lease_ids[row.lease] if row.lease else 0
         changed = row.mod_revision
         created = changed if row.create_revision == changed else row.create_revision
@@ -193,19 +193,19 @@ class Loader:
     def _events(self, rows: list[Event]) -> None:
         self.tables.events.events.extend(rows)
 
-    def _dedup(self, rows: list[DedupRow]) -> None:
-        self.tables.dedup.load(rows)
+    def _dedup(self, rows: list[IdempotencyRow]) -> None:
+        self.tables.idempotency.load(rows)
 
     def _staged(self, rows: list[StagedRow]) -> None:
         for id, time_ms, part in rows:
             if self.tables.staged is None:
-                self.tables.staged = Staged(id, time_ms)
+                self.tables.staged = StagedRestore(id, time_ms)
             self.tables.staged.add(part, time_ms)
 
     def _brakes(self, rows: list[BrakeRow]) -> None:
         brakes = self.tables.brakes
         for namespace, service, losses, held in rows:
-            brakes.of((namespace, service)).losses = losses
+            brakes.get_or_create((namespace, service)).losses = losses
             for lease, since_ms in held:
                 brakes.hold(self.lease_ids[lease], (namespace, service), since_ms)
 
@@ -230,7 +230,7 @@ class Loader:
             case "leases", _, _:
                 return self.lease_ids[name], 0
             case "idempotency_keys", _, _:
-                return name, len(tables.dedup.kept[name].result)
+                return name, len(tables.idempotency.results[name].result)
             case _:
                 return name, len(tables.keys.records[name].value) + len(name)
 
@@ -238,28 +238,28 @@ class Loader:
         for drain in rows:
             self.tables.drains.put(drain)
 
-    def _settle(self, head: Head) -> None:
+    def _finish(self, head: SnapshotHeader) -> None:
         tables = self.tables
         tables.history, tables.revision, tables.serial = head.history, head.revision, head.serial
         tables.time_ms = head.time_ms
         tables.events.floor = head.events_floor
         tables.catalog.changed, tables.keys.changed = head.catalog_changed, head.keys_changed
         tables.base = head.base
-        self._settle_log(head)
+        self._rebuild_changelog(head)
 
-    def _settle_log(self, head: Head) -> None:
+    def _rebuild_changelog(self, head: SnapshotHeader) -> None:
         tables = self.tables
         tables.log = ChangeLog(head.floor)
         for (revision, serial, time_ms), rows in groupby(self._rows, key=lambda row: row[:3]):
             changes = tuple(self._change(row) for row in rows)
             if revision != head.floor + len(tables.log.groups) + 1:
-                raise CorruptData(f"the snapshot lacks the changes before revision {revision}; {_WAY_OUT}")
+                raise CorruptData(f"the snapshot lacks the changes before revision {revision}; {_REMEDY}")
             tables.log.restore(Group(revision, serial, time_ms, changes))
-            tables.catalog.remember(changes, revision)
-            tables.keys.remember(changes, revision)
-        tables.keys.arrange()
+            tables.catalog.restore_tombstones(changes, revision)
+            tables.keys.restore_tombstones(changes, revision)
+        tables.keys.rebuild_index()
         if head.floor + len(tables.log.groups) != head.revision:
-            raise CorruptData(f"the snapshot lacks the changes before revision {head.revision}; {_WAY_OUT}")
+            raise CorruptData(f"the snapshot lacks the changes before revision {head.revision}; {_REMEDY}")
 
     def _change(self, row: ChangeRow) -> Change:
         """A change of the log, sharing its record with the state where the thing has not changed since."""

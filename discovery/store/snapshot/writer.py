@@ -19,10 +19,10 @@ from discovery import limits
 from discovery.core import feature_levels
 from discovery.model import Event, Group, InstanceRecord, KeyRecord, ServiceRecord, Token
 from discovery.store.tables.drains import Drain
-from discovery.store.tables.idempotency import Kept
-from discovery.store.tables.leases import Held
+from discovery.store.tables.idempotency import StoredResult
+from discovery.store.tables.leases import LeaseRecord
 from discovery.store.tables.ledger import OwnerRow, owner_rows
-from discovery.store.tables.state import Staged, Tables
+from discovery.store.tables.state import StagedRestore, Tables
 
 FORMAT: Final = 1
 LENGTH: Final = struct.Struct(">I")
@@ -30,7 +30,7 @@ _ROWS: Final = struct.Struct(">BI")  # msgpack array 32: a marker and a 32-bit c
 _FRAME_BYTES = 64 * 1024
 
 
-class Head(msgspec.Struct, frozen=True, array_like=True):
+class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     """The scalars of a state."""
 
     format: int
@@ -63,7 +63,7 @@ ChangeRow = tuple[
     KeyRecord | None,
     str,  # reason
 ]
-DedupRow = tuple[str, Kept]
+IdempotencyRow = tuple[str, StoredResult]
 BrakeRow = tuple[str, str, list[tuple[int, int]], list[tuple[int, int]]]  # service, losses, (lease held, since ms)
 StagedRow = tuple[int, int, bytes]  # id of the restore, log time in ms, a part of a backup
 
@@ -75,7 +75,7 @@ SECTIONS: Final[dict[str, Any]] = {
     "keys": KeyRow,
     "changes": ChangeRow,
     "events": Event,
-    "dedup": DedupRow,
+    "dedup": IdempotencyRow,
     "staged": StagedRow,
     "brakes": BrakeRow,
     "tokens": Token,
@@ -84,7 +84,7 @@ SECTIONS: Final[dict[str, Any]] = {
 }
 CONTENT: Final = ("namespaces", "services", "leases", "instances", "keys", "tokens", "drains")
 """The sections that a backup holds: what is, without what happened."""
-OWN: Final = frozenset({"dedup", "drains", "staged", "owners"})
+NODE_ONLY: Final = frozenset({"dedup", "drains", "staged", "owners"})
 """The sections that only nodes need: edges get the others."""
 
 
@@ -93,7 +93,7 @@ class Snapshot:
 
     __slots__ = (
         "_brakes",
-        "_dedup",
+        "_idempotency",
         "_drains",
         "_events",
         "_groups",
@@ -109,7 +109,7 @@ class Snapshot:
 
     def __init__(self, tables: Tables) -> None:
         catalog = tables.catalog
-        self.head: Final = Head(
+        self.head: Final = SnapshotHeader(
             FORMAT,
             tables.history,
             tables.revision,
@@ -126,11 +126,11 @@ class Snapshot:
             (state.namespace, state.name, state.changed, state.record, state.instances.copy())
             for state in catalog.all_services()
         ]
-        self._leases: dict[int, Held] = tables.leases.held.copy()
+        self._leases: dict[int, LeaseRecord] = tables.leases.records.copy()
         self._keys: dict[str, KeyRecord] = tables.keys.records.copy()
         self._groups: list[Group] = tables.log.groups.copy()
         self._events = tables.events.events.copy()
-        self._dedup: dict[str, Kept] = tables.dedup.kept.copy()
+        self._idempotency: dict[str, StoredResult] = tables.idempotency.results.copy()
         self._owners = tables.ledger.copy_owners()
         self._staged: list[StagedRow] = _staged_rows(tables.staged)
         self._drains = tables.drains.rows()
@@ -144,7 +144,7 @@ class Snapshot:
         """The snapshot in chunks of at most ``limits.SNAPSHOT_CHUNK_BYTES``. May be called again, in any thread.
 
         Args:
-            without: sections that are left out (:data:`OWN`); what is loaded then has nothing of them.
+            without: sections that are left out (:data:`NODE_ONLY`); what is loaded then has nothing of them.
         """
         pending = bytearray()
         for frame in self._frames(ordered=False, without=without):
@@ -202,7 +202,7 @@ class Snapshot:
 
     def _sections(self, ordered: bool) -> dict[str, Iterable[Any]]:
         namespaces, services = self._namespaces, self._services
-        leases: Iterable[tuple[int, Held]] = self._leases.items()
+        leases: Iterable[tuple[int, LeaseRecord]] = self._leases.items()
         keys: Iterable[KeyRow] = self._keys.items()
         if ordered:
             namespaces = sorted(namespaces)
@@ -211,12 +211,12 @@ class Snapshot:
         return {
             "namespaces": namespaces,
             "services": (service[:4] for service in services),
-            "leases": ((number, held.ttl_ms, held.version, held.remaining_ms, held.own) for number, held in leases),
+            "leases": ((number, held.ttl_ms, held.version, held.remaining_ms, held.implicit) for number, held in leases),
             "instances": _instances(services, ordered),
             "keys": keys,
             "changes": change_rows(self._groups),
             "events": self._events,
-            "dedup": self._dedup.items(),
+            "dedup": self._idempotency.items(),
             "staged": self._staged,
             "brakes": self._brakes,
             "tokens": self._tokens,
@@ -225,7 +225,7 @@ class Snapshot:
         }
 
 
-def _staged_rows(staged: Staged | None) -> list[StagedRow]:
+def _staged_rows(staged: StagedRestore | None) -> list[StagedRow]:
     return [] if staged is None else [(staged.id, staged.time_ms, part) for part in staged.parts]
 
 

@@ -18,9 +18,9 @@ from discovery import limits
 from discovery.core import consul_names, feature_levels
 from discovery.model import DEFAULTS_SERVICE, OWN_SERVICE, Instance, InstanceRecord
 from discovery.store.tables.catalog import Catalog, ServiceState
-from discovery.store.tables.leases import Held, sorted_things
+from discovery.store.tables.leases import LeaseRecord, sorted_attachments
 
-WHOLE: Final = 1_000_000
+PPM: Final = 1_000_000
 _LOSSES_MAX: Final = 16
 ServiceKey = tuple[str, str]
 
@@ -54,7 +54,7 @@ class Brakes:
         self.services: dict[ServiceKey, Brake] = {}
         self.leases: dict[int, ServiceKey] = {}
 
-    def of(self, key: ServiceKey) -> Brake:
+    def get_or_create(self, key: ServiceKey) -> Brake:
         """The service's brake, made if need be."""
         brake = self.services.get(key)
         if brake is None:
@@ -63,7 +63,7 @@ class Brakes:
 
     def hold(self, lease_id: int, key: ServiceKey, now_ms: int) -> None:
         """Hold a lease back."""
-        self.of(key).held[lease_id] = now_ms
+        self.get_or_create(key).held[lease_id] = now_ms
         self.leases[lease_id] = key
 
     def since_ms(self, lease_id: int) -> int:
@@ -77,9 +77,9 @@ class Brakes:
             del self.services[key].held[lease_id]
         return key
 
-    def lost(self, key: ServiceKey, count: int, now_ms: int, timeout_ms: int) -> None:
+    def record_loss(self, key: ServiceKey, count: int, now_ms: int, timeout_ms: int) -> None:
         """Ready instances expired; losses that lie close together count as one."""
-        losses = self.of(key).losses
+        losses = self.get_or_create(key).losses
         while losses and losses[0][0] <= now_ms - timeout_ms:
             losses.pop(0)
         if losses and now_ms - losses[-1][0] < timeout_ms // _LOSSES_MAX:
@@ -87,7 +87,7 @@ class Brakes:
         else:
             losses.append((now_ms, count))
 
-    def returned(self, key: ServiceKey) -> None:
+    def record_return(self, key: ServiceKey) -> None:
         """A ready instance came, or came back: one loss less, or each return would count as another instance."""
         brake = self.services.get(key)
         if brake is not None and brake.losses:
@@ -95,17 +95,17 @@ class Brakes:
             if count > 1:
                 brake.losses.append((when, count - 1))
 
-    def room(self, policy: Policy, now_ms: int) -> int:
+    def headroom(self, policy: Policy, now_ms: int) -> int:
         """Return how many ready instances may expire now without leaving too few."""
-        return max(0, policy.service.ready - self.floor(policy, now_ms))
+        return max(0, policy.service.ready - self.min_ready(policy, now_ms))
 
-    def floor(self, policy: Policy, now_ms: int) -> int:
+    def min_ready(self, policy: Policy, now_ms: int) -> int:
         """Return how many ready instances must stay."""
         service = policy.service
         brake = self.services.get((service.namespace, service.name))
         oldest = now_ms - policy.timeout_ms
         lost = 0 if brake is None else sum(count for when, count in brake.losses if when > oldest)
-        return -(-policy.min_healthy_ppm * (service.ready + lost) // WHOLE)
+        return -(-policy.min_healthy_ppm * (service.ready + lost) // PPM)
 
     def forget(self, key: ServiceKey) -> None:
         """Drop the brake of a service that no longer exists, unless it still holds a lease."""
@@ -113,29 +113,29 @@ class Brakes:
         if brake is not None and not brake.held:
             del self.services[key]
 
-    def may_go(self, catalog: Catalog, leases: Mapping[int, Held], now_ms: int) -> Iterator[int]:
+    def releasable(self, catalog: Catalog, leases: Mapping[int, LeaseRecord], now_ms: int) -> Iterator[int]:
         """Yield the held leases that every affected service can now afford to lose.
 
         The result is only a hint for the leader. ``apply`` decides again, at the feature level in force.
         """
         rooms: dict[ServiceKey, int] = {}
         for key, brake in self.services.items():
-            if not brake.held or not self._room_of(key, catalog, now_ms, rooms):
+            if not brake.held or not self._cached_headroom(key, catalog, now_ms, rooms):
                 continue
             for lease_id in brake.held:
                 lost = braked_services(leases[lease_id], catalog, feature_levels.LEVEL)[0]
-                if all(count <= self._room_of(one, catalog, now_ms, rooms) for one, count in lost.items()):
+                if all(count <= self._cached_headroom(one, catalog, now_ms, rooms) for one, count in lost.items()):
                     for one, count in lost.items():
                         rooms[one] -= count
                     yield lease_id
                 if not rooms[key]:
                     break
 
-    def _room_of(self, key: ServiceKey, catalog: Catalog, now_ms: int, known: dict[ServiceKey, int]) -> int:
-        """What :meth:`room` says at first; without a brake there is room for all."""
+    def _cached_headroom(self, key: ServiceKey, catalog: Catalog, now_ms: int, known: dict[ServiceKey, int]) -> int:
+        """What :meth:`headroom` says at first; without a brake there is room for all."""
         if key not in known:
             policy = policy_of(catalog, key, feature_levels.LEVEL)
-            known[key] = limits.LEASES_MAX if policy is None else self.room(policy, now_ms)
+            known[key] = limits.LEASES_MAX if policy is None else self.headroom(policy, now_ms)
         return known[key]
 
 
@@ -154,15 +154,15 @@ def policy_of(catalog: Catalog, key: ServiceKey, level: int) -> Policy | None:
     return Policy(service, ppm, timeout_ms) if ppm else None
 
 
-def dependent_instances(held: Held, catalog: Catalog, level: int) -> list[InstanceRecord]:
+def dependent_instances(held: LeaseRecord, catalog: Catalog, level: int) -> list[InstanceRecord]:
     """Return the instances that leave DNS when a lease expires: attached to it, or through a Consul TTL check."""
-    names, keys = sorted_things(held)
+    names, keys = sorted_attachments(held)
     if keys and level >= feature_levels.RETENTION:
         names = sorted({*names, *filter(None, map(consul_names.checked_instance, keys))})
     return [record for name in names if (record := catalog.instance(*name)) is not None]
 
 
-def braked_services(held: Held, catalog: Catalog, level: int) -> tuple[dict[ServiceKey, int], dict[ServiceKey, Policy]]:
+def braked_services(held: LeaseRecord, catalog: Catalog, level: int) -> tuple[dict[ServiceKey, int], dict[ServiceKey, Policy]]:
     """Count the ready instances that each braked service would lose with a lease. Also return their policies."""
     if isinstance(held.attached, Instance):  # the common case
         specs = [held.attached]

@@ -64,11 +64,11 @@ class NamespaceState(msgspec.Struct, gc=False):
 class Catalog:
     """All services of all namespaces. Reading is O(answer), a change O(1)."""
 
-    __slots__ = ("bytes", "changed", "gone", "instances", "namespaces", "services")
+    __slots__ = ("bytes", "changed", "tombstones", "instances", "namespaces", "services")
 
     def __init__(self) -> None:
         self.namespaces: dict[str, NamespaceState] = {}
-        self.gone: dict[tuple[str, ...], int] = {}
+        self.tombstones: dict[tuple[str, ...], int] = {}
         self.changed = 0
         self.instances = 0
         self.services = 0
@@ -130,9 +130,9 @@ class Catalog:
         self.instances -= 1
         if spec.status == "ready":
             state.ready -= 1
-        self.gone[(state.namespace, state.name, spec.id)] = revision
+        self.tombstones[(state.namespace, state.name, spec.id)] = revision
         if not state.instances and state.record is None:
-            self._bury(state, revision)
+            self._remove_empty_service(state, revision)
         size = instance_size(spec)
         self.bytes -= size
         return size
@@ -143,7 +143,7 @@ class Catalog:
         self.bytes += settings_size(spec) - (self.service_size(spec.namespace, spec.name) or 0)
         self._touch(spec.namespace, spec.name, record.mod_revision).record = record
 
-    def note_change(self, namespace: str, service: str, revision: int) -> ServiceRecord | None:
+    def mark_changed(self, namespace: str, service: str, revision: int) -> ServiceRecord | None:
         """Something else about a service that has settings changed; those settings. Without any nothing is noted."""
         state = self.find(namespace, service)
         return None if state is None or state.record is None else self._touch(namespace, service, revision).record
@@ -154,7 +154,7 @@ class Catalog:
         self.bytes -= self.service_size(namespace, service) or 0
         state.record = None
         if not state.instances:
-            self._bury(state, revision)
+            self._remove_empty_service(state, revision)
 
     def _touch(self, namespace: str, service: str, revision: int) -> ServiceState:
         """The service's state, made if need be, with the change noted on all that it belongs to."""
@@ -169,15 +169,15 @@ class Catalog:
         self.changed = parent.changed = state.changed = revision
         return state
 
-    def _bury(self, state: ServiceState, revision: int) -> None:
+    def _remove_empty_service(self, state: ServiceState, revision: int) -> None:
         parent = self.namespaces[state.namespace]
         del parent.services[state.name]
         parent.order = None
         self.services -= 1
-        self.gone[(state.namespace, state.name)] = revision
+        self.tombstones[(state.namespace, state.name)] = revision
         if not parent.services:
             del self.namespaces[state.namespace]
-            self.gone[(state.namespace,)] = revision
+            self.tombstones[(state.namespace,)] = revision
 
     def service_names(self, namespace: str) -> list[str]:
         """Names of the namespace's services, sorted. Not to be changed by the caller."""
@@ -199,10 +199,10 @@ class Catalog:
 
     def index(self, floor: int, *thing: str) -> int:
         """Last change of a namespace, service or instance, named by one, two or three names."""
-        living = self._living(*thing)
-        return self.gone.get(thing, floor) if living is None else living
+        living = self._live_index(*thing)
+        return self.tombstones.get(thing, floor) if living is None else living
 
-    def _living(self, namespace: str, service: str | None = None, instance_id: str | None = None) -> int | None:
+    def _live_index(self, namespace: str, service: str | None = None, instance_id: str | None = None) -> int | None:
         parent = self.namespaces.get(namespace)
         if parent is None or service is None:
             return None if parent is None else parent.changed
@@ -212,23 +212,23 @@ class Catalog:
         record = state.instances.get(instance_id)
         return None if record is None else record.mod_revision
 
-    def forget(self, changes: Iterable[Change], floor: int) -> None:
+    def prune_tombstones(self, changes: Iterable[Change], floor: int) -> None:
         """Drop what is gone since ``floor`` or before: ``changes`` have just left the change log."""
         for change in changes:
             if change.kind == "delete" and change.resource != "key":
-                for thing in _things(change):
-                    if self.gone.get(thing, floor + 1) <= floor:
-                        del self.gone[thing]
+                for thing in _tombstone_keys(change):
+                    if self.tombstones.get(thing, floor + 1) <= floor:
+                        del self.tombstones[thing]
 
-    def remember(self, changes: Iterable[Change], revision: int) -> None:
+    def restore_tombstones(self, changes: Iterable[Change], revision: int) -> None:
         """Note deletions of the change log again, after a snapshot was loaded (oldest first)."""
         for change in changes:
             if change.kind == "delete" and change.resource != "key":
-                for thing in _things(change):
-                    self.gone[thing] = revision
+                for thing in _tombstone_keys(change):
+                    self.tombstones[thing] = revision
 
 
-def _things(change: Change) -> tuple[tuple[Any, ...], ...]:
+def _tombstone_keys(change: Change) -> tuple[tuple[Any, ...], ...]:
     service = (change.namespace, change.service)
     instance = (*service, change.name)
     return ((change.namespace,), service, instance) if change.resource == "instance" else ((change.namespace,), service)

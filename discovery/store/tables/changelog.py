@@ -9,10 +9,10 @@ from discovery.errors import Compacted, Unavailable
 from discovery.model import Change, Event, Group, InstanceRecord, KeyRecord
 
 _CHANGE_BYTES = 256
-_KEPT_PART = 7 / 8  # the floor moves in steps, so that those who wait on it do not wake at every write
+_RETAINED_FRACTION = 7 / 8  # the floor moves in steps, so that those who wait on it do not wake at every write
 
 
-def _weight(change: Change) -> int:
+def _estimated_size(change: Change) -> int:
     """About the bytes that the change keeps alive; the same number on every node."""
     record = change.record
     if isinstance(record, KeyRecord):
@@ -54,16 +54,16 @@ class ChangeLog:
         """Add a group of a snapshot: it was within the bounds when it was saved."""
         self.groups.append(group)
         self.changes += len(group.changes)
-        self.bytes += sum(map(_weight, group.changes))
+        self.bytes += sum(map(_estimated_size, group.changes))
 
     def _compact(self) -> list[Group]:
-        most_changes = limits.CHANGE_LOG_CHANGES_MAX * _KEPT_PART
-        most_bytes = limits.CHANGE_LOG_BYTES_MAX * _KEPT_PART
+        most_changes = limits.CHANGE_LOG_CHANGES_MAX * _RETAINED_FRACTION
+        most_bytes = limits.CHANGE_LOG_BYTES_MAX * _RETAINED_FRACTION
         count = 0
         while count < len(self.groups) - 1 and (self.changes > most_changes or self.bytes > most_bytes):
             group = self.groups[count]
             self.changes -= len(group.changes)
-            self.bytes -= sum(map(_weight, group.changes))
+            self.bytes -= sum(map(_estimated_size, group.changes))
             count += 1
         gone = self.groups[:count]
         del self.groups[:count]

@@ -32,11 +32,11 @@ from discovery.core import feature_levels
 from discovery.store.tables.catalog import Catalog
 from discovery.store.tables.ledger import IDEMPOTENCY_KEYS, Ledger, share
 
-_FORMER_AGE_MS: Final = 600_000
+_LEGACY_AGE_MS: Final = 600_000
 _FULL: Final = Failure("overloaded", "too many Idempotency-Keys within ten minutes: repeat later")
 
 
-class Kept(msgspec.Struct, frozen=True, gc=False, array_like=True):
+class StoredResult(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """A decided request: the digest of its body, log time in Unix ms, encoded result."""
 
     digest: bytes
@@ -48,7 +48,7 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Result] = msgspec.msgpack.Decoder(Result)
 
 
-def only_reads(command: Command) -> bool:
+def is_read_only(command: Command) -> bool:
     """Whether it only looks, whatever the state is: then it may be done again, and nothing is kept of it.
 
     A transaction without operations does not: it stands in the log to keep others from using its key.
@@ -57,7 +57,7 @@ def only_reads(command: Command) -> bool:
     return bool(ops) and all(isinstance(op, Get) for op in ops)
 
 
-def _answers_much(command: Command) -> bool:
+def _has_large_result(command: Command) -> bool:
     """Whether the result may be much larger than the command: a few small requests could take all the room."""
     if isinstance(command, Txn):
         return any(isinstance(op, Get) for op in (*command.then, *command.orelse))
@@ -78,14 +78,14 @@ def is_essential(command: Command, catalog: Catalog) -> bool:
             return isinstance(command, DropToken | Deregister | Revoke | Switch)
 
 
-class Dedup:
+class IdempotencyTable:
     """Results by Idempotency-Key, oldest first."""
 
-    __slots__ = ("_ledger", "bytes", "kept", "order")
+    __slots__ = ("_ledger", "bytes", "results", "order")
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
-        self.kept: dict[str, Kept] = {}
+        self.results: dict[str, StoredResult] = {}
         self.order: deque[str] = deque()
         self.bytes = 0
 
@@ -95,8 +95,8 @@ class Dedup:
         Args:
             level: the feature level in force: an older version forgets sooner, and all must do alike.
         """
-        self._expire(now_ms - (limits.IDEMPOTENCY_AGE_MS if level >= feature_levels.BOUNDED else _FORMER_AGE_MS))
-        kept = self.kept.get(request.key)
+        self._expire(now_ms - (limits.IDEMPOTENCY_AGE_MS if level >= feature_levels.BOUNDED else _LEGACY_AGE_MS))
+        kept = self.results.get(request.key)
         if kept is None:
             return self._validate(request)
         if kept.digest == request.digest:
@@ -117,10 +117,10 @@ class Dedup:
     def refusal(self, command: Command, owner: str, level: int) -> Failure | None:
         """Return the failure if the table, or the owner's share of it, cannot take the result of a new request."""
         keys_max, bytes_max = limits.IDEMPOTENCY_KEYS_MAX, limits.IDEMPOTENCY_BYTES_MAX
-        if len(self.kept) >= keys_max or self.bytes >= bytes_max:
+        if len(self.results) >= keys_max or self.bytes >= bytes_max:
             return _FULL
         if not owner:
-            halved = level >= feature_levels.EXACT and _answers_much(command)
+            halved = level >= feature_levels.EXACT and _has_large_result(command)
             return _FULL if halved and self._unowned("idempotency_bytes", self.bytes) >= bytes_max // 2 else None
         if self._within_share(owner, keys_max, bytes_max):
             return None
@@ -134,11 +134,11 @@ class Dedup:
         bytes_max = limits.IDEMPOTENCY_BYTES_MAX * percent // 100
         if owner:
             return self._within_share(owner, keys_max, bytes_max)
-        return len(self.kept) < keys_max and self.bytes < bytes_max
+        return len(self.results) < keys_max and self.bytes < bytes_max
 
     def _within_share(self, owner: str, keys_max: int, bytes_max: int) -> bool:
         count, size = self._ledger.owned("idempotency_keys", owner), self._ledger.owned("idempotency_bytes", owner)
-        return count < share(keys_max, len(self.kept), count) and size < share(bytes_max, self.bytes, size)
+        return count < share(keys_max, len(self.results), count) and size < share(bytes_max, self.bytes, size)
 
     def _unowned(self, resource: str, used: int) -> int:
         return used - sum(self._ledger.usage[resource].values())
@@ -149,14 +149,14 @@ class Dedup:
         Only the next keyed request removes expired results, so an idle table can look full when it is not.
         """
         oldest = now_ms - limits.IDEMPOTENCY_AGE_MS
-        if not self.order or self.kept[self.order[-1]].time_ms <= oldest:
+        if not self.order or self.results[self.order[-1]].time_ms <= oldest:
             return {}, {}
         counts, sizes = (
             {**self._ledger.usage[resource], "": self._unowned(resource, used)}
-            for resource, used in (("idempotency_keys", len(self.kept)), ("idempotency_bytes", self.bytes))
+            for resource, used in (("idempotency_keys", len(self.results)), ("idempotency_bytes", self.bytes))
         )
         owners = self._ledger.owners.get(IDEMPOTENCY_KEYS, {})
-        for key, kept in self.kept.items():
+        for key, kept in self.results.items():
             if kept.time_ms > oldest:
                 break
             owner = owners.get(key, "")
@@ -164,26 +164,26 @@ class Dedup:
             sizes[owner] -= len(kept.result)
         return counts, sizes
 
-    def keep(self, request: Idempotency, now_ms: int, result: Result, owner: str) -> None:
+    def store(self, request: Idempotency, now_ms: int, result: Result, owner: str) -> None:
         """Remember the result of a request for ``limits.IDEMPOTENCY_AGE_MS`` and charge it to ``owner``."""
         encoded = _encoder.encode(result)
-        self.add(request.key, Kept(request.digest, now_ms, encoded))
+        self.add(request.key, StoredResult(request.digest, now_ms, encoded))
         self._ledger.add(IDEMPOTENCY_KEYS, request.key, owner, len(encoded))
 
-    def add(self, key: str, kept: Kept) -> None:
+    def add(self, key: str, kept: StoredResult) -> None:
         """Add the newest entry."""
-        self.kept[key] = kept
+        self.results[key] = kept
         self.order.append(key)
         self.bytes += len(kept.result)
 
-    def load(self, entries: Iterable[tuple[str, Kept]]) -> None:
+    def load(self, entries: Iterable[tuple[str, StoredResult]]) -> None:
         """Add the entries of a snapshot, oldest first."""
         for key, kept in entries:
             self.add(key, kept)
 
     def _expire(self, oldest: int) -> None:
-        while self.order and self.kept[self.order[0]].time_ms <= oldest:
+        while self.order and self.results[self.order[0]].time_ms <= oldest:
             key = self.order.popleft()
-            size = len(self.kept.pop(key).result)
+            size = len(self.results.pop(key).result)
             self.bytes -= size
             self._ledger.remove(IDEMPOTENCY_KEYS, key, size)

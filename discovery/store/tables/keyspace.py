@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from discovery.core import consul_names
 from discovery.model import Change, KeyRecord
 from discovery.store.tables.ledger import CONSUL_RECORDS, KEYS, Scope
-from discovery.store.tables.sorted_index import Order
+from discovery.store.tables.sorted_index import SortedIndex
 
 
 def key_scope(key: str) -> Scope:
@@ -21,29 +21,29 @@ class Keyspace:
     The order holds every key once that lives or is gone (deleted, its index still known).
     """
 
-    __slots__ = ("_order", "bytes", "changed", "consul_bytes", "consul_records", "gone", "records")
+    __slots__ = ("_sorted", "bytes", "changed", "consul_bytes", "consul_records", "tombstones", "records")
 
     def __init__(self) -> None:
         self.records: dict[str, KeyRecord] = {}
-        self.gone: dict[str, int] = {}
+        self.tombstones: dict[str, int] = {}
         self.bytes = 0
         self.consul_records = 0  # included in the totals
         self.consul_bytes = 0
         self.changed = 0
-        self._order = Order(self._index)
+        self._sorted = SortedIndex(self._index)
 
     def put(self, key: str, record: KeyRecord) -> None:
         """Add or replace a key."""
         revision = record.mod_revision
-        known = key in self.records or self.gone.pop(key, None) is not None
-        self._keep(key, record)
+        known = key in self.records or self.tombstones.pop(key, None) is not None
+        self._store(key, record)
         self.changed = revision
         if known:
-            self._order.touch(key, revision)
+            self._sorted.touch(key, revision)
         else:
-            self._order.add(key, revision)
+            self._sorted.add(key, revision)
 
-    def _keep(self, key: str, record: KeyRecord) -> None:
+    def _store(self, key: str, record: KeyRecord) -> None:
         before = self.size(key)
         self._count(key, int(before is None), len(key) + len(record.value) - (before or 0))
         self.records[key] = record
@@ -60,28 +60,28 @@ class Keyspace:
         return None if record is None else len(key) + len(record.value)
 
     def load(self, key: str, record: KeyRecord) -> None:
-        """Add a key of a snapshot, in any order of keys and revisions; :meth:`arrange` must follow before any read."""
-        self._keep(key, record)
+        """Add a key of a snapshot, in any order of keys and revisions; :meth:`rebuild_index` must follow before any read."""
+        self._store(key, record)
 
-    def arrange(self) -> None:
+    def rebuild_index(self) -> None:
         """Put in order what was loaded and remembered."""
-        self._order = Order(self._index, (*self.records, *self.gone))
+        self._sorted = SortedIndex(self._index, (*self.records, *self.tombstones))
 
     def remove(self, key: str, revision: int) -> None:
         """Remove a key that is there."""
         self._count(key, -1, -len(key) - len(self.records.pop(key).value))
-        self.gone[key] = revision
+        self.tombstones[key] = revision
         self.changed = revision
-        self._order.touch(key, revision)
+        self._sorted.touch(key, revision)
 
     def with_prefix(self, prefix: str, after: str | None = None) -> Iterator[str]:
         """The living keys that begin with ``prefix`` and are greater than ``after``, sorted."""
-        return (key for key in self._order.names(prefix, after) if key in self.records)
+        return (key for key in self._sorted.names(prefix, after) if key in self.records)
 
     def index(self, key: str, floor: int) -> int:
         """Last change of a key, deletion included, or the floor."""
         record = self.records.get(key)
-        return self.gone.get(key, floor) if record is None else record.mod_revision
+        return self.tombstones.get(key, floor) if record is None else record.mod_revision
 
     def _index(self, key: str) -> int:
         return self.index(key, 0)
@@ -91,17 +91,17 @@ class Keyspace:
 
         A deletion that the change log forgot may have been later than what lives; the floor covers it.
         """
-        return max(self._order.last_change(prefix) if prefix else self.changed, floor)
+        return max(self._sorted.last_change(prefix) if prefix else self.changed, floor)
 
-    def forget(self, changes: Iterable[Change], floor: int) -> None:
+    def prune_tombstones(self, changes: Iterable[Change], floor: int) -> None:
         """Drop what is gone since ``floor`` or before: ``changes`` have just left the change log."""
         for change in changes:
-            if change.resource == "key" and self.gone.get(change.name, floor + 1) <= floor:
-                del self.gone[change.name]
-                self._order.discard(change.name)
+            if change.resource == "key" and self.tombstones.get(change.name, floor + 1) <= floor:
+                del self.tombstones[change.name]
+                self._sorted.discard(change.name)
 
-    def remember(self, changes: Iterable[Change], revision: int) -> None:
-        """Note deletions of the change log again, after a snapshot was loaded (oldest first); then :meth:`arrange`."""
+    def restore_tombstones(self, changes: Iterable[Change], revision: int) -> None:
+        """Note deletions of the change log again, after a snapshot was loaded (oldest first); then :meth:`rebuild_index`."""
         for change in changes:
             if change.kind == "delete" and change.resource == "key" and change.name not in self.records:
-                self.gone[change.name] = revision
+                self.tombstones[change.name] = revision

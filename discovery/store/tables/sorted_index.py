@@ -17,7 +17,7 @@ Index = Callable[[str], int]
 """Revision of a name's last change, 0 when nobody remembers it."""
 
 
-class Order:
+class SortedIndex:
     """The names; ``index`` tells the last change of each."""
 
     __slots__ = ("_blocks", "_changed", "_index", "_lasts")

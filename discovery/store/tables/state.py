@@ -9,17 +9,17 @@ from discovery.store.tables.brakes import Brakes
 from discovery.store.tables.catalog import Catalog
 from discovery.store.tables.changelog import ChangeLog, EventLog
 from discovery.store.tables.drains import Drains
-from discovery.store.tables.idempotency import Dedup
-from discovery.store.tables.interning import Shared
+from discovery.store.tables.idempotency import IdempotencyTable
+from discovery.store.tables.interning import Interner
 from discovery.store.tables.keyspace import Keyspace
 from discovery.store.tables.leases import Leases
 from discovery.store.tables.ledger import Ledger
 
 if TYPE_CHECKING:
-    from discovery.store.apply.restore import Checked
+    from discovery.store.apply.restore import ValidatingLoader
 
 
-class Staged:
+class StagedRestore:
     """A backup on its way into an empty cluster.
 
     Args:
@@ -29,14 +29,14 @@ class Staged:
         loaded: the state that they make so far; follows from ``parts``, ``None`` when it must be made again.
     """
 
-    __slots__ = ("id", "loaded", "parts", "size", "time_ms")
+    __slots__ = ("id", "loader", "parts", "size", "time_ms")
 
     def __init__(self, id: int, time_ms: int) -> None:
         self.id = id
         self.time_ms = time_ms
         self.parts: list[bytes] = []
         self.size = 0
-        self.loaded: Checked | None = None
+        self.loader: ValidatingLoader | None = None
 
     def add(self, part: bytes, time_ms: int) -> None:
         """Keep the next part."""
@@ -48,7 +48,7 @@ class Staged:
 class Tables:
     """The tables of one state machine.
 
-    Only :class:`discovery.store.apply.context.Work` changes them; on an edge, which applies no commands,
+    Only :class:`discovery.store.apply.context.ApplyContext` changes them; on an edge, which applies no commands,
     :mod:`discovery.store.replica`.
     ``base`` is the revision at which a backup was restored: everything that can be asked for has changed then.
     """
@@ -57,7 +57,7 @@ class Tables:
         "base",
         "brakes",
         "catalog",
-        "dedup",
+        "idempotency",
         "drains",
         "events",
         "history",
@@ -67,7 +67,7 @@ class Tables:
         "log",
         "revision",
         "serial",
-        "shared",
+        "interner",
         "staged",
         "time_ms",
         "tokens",
@@ -87,14 +87,14 @@ class Tables:
         self.log = ChangeLog()
         self.events = EventLog()
         self.ledger = Ledger()
-        self.dedup = Dedup(self.ledger)
-        self.shared = Shared()
-        self.staged: Staged | None = None
+        self.idempotency = IdempotencyTable(self.ledger)
+        self.interner = Interner()
+        self.staged: StagedRestore | None = None
         self.tokens: dict[str, Token] = {}
 
-    def note(self, group: Group) -> None:
+    def commit(self, group: Group) -> None:
         """The changes of ``group`` were made: its revision holds, and followers find them in the log."""
         self.revision, self.serial = group.revision, group.serial
         for old in self.log.append(group):
-            self.catalog.forget(old.changes, self.log.floor)
-            self.keys.forget(old.changes, self.log.floor)
+            self.catalog.prune_tombstones(old.changes, self.log.floor)
+            self.keys.prune_tombstones(old.changes, self.log.floor)

@@ -129,7 +129,7 @@ class Recorder:
             c.Deregister(*self.name(), pick(0, 0, self.lease())),
             c.Guarded(self.register(), self.store.revision - pick(0, 5), ((*pick(*SERVICES), ""),)),
             c.SetStatus(*self.name(), pick(*STATUSES)),
-            c.Judge((self.verdict(), self.verdict())),
+            c.ReportChecks((self.verdict(), self.verdict())),
             c.SetService(settings),
             c.DeleteService(*pick(*SERVICES)),
             c.Grant(len(self.entries) + 1, pick(3_000, 120_000)),
@@ -164,7 +164,7 @@ def record(level, overrides):
         token = Token("a", bytes(32), ("operate",))
         log.apply(c.encode(c.SetService(Service("default", "unused"))))
         log.apply(c.encode(c.DeleteService("default", "unused")))
-        for command in (c.Found("first"), c.PutToken(token), c.Stage(6, 0, b""), c.Unstage(6)):
+        for command in (c.StartHistory("first"), c.PutToken(token), c.Stage(6, 0, b""), c.Unstage(6)):
             log.apply(c.encode(command))
         log.restore(source.store, "restored")
         log.run(STEPS)

@@ -22,29 +22,29 @@ def cpu_s(pid: int) -> float:
     return 0.0
 
 
-def whole_node_s(node: Node) -> float:
+def node_cpu_s(node: Node) -> float:
     """Of a node's supervisor and all its children."""
     return sum(map(cpu_s, [node.supervisor, *children(node.supervisor)]))
 
 
-class Usage:
+class CpuUsage:
     """CPU time that node processes and DNS workers of some nodes take from now on, seconds."""
 
     def __init__(self, nodes: Iterable[Node]) -> None:
-        self._node_of = {node.id: node.node_process() for node in nodes}
-        self._workers_of = {node.id: node.worker_processes() for node in nodes}
-        self._before = {pid: cpu_s(pid) for pid in self._all()}
+        self._node_pids = {node.id: node.node_process() for node in nodes}
+        self._worker_pids = {node.id: node.worker_processes() for node in nodes}
+        self._before = {pid: cpu_s(pid) for pid in self._all_pids()}
 
-    def _all(self) -> list[int]:
-        return [*self._node_of.values(), *(pid for pids in self._workers_of.values() for pid in pids)]
+    def _all_pids(self) -> list[int]:
+        return [*self._node_pids.values(), *(pid for pids in self._worker_pids.values() for pid in pids)]
 
     def node_s(self, id: str) -> float:
         """Of the node process since then."""
-        return self._since(self._node_of[id])
+        return self._used_s(self._node_pids[id])
 
     def workers_s(self, id: str) -> float:
         """Of its DNS workers together since then."""
-        return sum(map(self._since, self._workers_of[id]))
+        return sum(map(self._used_s, self._worker_pids[id]))
 
-    def _since(self, pid: int) -> float:
+    def _used_s(self, pid: int) -> float:
         return cpu_s(pid) - self._before[pid]

@@ -18,12 +18,12 @@ from discovery.feed import server
 from discovery.model import Instance, Port
 from discovery.raft.node import Raft, RaftConfig
 from discovery.registry import service
-from harness.checkers.guarantees import until
+from harness.checkers.guarantees import wait_until
 from harness.cluster.nodes import HOST
 
 PER_SERVICE: Final = 20
 ZONE: Final = "cluster.local"
-_AT_ONCE: Final = 5_000
+_BATCH_SIZE: Final = 5_000
 
 
 def service_of(number: int) -> str:
@@ -38,16 +38,16 @@ def address_of(number: int) -> str:
 
 async def populate(folder: Path, node: str, count: int, times: int = 1) -> None:
     """Register ``count`` instances ``times`` times in the data directory ``folder`` of a cluster of one, ``node``."""
-    machine = service.Registry(node, server.Hub(), history=lambda: "0123456789abcdef")
+    machine = service.Registry(node, server.FeedHub(), history=lambda: "0123456789abcdef")
     raft = Raft(RaftConfig(node, ZONE, folder, {}, f"{HOST}:1"), machine)
     machine.attach(raft)
     await machine.start()
     with socket.create_server((HOST, 0)) as sock:
         await raft.start([sock])
-        await until(lambda: bool(machine.store.history), "the founding")
+        await wait_until(lambda: bool(machine.store.history), "the founding")
         for again in range(times):
-            for begin in range(0, count, _AT_ONCE):
-                commands = (_register(number, again) for number in range(begin, min(count, begin + _AT_ONCE)))
+            for begin in range(0, count, _BATCH_SIZE):
+                commands = (_register(number, again) for number in range(begin, min(count, begin + _BATCH_SIZE)))
                 await asyncio.gather(*(raft.propose(encode(command), 30) for command in commands))
         await machine.stop()
         await raft.stop()
@@ -61,7 +61,7 @@ def _register(number: int, again: int) -> Register:
     return Register(instance, status_given=False, ttl_ms=3_600_000, ttl_given=True, join=0, holder=0, new_lease=lease)
 
 
-def in_a_process(folder: Path, count: int) -> None:
+def populate_in_subprocess(folder: Path, count: int) -> None:
     """The same by a process of its own; the folder's name is the node's."""
     subprocess.run([sys.executable, "-P", "-m", __spec__.name, str(folder), str(count)], check=True)  # noqa: S603
 

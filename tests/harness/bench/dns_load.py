@@ -17,7 +17,7 @@ _SO_TIMESTAMPNS: Final = 35  # asm-generic/socket.h
 _IP_PKTINFO: Final = 8  # linux/in.h
 _PKTINFO: Final = struct.Struct("=I4s4s")  # interface, the local address, that of the header
 _TIMESPEC: Final = struct.Struct("@qq")
-_LATE_S: Final = 5.0  # an answer that takes longer is lost
+_RESPONSE_TIMEOUT_S: Final = 5.0  # an answer that takes longer is lost
 _PACE_S: Final = 0.0005
 _BACKGROUND_SOCKETS: Final = 16  # a network each: of 60,000 questions a second none asks so much that it is limited
 
@@ -37,7 +37,7 @@ class Generator:
     def __init__(
         self,
         port: int,
-        questions: Sequence[bytes],
+        queries: Sequence[bytes],
         start: int,
         *,
         sockets: int = 8,
@@ -49,17 +49,17 @@ class Generator:
         self._networks = networks
         self._address = ("127.0.0.1", port)
         self._slots = []
-        self._questions, self._at = questions, start
+        self._queries, self._position = queries, start
         self._poll = select.poll()
         for number, sock in enumerate(self._socks, 1):
             sock.bind(("0.0.0.0" if networks else f"127.{number}.0.1", 0))  # noqa: S104 -- answers to all of 127/8
             if networks:
                 sock.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
-            self._slots.append(self._addressed(sock, port, networks))
+            self._slots.append(self._make_slots(sock, port, networks))
             self._poll.register(sock, select.POLLIN)
 
     @staticmethod
-    def _addressed(sock: socket.socket, port: int, networks: bool) -> Slots:
+    def _make_slots(sock: socket.socket, port: int, networks: bool) -> Slots:
         """Slots whose datagrams go to the server also before anything was received into them."""
         slots = Slots(sock, control=networks)
         address = struct.pack("=H", socket.AF_INET) + struct.pack("!H", port) + socket.inet_aton("127.0.0.1") + bytes(8)
@@ -69,10 +69,10 @@ class Generator:
         return slots
 
     def _next(self, count: int) -> Sequence[bytes]:
-        if self._at + count > len(self._questions):
-            self._at = 0
-        self._at += count
-        return self._questions[self._at - count : self._at]
+        if self._position + count > len(self._queries):
+            self._position = 0
+        self._position += count
+        return self._queries[self._position - count : self._position]
 
     def _prime(self) -> None:
         for number, sock in enumerate(self._socks, 1):
@@ -96,12 +96,12 @@ class Generator:
 
     def _exchange(self, slots: Slots) -> int:
         count = slots.receive()
-        self._lay_out(slots, self._next(count))
+        self._fill_slots(slots, self._next(count))
         if count:
             slots.send(count, gaps=False)
         return count
 
-    def _lay_out(self, slots: Slots, packets: Sequence[bytes]) -> None:
+    def _fill_slots(self, slots: Slots, packets: Sequence[bytes]) -> None:
         memory = slots.memory
         for slot, packet in enumerate(packets):
             start = slots.starts[slot] - 2
@@ -121,7 +121,7 @@ class Generator:
             slots.receive()
         share = min(SLOTS, -(-count // len(self._slots)))
         for slots in self._slots[: -(-count // share)]:
-            self._lay_out(slots, self._next(share))
+            self._fill_slots(slots, self._next(share))
             slots.send(share, gaps=False)
 
     def close(self) -> None:
@@ -133,12 +133,12 @@ class Generator:
 class Probe:
     """Measures single answers: sent by our clock, received by the kernel's, so that a busy prober adds nothing."""
 
-    def __init__(self, port: int, questions: Sequence[bytes]) -> None:
+    def __init__(self, port: int, queries: Sequence[bytes]) -> None:
         self._sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self._sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2**22)  # after a pause all answers come at once
         self._sock.connect(("127.0.0.1", port))
-        self._questions = questions
+        self._queries = queries
         self._sent: dict[int, float] = {}
         self._number = 0
         self.times: list[float] = []
@@ -147,7 +147,7 @@ class Probe:
         """Ask one question."""
         self._number += 1
         ident = self._number & 0xFFFF
-        packet = self._questions[self._number % len(self._questions)]
+        packet = self._queries[self._number % len(self._queries)]
         self._sent[ident] = time.clock_gettime(time.CLOCK_REALTIME)
         self._sock.send(ident.to_bytes(2, "big") + packet[2:])
 
@@ -173,7 +173,7 @@ class Probe:
         self._sock.close()
 
 
-def latencies(
+def measure_latencies(
     port: int, questions: Sequence[bytes], seconds: float, *, background_per_s: int = 0, probes_per_s: int = 1000
 ) -> tuple[list[float], int]:
     """Ask single questions, and so many others a second besides.
@@ -196,7 +196,7 @@ def latencies(
             probe.receive()
             time.sleep(_PACE_S)
             now = time.monotonic()
-        while probe.lost and time.monotonic() < now + _LATE_S:
+        while probe.lost and time.monotonic() < now + _RESPONSE_TIMEOUT_S:
             probe.receive()
             time.sleep(_PACE_S)
     finally:
@@ -205,10 +205,10 @@ def latencies(
     return sorted(probe.times), probe.lost
 
 
-def usual_latencies(port: int, questions: Sequence[bytes]) -> tuple[list[float], int]:
+def median_round_latencies(port: int, questions: Sequence[bytes]) -> tuple[list[float], int]:
     """Of three seconds the one with the middle p99, and what was lost in all: a pause of the machine spoils one."""
-    rounds = [latencies(port, questions, 1.0, probes_per_s=500) for _ in range(3)]
-    ranked = sorted((times for times, _ in rounds), key=lambda one: quantile(one, 0.99) if len(one) > 100 else _LATE_S)
+    rounds = [measure_latencies(port, questions, 1.0, probes_per_s=500) for _ in range(3)]
+    ranked = sorted((times for times, _ in rounds), key=lambda one: quantile(one, 0.99) if len(one) > 100 else _RESPONSE_TIMEOUT_S)
     return ranked[1], sum(lost for _, lost in rounds)
 
 
@@ -217,17 +217,17 @@ def quantile(ordered: Sequence[float], share: float) -> float:
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))] if ordered else float("nan")
 
 
-def tree(pid: int) -> Iterator[int]:
+def process_tree(pid: int) -> Iterator[int]:
     """A process and all below it."""
     yield pid
     for thread in Path(f"/proc/{pid}/task").iterdir():
         for child in (thread / "children").read_text().split():
-            yield from tree(int(child))
+            yield from process_tree(int(child))
 
 
 def _threads(pids: Sequence[int]) -> Iterator[Path]:
     for pid in pids:
-        for process in tree(pid):
+        for process in process_tree(pid):
             yield from Path(f"/proc/{process}/task").iterdir()
 
 
@@ -236,9 +236,9 @@ def on_cpu_s(pids: Sequence[int]) -> float:
     return sum(int((thread / "schedstat").read_text().split()[0]) for thread in _threads(pids)) / 1e9
 
 
-def split_s(pids: Sequence[int]) -> tuple[float, float]:
+def user_system_s(pids: Sequence[int]) -> tuple[float, float]:
     """User and system seconds, by ticks: rough, for their proportion."""
-    stats = [Path(f"/proc/{process}/stat").read_text() for pid in pids for process in tree(pid)]
+    stats = [Path(f"/proc/{process}/stat").read_text() for pid in pids for process in process_tree(pid)]
     fields = [text.rpartition(")")[2].split() for text in stats]
     ticks = os.sysconf("SC_CLK_TCK")
     return sum(int(f[11]) for f in fields) / ticks, sum(int(f[12]) for f in fields) / ticks
@@ -246,7 +246,7 @@ def split_s(pids: Sequence[int]) -> tuple[float, float]:
 
 def rss_mib(pids: Sequence[int]) -> float:
     """Resident memory of the process trees; what processes share counts once a process."""
-    processes = [process for pid in pids for process in tree(pid)]
+    processes = [process for pid in pids for process in process_tree(pid)]
     pages = sum(int(Path(f"/proc/{process}/statm").read_text().split()[1]) for process in processes)
     return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
 

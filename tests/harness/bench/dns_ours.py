@@ -13,13 +13,13 @@ from typing import Final
 from discovery.feed import frames
 from harness.bench.dns_peers import Server
 from harness.bench.dns_sample import INSTANCES, SERVICES, SUFFIX, record, records
-from harness.fakes.dns_case import question
+from harness.fakes.dns_case import query_packet
 from harness.fakes.dns_worker import DnsWorker, FeedNode
 
 _NOERROR, _NXDOMAIN = 0, 3
 _PAUSE_S: Final = 0.3
 _RATE_LIMIT: Final = 5000  # of one client network; each open question comes from one of its own, far below
-EVERYTHING: Final[dict[str, object]] = {
+ALL_FEATURES: Final[dict[str, object]] = {
     "log_level": "warning",
     "node": "n1",
     "rate_limit": _RATE_LIMIT,
@@ -27,10 +27,10 @@ EVERYTHING: Final[dict[str, object]] = {
     "forward": ["192.0.2.53", "corp.example=192.0.2.54"],
 }
 """Settings of a worker with every feature at work: the clients of the generator are counted, none is refused."""
-BARE: Final[dict[str, object]] = {"log_level": "warning", "rate_limit": 0}
+MINIMAL: Final[dict[str, object]] = {"log_level": "warning", "rate_limit": 0}
 
 
-class Changes:
+class ChangeGenerator:
     """Moves one instance after another, so many times a second; the worker's acknowledgements are read."""
 
     def __init__(self, node: FeedNode, per_s: int) -> None:
@@ -59,17 +59,17 @@ class Changes:
         moved = self._moves[self._revision % len(self._moves)]
         self._node.send(frames.Changes(self._revision, self._revision, moved))
         if self._node.has_acknowledged(self._revision - 8):
-            self._node.forget()
+            self._node.discard_frames()
 
 
-def check(server: Server) -> None:
+def check_zone(server: Server) -> None:
     """All serve the zone that is meant. Raises ``OSError`` while there is no answer."""
     asked = {
-        question(f"svc7.{SUFFIX}"): (_NOERROR, 5),
-        question(f"svc7.{SUFFIX}", "AAAA"): (_NOERROR, 0),
-        question(f"_http._tcp.svc7.{SUFFIX}", "SRV"): (_NOERROR, 5),
-        question(f"i3.svc7.{SUFFIX}"): (_NOERROR, 1),
-        question(f"nobody.{SUFFIX}"): (_NXDOMAIN, 0),
+        query_packet(f"svc7.{SUFFIX}"): (_NOERROR, 5),
+        query_packet(f"svc7.{SUFFIX}", "AAAA"): (_NOERROR, 0),
+        query_packet(f"_http._tcp.svc7.{SUFFIX}", "SRV"): (_NOERROR, 5),
+        query_packet(f"i3.svc7.{SUFFIX}"): (_NOERROR, 1),
+        query_packet(f"nobody.{SUFFIX}"): (_NXDOMAIN, 0),
     }
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.connect(("127.0.0.1", server.port))
@@ -85,8 +85,8 @@ def check(server: Server) -> None:
 
 
 @contextmanager
-def ours(
-    folder: Path, services: int = SERVICES, workers: int = 1, settings: dict[str, object] = EVERYTHING
+def running_workers(
+    folder: Path, services: int = SERVICES, workers: int = 1, settings: dict[str, object] = ALL_FEATURES
 ) -> Iterator[tuple[Server, FeedNode]]:
     """Workers of one port, fed by this process; the feed of the first."""
     with ExitStack() as stack:

@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
-STARTS: Final = 5  # the port that was found free may be taken when the server binds it
-END_S_MAX: Final = 10.0
+START_ATTEMPTS: Final = 5  # the port that was found free may be taken when the server binds it
+STOP_TIMEOUT_S: Final = 10.0
 
 
 class Server(NamedTuple):
@@ -26,7 +26,7 @@ class Server(NamedTuple):
     pids: tuple[int, ...]
 
 
-class Peer(NamedTuple):
+class ReferenceServer(NamedTuple):
     """How a server is started. ``arguments`` and ``conf`` are formats of ``folder`` and ``port``."""
 
     name: str
@@ -37,7 +37,7 @@ class Peer(NamedTuple):
 
     def version(self) -> str:
         """Name and version, or that it is not installed."""
-        program = _program(self)
+        program = _find_program(self)
         if program is None:
             return f"{self.name} (not installed)"
         flag = "--version" if self.name == "Knot" else "-v"
@@ -46,8 +46,8 @@ class Peer(NamedTuple):
         return f"{self.name} {found.group() if found else 'of unknown version'}"
 
 
-PEERS: Final = (
-    Peer(
+REFERENCE_SERVERS: Final = (
+    ReferenceServer(
         "NSD",
         "nsd",
         "nsd",
@@ -72,7 +72,7 @@ zone:
   zonefile: zone
 """,
     ),
-    Peer(
+    ReferenceServer(
         "Knot",
         "knot",
         "knotd",
@@ -95,7 +95,7 @@ zone:
     file: zone
 """,
     ),
-    Peer(
+    ReferenceServer(
         "BIND",
         "bind9",
         "named",
@@ -184,9 +184,9 @@ zone:
 }
 
 
-def secondary(name: str, primary: int, key: tuple[str, str, str]) -> Peer:
+def secondary(name: str, primary: int, key: tuple[str, str, str]) -> ReferenceServer:
     """NSD or Knot as a secondary of the server on that port of loopback; ``key``: name, algorithm, secret in base64."""
-    (peer,) = (peer for peer in PEERS if peer.name == name)
+    (peer,) = (peer for peer in REFERENCE_SERVERS if peer.name == name)
     conf = _SECONDARIES[name]
     for word, value in zip(("KEY", "ALGORITHM", "SECRET", "PRIMARY"), (*key, str(primary)), strict=True):
         conf = conf.replace(f"%{word}%", value)
@@ -194,7 +194,7 @@ def secondary(name: str, primary: int, key: tuple[str, str, str]) -> Peer:
 
 
 @contextmanager
-def running(peer: Peer, folder: Path, zone: str, check: Callable[[Server], None]) -> Iterator[Server | None]:
+def running(peer: ReferenceServer, folder: Path, zone: str, check: Callable[[Server], None]) -> Iterator[Server | None]:
     """The server on that zone (text of a zone file), or ``None`` where it is not installed; gone afterwards.
 
     Args:
@@ -204,7 +204,7 @@ def running(peer: Peer, folder: Path, zone: str, check: Callable[[Server], None]
     Raises:
         RuntimeError: it does not start.
     """
-    program = _program(peer)
+    program = _find_program(peer)
     if program is None:
         print(f"{peer.name} is not installed (Debian: apt-get install {peer.package}): no comparison", file=sys.stderr)
         yield None
@@ -217,32 +217,32 @@ def running(peer: Peer, folder: Path, zone: str, check: Callable[[Server], None]
     finally:
         process.send_signal(signal.SIGTERM)
         try:
-            process.wait(END_S_MAX)
+            process.wait(STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             process.kill()
 
 
-def _program(peer: Peer) -> str | None:
+def _find_program(peer: ReferenceServer) -> str | None:
     return shutil.which(peer.program, path=f"{os.environ.get('PATH', '')}:/usr/sbin")
 
 
 def _start(
-    peer: Peer, program: str, folder: Path, check: Callable[[Server], None]
+    peer: ReferenceServer, program: str, folder: Path, check: Callable[[Server], None]
 ) -> tuple[Server, subprocess.Popen[bytes]]:
-    for _ in range(STARTS):
+    for _ in range(START_ATTEMPTS):
         port = _free_port()
         (folder / "conf").write_text(peer.conf.format(folder=folder, port=port))
         arguments = [argument.format(folder=folder) for argument in peer.arguments]
         process = subprocess.Popen([program, *arguments], stderr=subprocess.DEVNULL)  # noqa: S603 -- from PEERS
         server = Server(peer.name, port, (process.pid,))
-        if _answers(server, process, check):
+        if _wait_until_serving(server, process, check):
             return server, process
         process.kill()
         process.wait()
     raise RuntimeError(f"{peer.name} does not start")
 
 
-def _answers(server: Server, process: subprocess.Popen[bytes], check: Callable[[Server], None]) -> bool:
+def _wait_until_serving(server: Server, process: subprocess.Popen[bytes], check: Callable[[Server], None]) -> bool:
     for _ in range(300):
         try:
             check(server)

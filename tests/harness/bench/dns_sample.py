@@ -7,11 +7,11 @@ from collections.abc import Callable
 from typing import Final
 
 from discovery.model import InstanceRecord
-from harness.fakes.dns_case import instance, instance_record, question
+from harness.fakes.dns_case import instance, instance_record, query_packet
 
 SERVICES: Final = 1000
 INSTANCES: Final = 5
-QUESTIONS: Final = 30_000
+QUERIES: Final = 30_000
 SUFFIX: Final = "default.svc.cluster.local"
 ZONE_HEAD: Final = """$ORIGIN cluster.local.
 $TTL 5
@@ -44,7 +44,7 @@ def zone_file(services: int = SERVICES) -> str:
     return "".join(lines)
 
 
-def loads(services: int = SERVICES, seed: int = 1) -> dict[str, list[bytes]]:
+def query_mixes(services: int = SERVICES, seed: int = 1) -> dict[str, list[bytes]]:
     """Questions are drawn in advance, with a seed: every run and every contender is asked the same."""
     draw = random.Random(seed)  # noqa: S311 -- questions, no secrets
 
@@ -52,20 +52,20 @@ def loads(services: int = SERVICES, seed: int = 1) -> dict[str, list[bytes]]:
         return f"svc{draw.randrange(services)}.{SUFFIX}"
 
     kinds: dict[str, Callable[[], bytes]] = {
-        "A": lambda: question(name()),
-        "AAAA": lambda: question(name(), "AAAA"),
-        "SRV": lambda: question(f"_http._tcp.{name()}", "SRV"),
-        "instance": lambda: question(f"i{draw.randrange(INSTANCES)}.{name()}"),
-        "nxdomain": lambda: question(f"x{draw.getrandbits(40):x}.{SUFFIX}"),
+        "A": lambda: query_packet(name()),
+        "AAAA": lambda: query_packet(name(), "AAAA"),
+        "SRV": lambda: query_packet(f"_http._tcp.{name()}", "SRV"),
+        "instance": lambda: query_packet(f"i{draw.randrange(INSTANCES)}.{name()}"),
+        "nxdomain": lambda: query_packet(f"x{draw.getrandbits(40):x}.{SUFFIX}"),
     }
-    a = [kinds["A"]() for _ in range(QUESTIONS)]
+    a = [kinds["A"]() for _ in range(QUERIES)]
     shares = [("A", 60), ("AAAA", 20), ("SRV", 10), ("instance", 5), ("nxdomain", 5)]
-    drawn = draw.choices([kind for kind, _ in shares], [share for _, share in shares], k=QUESTIONS)
+    drawn = draw.choices([kind for kind, _ in shares], [share for _, share in shares], k=QUERIES)
     return {
         "A": a,
         "mixed": [kinds[kind]() for kind in drawn],
         "random case": [random_case(packet, draw) for packet in a],
-        "NXDOMAIN flood": [kinds["nxdomain"]() for _ in range(QUESTIONS)],
+        "NXDOMAIN flood": [kinds["nxdomain"]() for _ in range(QUERIES)],
     }
 
 

@@ -26,7 +26,7 @@ _LEASE_S: Final = 3600
 _VALUE_BYTES: Final = 128
 
 
-class Ask(NamedTuple):
+class Request(NamedTuple):
     """A request."""
 
     method: str
@@ -39,7 +39,7 @@ class Ask(NamedTuple):
         return head.encode() + self.body
 
 
-class Contender(Protocol):
+class ClusterUnderTest(Protocol):
     """A cluster. Members go by their HTTP port; instance ``number`` is the same everywhere."""
 
     @property
@@ -65,34 +65,34 @@ class Contender(Protocol):
     def restart(self) -> None:
         """Start again who was killed; returns once all serve."""
 
-    def put(self, number: int, turn: int = 0) -> Ask:
+    def put(self, number: int, turn: int = 0) -> Request:
         """Register an instance, as cheaply as it can be done; what another ``turn`` registers is not the same."""
 
-    def leased(self, number: int, ttl_s: int = _LEASE_S) -> Sequence[Ask]:
+    def leased(self, number: int, ttl_s: int = _LEASE_S) -> Sequence[Request]:
         """Register an instance that goes when it does not heartbeat; the first of these begins its time."""
 
-    def key(self, number: int) -> Ask:
+    def key(self, number: int) -> Request:
         """Write a key that nothing else is known of."""
 
-    def heartbeat(self, number: int) -> Ask:
+    def heartbeat(self, number: int) -> Request:
         """Renew an instance's lease."""
 
-    def list(self, service: int, *, strong: bool) -> Ask:
+    def list(self, service: int, *, strong: bool) -> Request:
         """All :data:`PER_SERVICE` instances of a service."""
 
-    def watch(self, number: int) -> Ask:
+    def watch(self, number: int) -> Request:
         """Follow all instances of the namespace of this one, for as long as the connection stands."""
 
-    def mark(self, number: int) -> bytes:
+    def marker(self, number: int) -> bytes:
         """What stands in every change of an instance, and nowhere else."""
 
 
-def place(number: int) -> tuple[str, str, str]:
+def instance_key(number: int) -> tuple[str, str, str]:
     """(namespace, service, id) of an instance."""
     return f"b{number // PER_NAMESPACE}", f"s{number // PER_SERVICE}", f"i{number}"
 
 
-class Ours:
+class DiscoveryCluster:
     """Three nodes with a DNS worker each."""
 
     name = "ours"
@@ -126,50 +126,50 @@ class Ours:
             self._dead.pop().restart()
 
     def _path(self, number: int) -> str:
-        namespace, service, id = place(number)
+        namespace, service, id = instance_key(number)
         return f"/api/v1/namespaces/{namespace}/services/{service}/instances/{id}"
 
-    def put(self, number: int, turn: int = 0) -> Ask:
+    def put(self, number: int, turn: int = 0) -> Request:
         """With its lease: one command."""
         return self._register(number, 8080 + turn % 1000, _LEASE_S)
 
-    def leased(self, number: int, ttl_s: int = _LEASE_S) -> Sequence[Ask]:
+    def leased(self, number: int, ttl_s: int = _LEASE_S) -> Sequence[Request]:
         """One request."""
         return [self._register(number, 8080, ttl_s)]
 
-    def key(self, number: int) -> Ask:
+    def key(self, number: int) -> Request:
         """The body is the value."""
-        return Ask("PUT", f"/api/v1/kv/bench/{number}", b"x" * _VALUE_BYTES)
+        return Request("PUT", f"/api/v1/kv/bench/{number}", b"x" * _VALUE_BYTES)
 
-    def _register(self, number: int, port: int, ttl_s: int) -> Ask:
+    def _register(self, number: int, port: int, ttl_s: int) -> Request:
         address = f"10.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}"
         body = {"address": address, "ports": {"http": port}, "ttl": ttl_s}
-        return Ask("PUT", self._path(number), json.dumps(body).encode())
+        return Request("PUT", self._path(number), json.dumps(body).encode())
 
-    def heartbeat(self, number: int) -> Ask:
+    def heartbeat(self, number: int) -> Request:
         """By the instance's name."""
-        return Ask("PUT", f"{self._path(number)}/heartbeat")
+        return Request("PUT", f"{self._path(number)}/heartbeat")
 
-    def heartbeats(self, numbers: Sequence[int]) -> Ask:
+    def heartbeats(self, numbers: Sequence[int]) -> Request:
         """Many in one request, which etcd has not."""
-        body = {"instances": [place(number) for number in numbers]}
-        return Ask("POST", "/api/v1/heartbeats", json.dumps(body).encode())
+        body = {"instances": [instance_key(number) for number in numbers]}
+        return Request("POST", "/api/v1/heartbeats", json.dumps(body).encode())
 
-    def list(self, service: int, *, strong: bool) -> Ask:
+    def list(self, service: int, *, strong: bool) -> Request:
         """With what remains of each lease."""
         path = self._path(service * PER_SERVICE).rpartition("/")[0]
-        return Ask("GET", f"{path}?consistency=strong" if strong else path)
+        return Request("GET", f"{path}?consistency=strong" if strong else path)
 
-    def watch(self, number: int) -> Ask:
+    def watch(self, number: int) -> Request:
         """A line for each change."""
-        return Ask("GET", f"/api/v1/watch?namespace={place(number)[0]}")
+        return Request("GET", f"/api/v1/watch?namespace={instance_key(number)[0]}")
 
-    def mark(self, number: int) -> bytes:
+    def marker(self, number: int) -> bytes:
         """Its id."""
-        return f'"id":"{place(number)[2]}"'.encode()
+        return f'"id":"{instance_key(number)[2]}"'.encode()
 
 
-class Etcd:
+class EtcdCluster:
     """Three members of etcd with their defaults.
 
     Raises:
@@ -242,69 +242,69 @@ class Etcd:
         process.wait()
 
     def _key(self, number: int) -> str:
-        return _text("/".join(place(number)))
+        return _base64("/".join(instance_key(number)))
 
-    def put(self, number: int, turn: int = 0) -> Ask:
+    def put(self, number: int, turn: int = 0) -> Request:
         """Without a lease; every put is a new revision."""
-        return _post("/v3/kv/put", key=self._key(number), value=_text("x" * _VALUE_BYTES))
+        return _post("/v3/kv/put", key=self._key(number), value=_base64("x" * _VALUE_BYTES))
 
-    def leased(self, number: int, ttl_s: int = _LEASE_S) -> Sequence[Ask]:
+    def leased(self, number: int, ttl_s: int = _LEASE_S) -> Sequence[Request]:
         """A lease, then a key of it."""
         lease = str(number + 1)
         granted = _post("/v3/lease/grant", ID=lease, TTL=str(ttl_s))
-        return [granted, _post("/v3/kv/put", key=self._key(number), value=_text("x" * _VALUE_BYTES), lease=lease)]
+        return [granted, _post("/v3/kv/put", key=self._key(number), value=_base64("x" * _VALUE_BYTES), lease=lease)]
 
-    def key(self, number: int) -> Ask:
+    def key(self, number: int) -> Request:
         """What it registers without a lease is one."""
         return self.put(number)
 
-    def heartbeat(self, number: int) -> Ask:
+    def heartbeat(self, number: int) -> Request:
         """By the lease's id."""
         return _post("/v3/lease/keepalive", ID=str(number + 1))
 
-    def list(self, service: int, *, strong: bool) -> Ask:
+    def list(self, service: int, *, strong: bool) -> Request:
         """By the prefix."""
-        return _post("/v3/kv/range", **_below(*place(service * PER_SERVICE)[:2]), serializable=not strong)
+        return _post("/v3/kv/range", **_prefix_range(*instance_key(service * PER_SERVICE)[:2]), serializable=not strong)
 
-    def watch(self, number: int) -> Ask:
+    def watch(self, number: int) -> Request:
         """By the prefix of the namespace."""
-        return _post("/v3/watch", create_request=_below(place(number)[0]))
+        return _post("/v3/watch", create_request=_prefix_range(instance_key(number)[0]))
 
-    def mark(self, number: int) -> bytes:
+    def marker(self, number: int) -> bytes:
         """Its key."""
         return f'"key":"{self._key(number)}"'.encode()
 
 
-def _text(value: str) -> str:
+def _base64(value: str) -> str:
     return b64encode(value.encode()).decode()
 
 
-def _below(*names: str) -> dict[str, str]:
+def _prefix_range(*names: str) -> dict[str, str]:
     """All keys whose first parts are these: up to the character that follows the slash."""
     prefix = "/".join(names)
-    return {"key": _text(f"{prefix}/"), "range_end": _text(f"{prefix}0")}
+    return {"key": _base64(f"{prefix}/"), "range_end": _base64(f"{prefix}0")}
 
 
-def _post(path: str, **fields: object) -> Ask:
-    return Ask("POST", path, json.dumps(fields).encode())
+def _post(path: str, **fields: object) -> Request:
+    return Request("POST", path, json.dumps(fields).encode())
 
 
 @contextmanager
-def ours() -> Iterator[Ours]:
+def running_discovery() -> Iterator[DiscoveryCluster]:
     """A cluster of our own; gone afterwards."""
     with tempfile.TemporaryDirectory() as folder, running_cluster(Path(folder)) as cluster:
-        yield Ours(cluster)
+        yield DiscoveryCluster(cluster)
 
 
 @contextmanager
-def etcd() -> Iterator[Etcd | None]:
+def running_etcd() -> Iterator[EtcdCluster | None]:
     """A cluster of etcd, ``None`` where it is not installed; gone afterwards."""
     if shutil.which("etcd") is None:
         print("etcd is not installed (Debian: apt-get install etcd-server): no comparison", file=sys.stderr)
         yield None
         return
     with tempfile.TemporaryDirectory() as folder:
-        members = Etcd(Path(folder))
+        members = EtcdCluster(Path(folder))
         try:
             yield members
         finally:

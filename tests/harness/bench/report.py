@@ -12,16 +12,16 @@ from typing import Final, NamedTuple
 
 BEGIN: Final = "<!-- figures begin -->"
 END: Final = "<!-- figures end -->"
-TO: Final = "\u2013"
-VERDICTS: Final = ("promise", "goal", "figure", "range", "holds")
+EN_DASH: Final = "\u2013"
+GOAL_COLUMNS: Final = ("promise", "goal", "figure", "range", "holds")
 
 
 class Range(NamedTuple):
     """A figure with the least and the most that single rounds gave."""
 
-    figure: float
-    least: float
-    most: float
+    median: float
+    minimum: float
+    maximum: float
 
     @classmethod
     def of(cls, values: Sequence[float]) -> Range:
@@ -31,7 +31,7 @@ class Range(NamedTuple):
         return cls(statistics.median(values), min(values), max(values))
 
     def __str__(self) -> str:
-        return f"{self.figure:.2f} ({self.least:.2f}{TO}{self.most:.2f})"
+        return f"{self.median:.2f} ({self.minimum:.2f}{EN_DASH}{self.maximum:.2f})"
 
 
 class Report:
@@ -40,7 +40,7 @@ class Report:
     def __init__(self) -> None:
         self._tables: dict[str, list[tuple[str, ...]]] = {}
         self._notes: list[str] = []
-        self._verdicts: list[tuple[str, ...]] = [VERDICTS]
+        self._goals: list[tuple[str, ...]] = [GOAL_COLUMNS]
 
     def note(self, text: str) -> None:
         """A paragraph before the tables: where and when."""
@@ -54,8 +54,8 @@ class Report:
         """A row of a table that was begun."""
         self._tables[title].append(cells)
 
-    def judge(
-        self, promise: str, found: Range, goal: float, unit: str = "", *, void: str = "", least: bool = False
+    def check_goal(
+        self, promise: str, found: Range, goal: float, unit: str = "", *, invalid: str = "", at_least: bool = False
     ) -> bool:
         """Whether a figure is at most what was promised; it is noted.
 
@@ -63,19 +63,19 @@ class Report:
             void: why this run cannot tell, when it cannot.
             least: more is better: it must be at least that.
         """
-        holds = not void and (found.figure >= goal if least else found.figure <= goal)
+        holds = not invalid and (found.median >= goal if at_least else found.median <= goal)
         digits = 0 if unit else 2
         figure, lowest, highest = (f"{value:,.{digits}f}" for value in found)
-        verdict = f"not judged: {void}" if void else "yes" if holds else "**no**"
-        shown = f"{'≥' if least else '≤'} {goal:,.{digits}f}{unit}" if unit else f"{'≥' if least else '≤'} {goal:g}"
-        self._verdicts.append((promise, shown, figure + unit, f"{lowest}{TO}{highest}", verdict))
+        verdict = f"not judged: {invalid}" if invalid else "yes" if holds else "**no**"
+        shown = f"{'≥' if at_least else '≤'} {goal:,.{digits}f}{unit}" if unit else f"{'≥' if at_least else '≤'} {goal:g}"
+        self._goals.append((promise, shown, figure + unit, f"{lowest}{EN_DASH}{highest}", verdict))
         return holds
 
     def text(self) -> str:
         """All of it, verdicts first."""
         parts = list(self._notes)
-        if len(self._verdicts) > 1:
-            parts.append(_markdown(self._verdicts))
+        if len(self._goals) > 1:
+            parts.append(_markdown(self._goals))
         parts += [f"**{title}**\n\n{_markdown(rows)}" for title, rows in self._tables.items() if len(rows) > 1]
         return "\n\n".join(parts) + "\n"
 
@@ -86,7 +86,7 @@ def _markdown(rows: Sequence[Sequence[str]]) -> str:
     return "\n".join(lines)
 
 
-def inserted(page: str, text: str) -> str:
+def insert_results(page: str, text: str) -> str:
     """The page with ``text`` in the place of what stood between :data:`BEGIN` and :data:`END`.
 
     Raises:

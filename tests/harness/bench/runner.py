@@ -16,39 +16,39 @@ from harness.bench import report as reports
 from harness.bench.report import Report
 
 
-class Wanted(NamedTuple):
+class Options(NamedTuple):
     """What the caller asked for: beginnings of rows (none: all), and the page for the tables."""
 
     rows: tuple[str, ...]
     page: Path | None
 
-    def has(self, row: str) -> bool:
+    def selects(self, row: str) -> bool:
         """Whether a row is to be measured."""
         return not self.rows or row.startswith(self.rows)
 
 
-def wanted(what: str, rows: Iterable[str]) -> Wanted:
+def parse_options(what: str, rows: Iterable[str]) -> Options:
     """The command line of a benchmark whose rows have these names."""
     parser = argparse.ArgumentParser(description=what)
     parser.add_argument("rows", nargs="*", help=f"beginnings of {', '.join(rows)}; none: all")
     parser.add_argument("--page", type=Path, help="put the tables into this page")
     options = parser.parse_args()
-    return Wanted(tuple(options.rows), options.page)
+    return Options(tuple(options.rows), options.page)
 
 
 @contextmanager
-def published(report: Report, page: Path | None, *programs: str) -> Iterator[None]:
+def publishing(report: Report, page: Path | None, *programs: str) -> Iterator[None]:
     """Fill the report within; then it is printed, and put into the page, with where and when it was measured."""
     before, began = os.getloadavg()[0], time.monotonic()
     yield
     load = f"Load average {before:.1f} before, {os.getloadavg()[0]:.1f} after"
-    report.note(f"{_where(programs)} {load}; {time.monotonic() - began:.0f} s.")
+    report.note(f"{_describe_environment(programs)} {load}; {time.monotonic() - began:.0f} s.")
     print(report.text(), flush=True)
     if page:
-        page.write_text(reports.inserted(page.read_text(), report.text()))
+        page.write_text(reports.insert_results(page.read_text(), report.text()))
 
 
-def _where(programs: Iterable[str]) -> str:
+def _describe_environment(programs: Iterable[str]) -> str:
     cpuinfo = Path("/proc/cpuinfo").read_text()
     model = next((line.partition(":")[2].strip() for line in cpuinfo.splitlines() if "model name" in line), "CPU")
     kernel = ".".join(platform.release().split(".")[:2])

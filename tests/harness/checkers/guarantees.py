@@ -17,12 +17,12 @@ import aiohttp
 from discovery.drill.workload import DnsProbe, Instances, Writers, running, session
 from harness.cluster.nodes import Cluster, Node
 
-PATIENCE_S: Final = 45.0
+TIMEOUT_S: Final = 45.0
 TTL_S: Final = 3.0
 POLL_S: Final = 0.02
 
 
-async def until(condition: Callable[[], bool], what: str, timeout_s: float = PATIENCE_S) -> None:
+async def wait_until(condition: Callable[[], bool], what: str, timeout_s: float = TIMEOUT_S) -> None:
     """Wait for a condition. Raises :class:`AssertionError` with ``what`` when it stays false."""
     deadline = time.monotonic() + timeout_s
     while not condition():
@@ -30,7 +30,7 @@ async def until(condition: Callable[[], bool], what: str, timeout_s: float = PAT
         await asyncio.sleep(POLL_S)
 
 
-def left_behind(node: Node) -> tuple[list[str], list[str]]:
+def drill_leftovers(node: Node) -> tuple[list[str], list[str]]:
     """Services that have instances, and keys, which a drill should have removed."""
     services = node.request("GET", "namespaces/drill/services").json()["services"]
     default = node.request("GET", "namespaces/default/services").json()["services"]
@@ -39,49 +39,49 @@ def left_behind(node: Node) -> tuple[list[str], list[str]]:
     return [one["name"] for one in services if one["instances"]], [one["key"] for one in keys]
 
 
-class Promises:
+class GuaranteeChecker:
     """What the clients of one cluster were told. ``ttl_s`` is that of the living instances."""
 
     def __init__(self, cluster: Cluster, ttl_s: float = TTL_S) -> None:
         self.cluster = cluster
         self.writers = Writers(cluster.urls, 60.0, "promised")
-        self.living = Instances(cluster.urls, 12, 3, ttl_s)
-        self.probes = {node.id: DnsProbe(*node.dns, list(self.living.names()), 30.0) for node in cluster}
-        self.began = 0.0
+        self.live_instances = Instances(cluster.urls, 12, 3, ttl_s)
+        self.probes = {node.id: DnsProbe(*node.dns, list(self.live_instances.names()), 30.0) for node in cluster}
+        self.started = 0.0
 
     @asynccontextmanager
-    async def made(self) -> AsyncIterator[Promises]:
+    async def checking(self) -> AsyncIterator[GuaranteeChecker]:
         """Let the clients loose for the length of a block, and hold the cluster to its word at the end."""
         async with session() as http:
-            await self.living.register(http)
-            self.began = time.monotonic()
-            clients = [self.writers.run(http), self.living.run(http), *(one.run() for one in self.probes.values())]
+            await self.live_instances.register(http)
+            self.started = time.monotonic()
+            clients = [self.writers.run(http), self.live_instances.run(http), *(one.run() for one in self.probes.values())]
             async with running(*clients):
-                await self.more(20)
+                await self.wait_for_writes(20)
                 yield self
-                await self.more(20)
-            self._assert_named(time.monotonic())
-            assert not self.living.re_registered, "a living instance was evicted"
+                await self.wait_for_writes(20)
+            self._assert_resolved(time.monotonic())
+            assert not self.live_instances.re_registered, "a living instance was evicted"
             for node in self.cluster:
-                await self._assert_held(http, node)
+                await self._assert_writes_present(http, node)
 
-    async def more(self, count: int) -> float:
+    async def wait_for_writes(self, count: int) -> float:
         """Wait for so many more acknowledged writes; seconds until the first of them."""
         since = time.monotonic()
-        await until(lambda: self.writers.acknowledged_since(since) >= count, f"{count} more acknowledged writes")
+        await wait_until(lambda: self.writers.acknowledged_since(since) >= count, f"{count} more acknowledged writes")
         answered = (one.answered for one in self.writers.attempts if one.acknowledged and one.sent >= since)
         return min(answered) - since
 
-    def _assert_named(self, ended: float) -> None:
+    def _assert_resolved(self, ended: float) -> None:
         for node, probe in self.probes.items():
-            for name, addresses in self.living.names().items():
-                wrong = probe.wrong(name, set(addresses), self.began, ended)
+            for name, addresses in self.live_instances.names().items():
+                wrong = probe.wrong_replies(name, set(addresses), self.started, ended)
                 assert not wrong, f"{node} left living instances out: {wrong[:2]}"
 
-    async def _assert_held(self, http: aiohttp.ClientSession, node: Node) -> None:
+    async def _assert_writes_present(self, http: aiohttp.ClientSession, node: Node) -> None:
         """Every acknowledged write is at the node, read linearizably."""
         path = f"{node.url}/api/v1/kv/promised?prefix=true&consistency=strong&limit=10000"
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
             async with http.get(path) as response:
                 status, body = response.status, await response.json()
@@ -94,7 +94,7 @@ class Promises:
         assert not lost, f"{node.id} lost acknowledged writes: {lost[:5]}"
 
 
-class Doomed:
+class ExpiringInstance:
     """An instance that is registered at a node and never heard of again."""
 
     def __init__(self, ttl_s: float) -> None:
@@ -107,10 +107,10 @@ class Doomed:
         answer = await asyncio.to_thread(node.register, "doomed", "one", "10.66.6.6", ttl=self.ttl_s)
         assert answer.status in (200, 201), answer.body
 
-    async def gone(self, node: Node) -> float:
+    async def wait_for_removal(self, node: Node) -> float:
         """Wait until DNS of a node does not name it any more; seconds after its TTL, by the clock of this process."""
-        deadline = time.monotonic() + PATIENCE_S
-        while (await asyncio.to_thread(node.ask, "doomed.default")).addresses:
+        deadline = time.monotonic() + TIMEOUT_S
+        while (await asyncio.to_thread(node.query, "doomed.default")).addresses:
             assert time.monotonic() < deadline, "what is dead stays in the answers"
             await asyncio.sleep(POLL_S)
         return time.monotonic() - self._sent - self.ttl_s

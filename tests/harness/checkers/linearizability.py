@@ -22,15 +22,15 @@ from typing import Any, Final, Literal, Protocol
 
 import msgspec
 
-from harness.checkers.models import Operation, Registry, keys_of
-from harness.checkers.unknown_outcomes import settle
+from harness.checkers.models import Operation, RegistryModel, keys_of
+from harness.checkers.unknown_outcomes import resolve_unknown
 
 STEPS_MAX: Final = 2_000_000
-SHOWN: Final = 30
+PRINTED_MAX: Final = 30
 
 
 class Model(Protocol):
-    """A sequential specification; see :class:`harness.checkers.models.Registry`."""
+    """A sequential specification; see :class:`harness.checkers.models.RegistryModel`."""
 
     @property
     def initial(self) -> Hashable:
@@ -46,7 +46,7 @@ class Model(Protocol):
         """The highest clock of a state in which ``output`` may be answered; infinity where nothing is known."""
 
 
-class Verdict(msgspec.Struct, frozen=True):
+class CheckResult(msgspec.Struct, frozen=True):
     """What the checker found. ``undecided``: the search was given up after its limit of steps.
 
     ``operations`` is the shortest beginning of the history of ``keys`` that is no linearizable one already: what was
@@ -63,37 +63,37 @@ class Verdict(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         answered = [one for one in self.operations if one.returned is not None]
-        shown = [*answered[-SHOWN:], *[one for one in self.operations if one.returned is None]]
-        left_out = len(answered) - SHOWN
+        shown = [*answered[-PRINTED_MAX:], *[one for one in self.operations if one.returned is None]]
+        left_out = len(answered) - PRINTED_MAX
         head = f"{self.outcome} after {self.steps} steps; keys: {', '.join(self.keys) or 'none'}"
         return "\n".join([head, *([f"({left_out} earlier ones)"] if left_out > 0 else []), *map(str, shown)])
 
 
-class Exhausted(Exception):
+class StepLimitExceeded(Exception):
     """The search was given up."""
 
 
-def check(operations: Iterable[Operation], model: Model | None = None, steps_max: int = STEPS_MAX) -> Verdict:
+def check(operations: Iterable[Operation], model: Model | None = None, steps_max: int = STEPS_MAX) -> CheckResult:
     """Judge a history; the first part that is not linearizable decides.
 
     Args:
         operations: those that surely did not take place left out (``History.operations``).
-        model: of one part; :class:`Registry` when not given.
+        model: of one part; :class:`RegistryModel` when not given.
         steps_max: how often the model may be asked, in all.
     """
-    model = model or Registry()
+    model = model or RegistryModel()
     steps = 0
     undecided: tuple[str, ...] = ()
     for keys, part in partition(operations):
-        search = Search(model, settle(part), steps_max - steps)
+        search = Search(model, resolve_unknown(part), steps_max - steps)
         try:
             linearizable = search.run()
-        except Exhausted:
+        except StepLimitExceeded:
             linearizable, undecided = True, keys
         steps += search.steps
         if not linearizable:
-            return Verdict("violation", steps, keys, tuple(shortest(part, model, steps_max)))
-    return Verdict("undecided", steps, undecided) if undecided else Verdict("linearizable", steps)
+            return CheckResult("violation", steps, keys, tuple(shortest_violation(part, model, steps_max)))
+    return CheckResult("undecided", steps, undecided) if undecided else CheckResult("linearizable", steps)
 
 
 def partition(operations: Iterable[Operation]) -> list[tuple[tuple[str, ...], list[Operation]]]:
@@ -120,20 +120,20 @@ def partition(operations: Iterable[Operation]) -> list[tuple[tuple[str, ...], li
     return [(tuple(names[key]), part) for key, part in parts.items()]
 
 
-def shortest(operations: Sequence[Operation], model: Model, steps_max: int) -> list[Operation]:
+def shortest_violation(operations: Sequence[Operation], model: Model, steps_max: int) -> list[Operation]:
     """The shortest beginning of a bad history that is bad: what follows a bad one is bad too, so it can be halved."""
     moments = sorted({one.returned for one in operations if one.returned is not None})
 
     def bad(moment: float) -> bool:
         try:
-            return not Search(model, settle(until(operations, moment)), steps_max).run()
-        except Exhausted:
+            return not Search(model, resolve_unknown(history_until(operations, moment)), steps_max).run()
+        except StepLimitExceeded:
             return False
 
-    return until(operations, moments[bisect(range(len(moments) - 1), False, key=lambda place: bad(moments[place]))])
+    return history_until(operations, moments[bisect(range(len(moments) - 1), False, key=lambda place: bad(moments[place]))])
 
 
-def until(operations: Iterable[Operation], end: float) -> list[Operation]:
+def history_until(operations: Iterable[Operation], end: float) -> list[Operation]:
     """The history up to a moment: later calls left out, later answers not yet known."""
     began = [one for one in operations if one.invoked <= end]
     unanswered = msgspec.structs.replace
@@ -152,12 +152,12 @@ class Frontier:
     """Configurations of which none can do all that another can: see the head of this module."""
 
     def __init__(self) -> None:
-        self._least: defaultdict[tuple[int, Hashable], list[int]] = defaultdict(list)
+        self._minimal: defaultdict[tuple[int, Hashable], list[int]] = defaultdict(list)
 
     def add(self, configuration: Configuration) -> bool:
         """Take it, unless one that can do as much is there."""
         known, unknown, state = configuration
-        least = self._least[known, state]
+        least = self._minimal[known, state]
         if any(other & ~unknown == 0 for other in least):
             return False
         least[:] = [other for other in least if unknown & ~other]
@@ -172,17 +172,17 @@ class Search:
         self._model = model
         self._operations = operations
         self._steps_max = steps_max
-        self._answers, self._open = _timeline(operations)
-        self._alike = _alike(operations)
+        self._responses, self._open = _timeline(operations)
+        self._equivalent = _equivalent_predecessors(operations)
         self._deadlines = [model.deadline(one.output) for one in operations]
-        self._later = _later(operations, self._answers, self._deadlines)
-        self._seen = [Frontier() for _ in self._answers]
+        self._later_deadlines = _earliest_later_deadlines(operations, self._responses, self._deadlines)
+        self._seen = [Frontier() for _ in self._responses]
         self._heap: list[tuple[int, int, int, bool, Configuration]] = []
         self._done = False
         self.steps = 0
 
     def run(self) -> bool:
-        """Whether there is an order that explains every answer. Raises :class:`Exhausted`."""
+        """Whether there is an order that explains every answer. Raises :class:`StepLimitExceeded`."""
         self._reach(0, (0, 0, self._model.initial))
         while not self._done:
             if not self._heap:
@@ -196,19 +196,19 @@ class Search:
     def _reach(self, place: int, configuration: Configuration) -> None:
         """A configuration before the answer number ``place``; answers to what has taken effect pass at once."""
         known, unknown, state = configuration
-        while place < len(self._answers) and known >> self._answers[place] & 1:
-            known &= ~(1 << self._answers[place])
+        while place < len(self._responses) and known >> self._responses[place] & 1:
+            known &= ~(1 << self._responses[place])
             place += 1
-        if place < len(self._answers) and not self._hopeful(place, known | unknown, state):
+        if place < len(self._responses) and not self._feasible(place, known | unknown, state):
             return
-        self._done = self._done or place == len(self._answers)
+        self._done = self._done or place == len(self._responses)
         if not self._done and self._seen[place].add((known, unknown, state)):
             heapq.heappush(self._heap, (-place, unknown.bit_count(), self._step(), False, (known, unknown, state)))
 
-    def _hopeful(self, place: int, used: int, state: Hashable) -> bool:
+    def _feasible(self, place: int, used: int, state: Hashable) -> bool:
         """Whether all that was answered and has yet to take effect still can, by the clock."""
         clock = self._model.clock(state)
-        if self._later[place] < clock:
+        if self._later_deadlines[place] < clock:
             return False
         return all(used >> bit & 1 or self._deadlines[bit] >= clock for bit in self._open[place])
 
@@ -218,7 +218,7 @@ class Search:
         used = known | unknown
         for bit in self._open[place]:
             operation = self._operations[bit]
-            if uncertain is not (operation.returned is None) or used >> bit & 1 or self._alike[bit] & ~used:
+            if uncertain is not (operation.returned is None) or used >> bit & 1 or self._equivalent[bit] & ~used:
                 continue
             self._step()
             for after in self._model.step(state, operation.call, operation.output):
@@ -228,7 +228,7 @@ class Search:
     def _step(self) -> int:
         self.steps += 1
         if self.steps > self._steps_max:
-            raise Exhausted
+            raise StepLimitExceeded
         return self.steps
 
 
@@ -248,7 +248,7 @@ def _timeline(operations: Sequence[Operation]) -> tuple[list[int], list[tuple[in
     return answers, open_then
 
 
-def _alike(operations: Sequence[Operation]) -> list[int]:
+def _equivalent_predecessors(operations: Sequence[Operation]) -> list[int]:
     """For each operation of unknown outcome the earlier ones that do the same: they go first, whoever sent them."""
     alike, same = [0] * len(operations), defaultdict[Any, int](int)
     for _, bit in sorted((one.invoked, bit) for bit, one in enumerate(operations) if one.returned is None):
@@ -257,7 +257,7 @@ def _alike(operations: Sequence[Operation]) -> list[int]:
     return alike
 
 
-def _later(operations: Sequence[Operation], answers: Sequence[int], deadlines: Sequence[float]) -> list[float]:
+def _earliest_later_deadlines(operations: Sequence[Operation], answers: Sequence[int], deadlines: Sequence[float]) -> list[float]:
     """For each answer the earliest deadline of the operations that were sent after it."""
     unsent = sorted(range(len(operations)), key=lambda bit: operations[bit].invoked)
     later, least = [], inf

@@ -1,6 +1,6 @@
 """What a registry of keys may answer when one thing happens after the other: the sequential half of linearizability.
 
-Pure. :meth:`Registry.step` says into which states an operation may lead from a state, given what the caller was told;
+Pure. :meth:`RegistryModel.step` says into which states an operation may lead from a state, given what the caller was told;
 none means that the answer is impossible there. Revisions are part of the specification: one counter that every change
 raises, so a write's revision is above all that was seen before it, and a reading names the revision it was made at.
 Where an answer is unknown the revision is open until somebody reads it, and a comparison with it may turn out either
@@ -44,7 +44,7 @@ class Txn(msgspec.Struct, frozen=True, tag=True):
     orelse: tuple[Get | Put | Delete, ...] = ()
 
 
-class Found(msgspec.Struct, frozen=True, tag=True):
+class GetResult(msgspec.Struct, frozen=True, tag=True):
     """What a reading saw: the value (``None``: absent), its revision, and the registry's revision at that moment."""
 
     value: str | None
@@ -52,34 +52,34 @@ class Found(msgspec.Struct, frozen=True, tag=True):
     as_of: int | None = None
 
 
-class Wrote(msgspec.Struct, frozen=True, tag=True):
+class PutResult(msgspec.Struct, frozen=True, tag=True):
     """A write took place. ``created``: whether the key was absent before, where the answer says so."""
 
     revision: int | None = None
     created: bool | None = None
 
 
-class Deleted(msgspec.Struct, frozen=True, tag=True):
+class DeleteResult(msgspec.Struct, frozen=True, tag=True):
     """A removal took place. ``count`` and ``revision`` where the answer says so."""
 
     count: int | None = None
     revision: int | None = None
 
 
-class Refused(msgspec.Struct, frozen=True, tag=True):
+class ConditionFailed(msgspec.Struct, frozen=True, tag=True):
     """The condition did not hold; nothing changed."""
 
 
-class Decided(msgspec.Struct, frozen=True, tag=True):
+class TxnResult(msgspec.Struct, frozen=True, tag=True):
     """A transaction was done: which branch, its revision, and what each operation of the branch answered."""
 
     succeeded: bool
     revision: int
-    results: tuple[Found | Wrote | Deleted, ...]
+    results: tuple[GetResult | PutResult | DeleteResult, ...]
 
 
 Input = Get | Put | Delete | Txn
-Output = Found | Wrote | Deleted | Refused | Decided
+Output = GetResult | PutResult | DeleteResult | ConditionFailed | TxnResult
 
 
 class Operation(msgspec.Struct, frozen=True):
@@ -126,7 +126,7 @@ class State(msgspec.Struct, frozen=True):
         others = [item for item in self.cells if item[0] != key]
         return State(self.floor, tuple(sorted([*others, (key, cell)] if cell else others, key=_name)))
 
-    def seen(self, revision: int | None) -> State:
+    def observe(self, revision: int | None) -> State:
         """The same after somebody was told a revision."""
         return self if revision is None or revision <= self.floor else State(revision, self.cells)
 
@@ -160,7 +160,7 @@ def keys_of(operation: Input) -> tuple[str, ...]:
     return tuple(dict.fromkeys([*(key for key, _ in operation.compare), *inner]))
 
 
-class Registry:
+class RegistryModel:
     """The sequential registry: keys, compare-and-swap, removal, transactions; instances are keys with one rule more."""
 
     initial: Final = State()
@@ -172,11 +172,11 @@ class Registry:
     def deadline(self, output: Output | None) -> float:
         """The highest clock at which this may still be answered."""
         match output:
-            case Found(as_of=int(as_of)):
+            case GetResult(as_of=int(as_of)):
                 return as_of
-            case Wrote(revision=int(revision)):
+            case PutResult(revision=int(revision)):
                 return revision - 1
-            case Deleted(revision=int(revision)) | Decided(revision=revision):
+            case DeleteResult(revision=int(revision)) | TxnResult(revision=revision):
                 return revision
         return inf
 
@@ -192,20 +192,20 @@ class Registry:
         if isinstance(call, Txn):
             return _txn(state, call, output)
         may = _matches(state, call.key, call.if_revision)
-        if isinstance(output, Refused):
+        if isinstance(output, ConditionFailed):
             return [state] if False in may else []
         if True not in may:
             return []
-        state = state.seen(call.if_revision)
+        state = state.observe(call.if_revision)
         return _put(state, call, output) if isinstance(call, Put) else _delete(state, call, output)
 
 
 def _get(state: State, call: Get, output: Output | None) -> list[State]:
-    if output is None or not isinstance(output, Found) or (output.as_of is not None and output.as_of < state.floor):
+    if output is None or not isinstance(output, GetResult) or (output.as_of is not None and output.as_of < state.floor):
         return []
     cell = state.cell(call.key)
     if cell is None or output.value is None:
-        return [state.seen(output.as_of)] if cell is None and output.value is None else []
+        return [state.observe(output.as_of)] if cell is None and output.value is None else []
     if cell.value != output.value:
         return []
     if cell.revision is None:
@@ -214,33 +214,33 @@ def _get(state: State, call: Get, output: Output | None) -> list[State]:
         state = state.with_cell(call.key, Cell(cell.value, output.revision))
     elif cell.revision != output.revision:
         return []
-    return [state.seen(output.revision).seen(output.as_of)]
+    return [state.observe(output.revision).observe(output.as_of)]
 
 
 def _put(state: State, call: Put, output: Output | None) -> list[State]:
     if output is None:
         return [state.with_cell(call.key, Cell(call.value, None, state.floor))]
-    if not isinstance(output, Wrote) or (output.revision is not None and output.revision <= state.floor):
+    if not isinstance(output, PutResult) or (output.revision is not None and output.revision <= state.floor):
         return []
     if output.created is not None and output.created != (state.cell(call.key) is None):
         return []
     above = 0 if output.revision is not None else state.floor
-    return [state.with_cell(call.key, Cell(call.value, output.revision, above)).seen(output.revision)]
+    return [state.with_cell(call.key, Cell(call.value, output.revision, above)).observe(output.revision)]
 
 
 def _delete(state: State, call: Delete, output: Output | None) -> list[State]:
     there = state.cell(call.key) is not None
     if output is None:
         return [state.with_cell(call.key, None)] if there else []
-    if not isinstance(output, Deleted) or (output.count is not None and output.count != there):
+    if not isinstance(output, DeleteResult) or (output.count is not None and output.count != there):
         return []
     if output.revision is not None and output.revision < state.floor + (1 if there else 0):
         return []
-    return [state.with_cell(call.key, None).seen(output.revision)]
+    return [state.with_cell(call.key, None).observe(output.revision)]
 
 
 def _txn(state: State, call: Txn, output: Output | None) -> list[State]:
-    if output is not None and not isinstance(output, Decided):
+    if output is not None and not isinstance(output, TxnResult):
         return []
     ways = [_matches(state, key, revision) for key, revision in call.compare]
     branches = [True] if all(True in way for way in ways) else []
@@ -248,28 +248,28 @@ def _txn(state: State, call: Txn, output: Output | None) -> list[State]:
     found = []
     for succeeded in branches:
         if output is None or output.succeeded == succeeded:
-            found += _branch(_known(state, call) if succeeded else state, call, succeeded, output)
+            found += _branch(_learn_revisions(state, call) if succeeded else state, call, succeeded, output)
     return found
 
 
-def _known(state: State, call: Txn) -> State:
+def _learn_revisions(state: State, call: Txn) -> State:
     """A comparison that held tells the revision of its key."""
     for key, revision in call.compare:
         cell = state.cell(key)
         if cell is not None and cell.revision is None:
             state = state.with_cell(key, Cell(cell.value, revision))
-        state = state.seen(revision)
+        state = state.observe(revision)
     return state
 
 
-_ANSWERS: Final = {Get: Found, Put: Wrote, Delete: Deleted}
+_RESULT_TYPES: Final = {Get: GetResult, Put: PutResult, Delete: DeleteResult}
 
 
-def _branch(state: State, call: Txn, succeeded: bool, output: Decided | None) -> list[State]:
+def _branch(state: State, call: Txn, succeeded: bool, output: TxnResult | None) -> list[State]:
     ops = call.then if succeeded else call.orelse
     before, changed = state, False
     revision = output.revision if output is not None else None
-    if output is not None and [type(result) for result in output.results] != [_ANSWERS[type(op)] for op in ops]:
+    if output is not None and [type(result) for result in output.results] != [_RESULT_TYPES[type(op)] for op in ops]:
         return []
     for position, op in enumerate(ops):
         there = state.cell(op.key)
@@ -283,7 +283,7 @@ def _branch(state: State, call: Txn, succeeded: bool, output: Decided | None) ->
             changed = True
             state = state.with_cell(op.key, Cell(op.value, revision, state.floor if revision is None else 0))
         else:
-            if isinstance(result, Deleted) and result.count is not None and result.count != (there is not None):
+            if isinstance(result, DeleteResult) and result.count is not None and result.count != (there is not None):
                 return []
             changed = changed or there is not None
             state = state.with_cell(op.key, None)
@@ -291,4 +291,4 @@ def _branch(state: State, call: Txn, succeeded: bool, output: Decided | None) ->
         return [state] if state.cells != before.cells else []
     if output.revision < state.floor + (1 if changed else 0):
         return []
-    return [state.seen(output.revision)]
+    return [state.observe(output.revision)]

@@ -8,10 +8,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from harness.checkers.models import Decided, Delete, Deleted, Found, Get, Input, Output, Put, Txn, Wrote
-from harness.cluster.nodes import Answer
+from harness.checkers.models import TxnResult, Delete, DeleteResult, GetResult, Get, Input, Output, Put, Txn, PutResult
+from harness.cluster.nodes import HttpResponse
 
-INSTANCES: Final = "instance:"
+INSTANCE_PREFIX: Final = "instance:"
 
 
 @dataclass(frozen=True)
@@ -21,65 +21,65 @@ class Request:
     method: str
     path: str
     body: bytes
-    good: tuple[int, ...]
-    read: Callable[[Answer], Output]
+    expected_statuses: tuple[int, ...]
+    parse: Callable[[HttpResponse], Output]
 
 
 def request_of(call: Input) -> Request:
     """The request that carries out an operation; a key that begins with ``instance:`` names an instance."""
     if isinstance(call, Txn):
-        return Request("POST", "txn", _txn_body(call), (200,), _decided)
-    if call.key.startswith(INSTANCES):
-        return _instance(call, f"namespaces/default/services/contended/instances/{call.key.removeprefix(INSTANCES)}")
+        return Request("POST", "txn", _txn_body(call), (200,), _parse_txn)
+    if call.key.startswith(INSTANCE_PREFIX):
+        return _instance_request(call, f"namespaces/default/services/contended/instances/{call.key.removeprefix(INSTANCE_PREFIX)}")
     path = f"kv/{call.key}"
     match call:
         case Get():
-            return Request("GET", f"{path}?consistency=strong", b"", (200, 404), _found_key)
+            return Request("GET", f"{path}?consistency=strong", b"", (200, 404), _parse_get_key)
         case Put():
-            return Request("PUT", path + _condition(call), call.value.encode(), (200,), _wrote)
+            return Request("PUT", path + _condition(call), call.value.encode(), (200,), _parse_put)
         case Delete():
-            return Request("DELETE", path + _condition(call), b"", (200,), _deleted)
+            return Request("DELETE", path + _condition(call), b"", (200,), _parse_delete)
 
 
-def _instance(call: Get | Put | Delete, path: str) -> Request:
+def _instance_request(call: Get | Put | Delete, path: str) -> Request:
     match call:
         case Get():
-            return Request("GET", f"{path}?consistency=strong", b"", (200, 404), _found_instance)
+            return Request("GET", f"{path}?consistency=strong", b"", (200, 404), _parse_get_instance)
         case Put():
             body = {"address": "10.9.9.9", "ttl": None, "meta": {"value": call.value}}
-            return Request("PUT", path + _condition(call), json.dumps(body).encode(), (200, 201), _registered)
+            return Request("PUT", path + _condition(call), json.dumps(body).encode(), (200, 201), _parse_registration)
         case Delete():
-            return Request("DELETE", path + _condition(call), b"", (204,), lambda _: Deleted())
+            return Request("DELETE", path + _condition(call), b"", (204,), lambda _: DeleteResult())
 
 
 def _condition(call: Put | Delete) -> str:
     return "" if call.if_revision is None else f"?if_revision={call.if_revision}"
 
 
-def _found_key(told: Answer) -> Output:
+def _parse_get_key(told: HttpResponse) -> Output:
     as_of = int(told.headers["x-registry-revision"])
     if told.status == 404:
-        return Found(None, 0, as_of)
-    return Found(told.body.decode(), int(told.headers["x-key-revision"]), as_of)
+        return GetResult(None, 0, as_of)
+    return GetResult(told.body.decode(), int(told.headers["x-key-revision"]), as_of)
 
 
-def _found_instance(told: Answer) -> Output:
+def _parse_get_instance(told: HttpResponse) -> Output:
     as_of = int(told.headers["x-registry-revision"])
     if told.status == 404:
-        return Found(None, 0, as_of)
-    return Found(told.json()["meta"]["value"], told.json()["revision"], as_of)
+        return GetResult(None, 0, as_of)
+    return GetResult(told.json()["meta"]["value"], told.json()["revision"], as_of)
 
 
-def _wrote(told: Answer) -> Output:
-    return Wrote(told.json()["revision"])
+def _parse_put(told: HttpResponse) -> Output:
+    return PutResult(told.json()["revision"])
 
 
-def _registered(told: Answer) -> Output:
-    return Wrote(told.json()["revision"], told.status == 201)
+def _parse_registration(told: HttpResponse) -> Output:
+    return PutResult(told.json()["revision"], told.status == 201)
 
 
-def _deleted(told: Answer) -> Output:
-    return Deleted(told.json()["deleted"], told.json()["revision"])
+def _parse_delete(told: HttpResponse) -> Output:
+    return DeleteResult(told.json()["deleted"], told.json()["revision"])
 
 
 def _txn_body(call: Txn) -> bytes:
@@ -98,17 +98,17 @@ def _txn_op(op: Get | Put | Delete) -> dict[str, Any]:
             return {"get": {"key": op.key}}
 
 
-def _decided(told: Answer) -> Output:
+def _parse_txn(told: HttpResponse) -> Output:
     body = told.json()
-    return Decided(body["succeeded"], body["revision"], tuple(map(_txn_result, body["results"])))
+    return TxnResult(body["succeeded"], body["revision"], tuple(map(_txn_result, body["results"])))
 
 
-def _txn_result(result: Mapping[str, Any]) -> Found | Wrote | Deleted:
+def _txn_result(result: Mapping[str, Any]) -> GetResult | PutResult | DeleteResult:
     [(kind, told)] = result.items()
     if kind == "put":
-        return Wrote(told["revision"])
+        return PutResult(told["revision"])
     if kind == "delete":
-        return Deleted(told["deleted"])
+        return DeleteResult(told["deleted"])
     for item in told["items"]:
-        return Found(base64.b64decode(item["value_base64"]).decode(), item["revision"])
-    return Found(None)
+        return GetResult(base64.b64decode(item["value_base64"]).decode(), item["revision"])
+    return GetResult(None)

@@ -12,19 +12,19 @@ import io
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from harness.cluster.nodes import Answer
+from harness.cluster.nodes import HttpResponse
 
 
 class NotSent(OSError):
     """No connection was made: nothing can have happened."""
 
 
-class CutShort(OSError):
+class IncompleteResponse(OSError):
     """The connection ended before the answer was whole."""
 
 
 @dataclass(frozen=True)
-class Once:
+class SingleRequestClient:
     """Where to send, and how long to wait, seconds; each :meth:`send` is one connection and one request."""
 
     url: str
@@ -32,7 +32,7 @@ class Once:
 
     async def send(
         self, method: str, path: str, body: bytes = b"", headers: Mapping[str, str] | None = None, timeout_s: float = 5
-    ) -> Answer:
+    ) -> HttpResponse:
         """The answer, its header names in lower case.
 
         Raises:
@@ -50,18 +50,18 @@ class Once:
         try:
             async with asyncio.timeout(timeout_s):
                 writer.write(f"{head}\r\n".encode() + body)
-                return answer(await reader.read())
+                return parse_response(await reader.read())
         finally:
             writer.close()
 
 
-def answer(received: bytes) -> Answer:
-    """The one answer of a connection that has ended. Raises :class:`CutShort`."""
+def parse_response(received: bytes) -> HttpResponse:
+    """The one answer of a connection that has ended. Raises :class:`IncompleteResponse`."""
     head, end, body = received.partition(b"\r\n\r\n")
     status, _, lines = head.partition(b"\r\n")
     if not end:
-        raise CutShort(f"{len(received)} bytes of an answer")
+        raise IncompleteResponse(f"{len(received)} bytes of an answer")
     headers = {name.lower(): value for name, value in http.client.parse_headers(io.BytesIO(lines + end)).items()}
     if len(body) != int(headers.get("content-length", 0)):
-        raise CutShort(f"{len(body)} bytes of a body of {headers.get('content-length')}")
-    return Answer(int(status.split()[1]), headers, body)
+        raise IncompleteResponse(f"{len(body)} bytes of a body of {headers.get('content-length')}")
+    return HttpResponse(int(status.split()[1]), headers, body)

@@ -11,14 +11,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-Thing = tuple[str, ...]
+ResourceId = tuple[str, ...]
 
 
-class Wrong(AssertionError):
+class WatchViolation(AssertionError):
     """A watch told what did not happen so."""
 
 
-class Judge:
+class WatchChecker:
     """Judges one client.
 
     Args:
@@ -32,9 +32,9 @@ class Judge:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.things: dict[Thing, Mapping[str, Any]] = {}
+        self.resources: dict[ResourceId, Mapping[str, Any]] = {}
         self.since: int | None = None
-        self.whole = False
+        self.synced = False
         self.changes = self.connections = self.restarts = 0
         self.ends: dict[str, int] = {}
         self._group: list[Mapping[str, Any]] = []
@@ -45,43 +45,43 @@ class Judge:
         self._group = []
         if since is None:
             self.restarts += self.since is not None
-            self.things, self.since, self.whole = {}, None, False
+            self.resources, self.since, self.synced = {}, None, False
         elif since != self.since:
-            self._wrong(f"resumed after {since}, but the last whole group was {self.since}")
+            self._fail(f"resumed after {since}, but the last whole group was {self.since}")
 
-    def told(self, one: Mapping[str, Any]) -> None:
+    def receive(self, one: Mapping[str, Any]) -> None:
         """The client read an object. Raises Wrong."""
         kind = one["kind"]
         if kind in ("put", "delete"):
-            self._change(one)
+            self._on_change(one)
         elif self._group and kind != "end":
-            self._wrong(f"{kind} in the middle of revision {self._group[0]['revision']}")
+            self._fail(f"{kind} in the middle of revision {self._group[0]['revision']}")
         elif kind == "end":
-            self._end(one)
+            self._on_end(one)
         elif kind in ("synced", "progress"):
             if self.since is not None and one["revision"] < self.since:
-                self._wrong(f"{kind} fell from {self.since} to {one['revision']}")
+                self._fail(f"{kind} fell from {self.since} to {one['revision']}")
             self.since = one["revision"]
-            self.whole |= kind == "synced"
+            self.synced |= kind == "synced"
         else:
-            self._wrong(f"an object of kind {kind}")
+            self._fail(f"an object of kind {kind}")
 
-    def _end(self, one: Mapping[str, Any]) -> None:
+    def _on_end(self, one: Mapping[str, Any]) -> None:
         """It says after which revision to resume: nothing may be told twice then, or not at all."""
         self.ends[one["reason"]] = self.ends.get(one["reason"], 0) + 1
         revision = one["revision"]
         if revision < (self.since or 0) or (self._group and revision >= self._group[0]["revision"]):
-            self._wrong(f"the end says revision {revision}, the last whole group was {self.since}")
+            self._fail(f"the end says revision {revision}, the last whole group was {self.since}")
         if self.since is not None:
             self.since = revision
         self._group = []
 
-    def _change(self, one: Mapping[str, Any]) -> None:
+    def _on_change(self, one: Mapping[str, Any]) -> None:
         revision = one["revision"]
         if self._group and revision != self._group[0]["revision"]:
-            self._wrong(f"revision {revision} in the middle of {self._group[0]['revision']}")
+            self._fail(f"revision {revision} in the middle of {self._group[0]['revision']}")
         if self.since is not None and revision <= self.since:
-            self._wrong(f"revision {revision} after {self.since}")
+            self._fail(f"revision {revision} after {self.since}")
         self._group.append(one)
         if not one.get("more"):
             for change in self._group:
@@ -91,47 +91,47 @@ class Judge:
 
     def _apply(self, one: Mapping[str, Any]) -> None:
         self.changes += 1
-        thing, known = name_of(one), self.things.get(name_of(one))
+        thing, known = resource_id(one), self.resources.get(resource_id(one))
         if one["kind"] == "delete":
-            if known is None and self.whole:
-                self._wrong(f"{thing} is removed at {one['revision']}, but was not there")
-            self.things.pop(thing, None)
+            if known is None and self.synced:
+                self._fail(f"{thing} is removed at {one['revision']}, but was not there")
+            self.resources.pop(thing, None)
             return
         if thing[0] == "key":
-            self._key(thing, one, known)
+            self._check_key(thing, one, known)
         elif thing[0] == "instance":
-            self._instance(thing, one, known)
-        self.things[thing] = one
+            self._check_instance(thing, one, known)
+        self.resources[thing] = one
 
-    def _key(self, thing: Thing, one: Mapping[str, Any], known: Mapping[str, Any] | None) -> None:
+    def _check_key(self, thing: ResourceId, one: Mapping[str, Any], known: Mapping[str, Any] | None) -> None:
         if known is not None and (one["create_revision"], one["version"]) != (
             known["create_revision"],
             known["version"] + 1,
         ):
-            self._wrong(f"{thing} went from version {known['version']} to {one['version']} at {one['revision']}")
-        if known is None and self.whole and one["version"] != 1:
-            self._wrong(f"{thing} is first seen in version {one['version']} at {one['revision']}")
+            self._fail(f"{thing} went from version {known['version']} to {one['version']} at {one['revision']}")
+        if known is None and self.synced and one["version"] != 1:
+            self._fail(f"{thing} is first seen in version {one['version']} at {one['revision']}")
 
-    def _instance(self, thing: Thing, one: Mapping[str, Any], known: Mapping[str, Any] | None) -> None:
+    def _check_instance(self, thing: ResourceId, one: Mapping[str, Any], known: Mapping[str, Any] | None) -> None:
         instance = one["instance"]
         if instance["revision"] != one["revision"]:
-            self._wrong(f"{thing} of revision {instance['revision']} came at {one['revision']}")
+            self._fail(f"{thing} of revision {instance['revision']} came at {one['revision']}")
         created = known["instance"]["created_revision"] if known is not None else one["revision"]
-        if (known is not None or self.whole) and instance["created_revision"] != created:
-            self._wrong(f"{thing} at {one['revision']} is another than the one that was seen")
+        if (known is not None or self.synced) and instance["created_revision"] != created:
+            self._fail(f"{thing} at {one['revision']} is another than the one that was seen")
 
-    def same_as(self, things: Mapping[Thing, int]) -> None:
+    def assert_matches(self, things: Mapping[ResourceId, int]) -> None:
         """Compare to what there is: each thing with the revision of its last change. Raises Wrong."""
-        mine = {thing: one["revision"] for thing, one in self.things.items()}
+        mine = {thing: one["revision"] for thing, one in self.resources.items()}
         if mine != dict(things):
             odd = sorted(set(mine.items()) ^ set(things.items()))[:6]
-            self._wrong(f"holds {len(mine)} things at {self.since} where there are {len(things)}; differing: {odd}")
+            self._fail(f"holds {len(mine)} things at {self.since} where there are {len(things)}; differing: {odd}")
 
-    def _wrong(self, text: str) -> None:
-        raise Wrong(f"{self.name}, connection {self.connections}: {text}")
+    def _fail(self, text: str) -> None:
+        raise WatchViolation(f"{self.name}, connection {self.connections}: {text}")
 
 
-def name_of(one: Mapping[str, Any]) -> Thing:
+def resource_id(one: Mapping[str, Any]) -> ResourceId:
     """What a change is of."""
     if one["resource"] == "key":
         return ("key", one["key"])

@@ -15,12 +15,12 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from harness.checkers.history import History
-from harness.checkers.models import Decided, Delete, Deleted, Found, Get, Input, Output, Put, Refused, Txn, Wrote
-from harness.checkers.operations import INSTANCES, Request, request_of
-from harness.checkers.single_request import NotSent, Once
+from harness.checkers.models import TxnResult, Delete, DeleteResult, GetResult, Get, Input, Output, Put, ConditionFailed, Txn, PutResult
+from harness.checkers.operations import INSTANCE_PREFIX, Request, request_of
+from harness.checkers.single_request import NotSent, SingleRequestClient
 
-REST_S: Final = 0.01
-HANG_UP_S: Final = 0.01
+PAUSE_S: Final = 0.01
+DISCONNECT_S: Final = 0.01
 REFUSED_STATUS: Final = 503
 UNKNOWN_STATUS: Final = 504
 CONDITION_STATUS: Final = 412
@@ -30,20 +30,20 @@ CONDITION_STATUS: Final = 412
 class Role:
     """A kind of client: how long it waits, how often it sends an operation, how often it hangs up before the answer."""
 
-    patience_s: float
+    timeout_s: float
     requests: int = 1
-    hangs_up: float = 0.0
+    disconnect_probability: float = 0.0
     reads_only: bool = False
 
 
-PATIENT: Final = Role(patience_s=6.0, hangs_up=0.02)
-HASTY: Final = Role(patience_s=0.7, requests=8, hangs_up=0.1)
-READER: Final = Role(patience_s=0.7, reads_only=True)
-ROLES: Final = (PATIENT, HASTY, READER, PATIENT, HASTY)
+SINGLE_ATTEMPT: Final = Role(timeout_s=6.0, disconnect_probability=0.02)
+RETRYING: Final = Role(timeout_s=0.7, requests=8, disconnect_probability=0.1)
+READER: Final = Role(timeout_s=0.7, reads_only=True)
+ROLES: Final = (SINGLE_ATTEMPT, RETRYING, READER, SINGLE_ATTEMPT, RETRYING)
 
 
 @dataclass
-class Contenders:
+class Workload:
     """Clients over all nodes, contending for ``keys``, two keys that transactions bind together, and ``instances``.
 
     Args:
@@ -58,7 +58,7 @@ class Contenders:
     clients: int = 15
     keys: int = 3
     instances: int = 2
-    rest_s: float = REST_S
+    pause_s: float = PAUSE_S
     history: History = field(default_factory=History)
     revisions: dict[str, int] = field(default_factory=dict)
     _written: int = 0
@@ -77,15 +77,15 @@ class Contenders:
         while True:
             call = self._choose(chance, role)
             number = self.history.invoke(client, call)
-            hangs_up_s = chance.random() * HANG_UP_S if chance.random() < role.hangs_up else None
-            if not await self._carry_out(number, call, node, role, hangs_up_s) and not role.reads_only:
+            hangs_up_s = chance.random() * DISCONNECT_S if chance.random() < role.disconnect_probability else None
+            if not await self._execute(number, call, node, role, hangs_up_s) and not role.reads_only:
                 node = (node + 1) % nodes
-            await asyncio.sleep(chance.random() * 2 * self.rest_s)
+            await asyncio.sleep(chance.random() * 2 * self.pause_s)
 
     def _choose(self, chance: random.Random, role: Role) -> Input:
         """The next operation. Conditions name the revision last seen by anybody, so that several use the same one."""
         names = [f"{self.name}/key{number}" for number in range(self.keys)]
-        names += [f"{INSTANCES}{self.name}-{number}" for number in range(self.instances)]
+        names += [f"{INSTANCE_PREFIX}{self.name}-{number}" for number in range(self.instances)]
         names += (pair := [f"{self.name}/pair{number}" for number in range(2)])
         key = chance.choice(names)
         if role.reads_only:
@@ -99,7 +99,7 @@ class Contenders:
         kinds: list[Input] = [Get(key), Put(key, value), Put(key, value, seen), Delete(key)]
         return chance.choices(kinds, (5, 3, 4, 1))[0]
 
-    async def _carry_out(
+    async def _execute(
         self,
         number: int,
         call: Input,
@@ -113,7 +113,7 @@ class Contenders:
         for attempt in range(role.requests):
             url = self.urls[(node + attempt) % len(self.urls)]
             key = f"{self.name}-{number}" if role.requests > 1 else ""
-            patience_s = role.patience_s if attempt or hangs_up_s is None else hangs_up_s
+            patience_s = role.timeout_s if attempt or hangs_up_s is None else hangs_up_s
             try:
                 output = await _send(url, request, key, patience_s)
             except NotSent:
@@ -121,41 +121,41 @@ class Contenders:
             except (OSError, TimeoutError):
                 output = UNKNOWN_STATUS
             if not isinstance(output, int):
-                self._learn(call, output)
+                self._record_revisions(call, output)
                 self.history.ok(number, output, url)
                 return True
             certain = certain and output == REFUSED_STATUS
             if certain or isinstance(call, Get):
                 self.history.failed(number)
                 return False
-            await asyncio.sleep(self.rest_s)
+            await asyncio.sleep(self.pause_s)
         self.history.unknown(number)
         return False
 
-    def _learn(self, call: Input, output: Output) -> None:
-        if isinstance(call, Txn) and isinstance(output, Decided):
+    def _record_revisions(self, call: Input, output: Output) -> None:
+        if isinstance(call, Txn) and isinstance(output, TxnResult):
             branch = call.then if output.succeeded else call.orelse
             for op, result in zip(branch, output.results, strict=True):
-                self._learn(op, result)
-        elif isinstance(call, Get | Put) and isinstance(output, Found | Wrote) and output.revision is not None:
+                self._record_revisions(op, result)
+        elif isinstance(call, Get | Put) and isinstance(output, GetResult | PutResult) and output.revision is not None:
             self.revisions[call.key] = output.revision
-        elif isinstance(call, Delete) and isinstance(output, Deleted):
+        elif isinstance(call, Delete) and isinstance(output, DeleteResult):
             self.revisions[call.key] = 0
 
 
-class Unexpected(Exception):
+class UnexpectedResponse(Exception):
     """An answer that no client should ever get."""
 
 
 async def _send(url: str, request: Request, idempotency: str, patience_s: float) -> Output | int:
     """What was answered, or the status when it says that there is no answer (503, 504)."""
     headers = {"Idempotency-Key": idempotency} if idempotency else {}
-    told = await Once(url).send(request.method, f"/api/v1/{request.path}", request.body, headers, patience_s)
+    told = await SingleRequestClient(url).send(request.method, f"/api/v1/{request.path}", request.body, headers, patience_s)
     if told.status in (REFUSED_STATUS, UNKNOWN_STATUS):
         return told.status
     if told.status == CONDITION_STATUS:
-        return Refused()
+        return ConditionFailed()
     ours = "x-registry-index" in told.headers or told.status != 404  # not: no such route
-    if told.status not in request.good or not ours:
-        raise Unexpected(f"{request.method} {url} {request.path}: {told.status} {told.body!r}")
-    return request.read(told)
+    if told.status not in request.expected_statuses or not ours:
+        raise UnexpectedResponse(f"{request.method} {url} {request.path}: {told.status} {told.body!r}")
+    return request.parse(told)

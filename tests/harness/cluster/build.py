@@ -30,7 +30,7 @@ def build(source: Path, command: Sequence[str], environment: Mapping[str, str] |
         )
         if done.returncode:
             raise RuntimeError(f"{' '.join(line)}: {done.stderr}{done.stdout}")
-        _settle(fresh, made)
+        _install(fresh, made)
     return made
 
 
@@ -41,7 +41,7 @@ def cache() -> Path:
     return folder
 
 
-def _settle(fresh: Path, made: Path) -> None:
+def _install(fresh: Path, made: Path) -> None:
     """Move what was made to its place; somebody else may have been there first, with the same."""
     try:
         fresh.rename(made)

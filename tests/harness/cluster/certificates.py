@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery.security import ca
-from discovery.security.server_tls import Files
+from discovery.security.server_tls import TlsFiles
 
 _DAY_S: Final = 24 * 3600
 
@@ -22,18 +22,18 @@ class Authority:
         self.ca = folder / "ca.pem"
         self.ca.write_bytes(self.pair.cert)
 
-    def make(self, node: str, *addresses: str, days: int = 30, age_days: float = 0.0) -> ca.Pair:
+    def issue(self, node: str, *addresses: str, days: int = 30, age_days: float = 0.0) -> ca.Pair:
         """A certificate for a node, and addresses of it, made ``age_days`` ago."""
         subject = ca.Subject(node, (), addresses)
         return ca.issue(self.pair, subject, days, time.time() - age_days * _DAY_S)
 
-    def files(self, node: str, *, name: str = "", days: int = 30, age_days: float = 0.0) -> Files:
+    def files(self, node: str, *, name: str = "", days: int = 30, age_days: float = 0.0) -> TlsFiles:
         """Files of a node; made for the node ``name`` when that is given."""
-        files = Files(str(self.folder / f"{node}.pem"), str(self.folder / f"{node}-key.pem"), str(self.ca))
-        self.put(files, self.make(name or node, days=days, age_days=age_days))
+        files = TlsFiles(str(self.folder / f"{node}.pem"), str(self.folder / f"{node}-key.pem"), str(self.ca))
+        self.install(files, self.issue(name or node, days=days, age_days=age_days))
         return files
 
-    def put(self, files: Files, pair: ca.Pair) -> None:
+    def install(self, files: TlsFiles, pair: ca.Pair) -> None:
         """Put another certificate in the place of one, each file at once."""
         for path, data in ((files.key, pair.key), (files.cert, pair.cert)):
             part = Path(f"{path}.part")
@@ -46,6 +46,6 @@ class Authority:
         return options(self.files(node))
 
 
-def options(files: Files) -> tuple[str, ...]:
+def options(files: TlsFiles) -> tuple[str, ...]:
     """The same of given files."""
     return "--tls-cert", files.cert, "--tls-key", files.key, "--tls-ca", files.ca

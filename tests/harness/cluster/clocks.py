@@ -71,7 +71,7 @@ def build(gcc: str, folder: Path) -> Path:
     return library
 
 
-class Dial:
+class ClockOffset:
     """How far the wall clock of some processes is ahead of the host's."""
 
     def __init__(self, file: Path, library: Path) -> None:
@@ -81,6 +81,6 @@ class Dial:
         self.prefix: tuple[str, ...] = ("env", f"LD_PRELOAD={library}", f"CLOCK_DIAL={file}")
         """What stands before the command of such a process."""
 
-    def turn(self, seconds: int) -> None:
+    def set(self, seconds: int) -> None:
         """From now on it is so many seconds ahead (below 0: behind)."""
         self._page[:] = struct.pack("q", seconds)

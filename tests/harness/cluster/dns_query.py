@@ -9,7 +9,7 @@ import dnslib
 
 
 @dataclass(frozen=True)
-class DnsAnswer:
+class DnsResponse:
     """What came back: the response code in letters, and the records' data of the answer section, as text."""
 
     rcode: str
@@ -22,14 +22,14 @@ class DnsAnswer:
         return sorted(self.answers)
 
 
-def ask(server: tuple[str, int], name: str, qtype: str = "A", timeout_s: float = 5.0, tcp: bool = False) -> DnsAnswer:
+def query_dns(server: tuple[str, int], name: str, qtype: str = "A", timeout_s: float = 5.0, tcp: bool = False) -> DnsResponse:
     """Ask ``server``. Raises :class:`TimeoutError` when nothing comes back in time."""
     question = dnslib.DNSRecord.question(name, qtype)
     data = (_over_tcp if tcp else _over_udp)(server, question.pack(), timeout_s)
     message = dnslib.DNSRecord.parse(data)
     assert message.header.id == question.header.id, "the answer to another question"
     answers = tuple(str(record.rdata) for record in message.rr)
-    return DnsAnswer(str(dnslib.RCODE.get(message.header.rcode)), answers, message)
+    return DnsResponse(str(dnslib.RCODE.get(message.header.rcode)), answers, message)
 
 
 def _over_udp(server: tuple[str, int], query: bytes, timeout_s: float) -> bytes:

@@ -32,17 +32,17 @@ class Edge(Node):
         """Process id of its own process, which follows the nodes."""
         return eventually(lambda: self._children("discovery.edge"), what="the process of an edge")[0]
 
-    def follows(self) -> str:
+    def followed_url(self) -> str:
         """URL of the node that it follows now, or nothing."""
         found = re.findall(r'edge_following{url="(.+)"} 1', self.request("GET", "/metrics").body.decode())
         return str(found[0]) if found else ""
 
-    def followed(self, nodes: Iterable[Node]) -> Node | None:
+    def followed_node(self, nodes: Iterable[Node]) -> Node | None:
         """Which of these it follows now, if any."""
-        url = self.follows()
+        url = self.followed_url()
         return next((node for node in nodes if node.url == url), None)
 
-    def states(self) -> int:
+    def full_syncs(self) -> int:
         """How many whole states it has read since it began."""
         found = re.findall(r"edge_states_total (\d+)", self.request("GET", "/metrics").body.decode())
         return int(found[0]) if found else 0

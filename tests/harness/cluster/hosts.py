@@ -43,7 +43,7 @@ class Hosts:
         """What stands before a command to run it on a host."""
         return "ip", "netns", "exec", self.names[number]
 
-    def make(self) -> None:
+    def create(self) -> None:
         """Make namespaces, links and bridge."""
         for name in (self.bridge, *self.names):
             run("ip", "netns", "add", name)
@@ -59,35 +59,35 @@ class Hosts:
         run("ip", "-n", self.bridge, "link", "set", "br0", "up")
 
     def remove(self) -> None:
-        """Remove what :meth:`make` made, as far as it came."""
+        """Remove what :meth:`create` made, as far as it came."""
         for name in (self.bridge, *self.names):
             if (Path("/run/netns") / name).exists():
                 run("ip", "netns", "del", name)
 
     def inside(self) -> contextlib.AbstractContextManager[None]:
         """Let this thread, and threads and processes that it starts, stand at the bridge meanwhile."""
-        return standing_in(self.bridge)
+        return in_namespace(self.bridge)
 
     # Faults
 
     def cut(self, pairs: Sequence[tuple[int, int]]) -> None:
         """From now on drop what goes from the first to the second host of each pair, and nothing else."""
-        self._rule(" ".join(f"iifname v{source} oifname v{target} drop;" for source, target in pairs))
+        self._set_rules(" ".join(f"iifname v{source} oifname v{target} drop;" for source, target in pairs))
 
-    def isolate(self, number: int, *, hears: bool = False, speaks: bool = False) -> None:
+    def isolate(self, number: int, *, receives: bool = False, sends: bool = False) -> None:
         """Cut a host off from the others, or only one way: it still ``hears`` them, or still ``speaks`` to them."""
         others = [other for other in range(self.count) if other != number]
-        silent = [] if speaks else [(number, other) for other in others]
-        deaf = [] if hears else [(other, number) for other in others]
+        silent = [] if sends else [(number, other) for other in others]
+        deaf = [] if receives else [(other, number) for other in others]
         self.cut([*silent, *deaf])
 
     def heal(self) -> None:
         """Let everything pass again."""
         self.cut([])
 
-    def lose(self, percent: int) -> None:
+    def drop_packets(self, percent: int) -> None:
         """From now on drop so many of a hundred packets between hosts, by chance; :meth:`heal` ends it."""
-        self._rule(f"numgen random mod 100 < {percent} drop;")
+        self._set_rules(f"numgen random mod 100 < {percent} drop;")
 
     def unplug(self, number: int) -> None:
         """Take a host's cable out: also who stands at the bridge does not reach it."""
@@ -97,23 +97,23 @@ class Hosts:
         """Put it in again."""
         run("ip", "-n", self.bridge, "link", "set", f"v{number}", "up")
 
-    def reset(self, number: int, port: int) -> None:
+    def reset_connections(self, number: int, port: int) -> None:
         """From now on answer every packet from and to a TCP port of a host with a reset."""
         table = f"chain answer {{ type filter hook input priority 0; tcp dport {port} reject with tcp reset; "
         table += f"tcp sport {port} reject with tcp reset; }};"
         run(*self.prefix(number), "nft", "-f", "-", text=f"table inet resets {{ {table} }};\n")
 
-    def calm(self, number: int) -> None:
-        """End :meth:`reset`."""
+    def stop_resets(self, number: int) -> None:
+        """End :meth:`reset_connections`."""
         run(*self.prefix(number), "nft", "delete", "table", "inet", "resets")
 
-    def shrink(self, number: int, size: int) -> None:
+    def set_mtu(self, number: int, size: int) -> None:
         """Set the largest packet of a host, bytes; larger ones to it vanish, nobody is told (1500 is usual)."""
         for name in self.names:  # a packet that the network would cut passes whole between namespaces
             run("ip", "-n", name, "link", "set", "eth0", "gso_max_segs", "1")
         run("ip", "-n", self.names[number], "link", "set", "eth0", "mtu", str(size))
 
-    def narrow(self, number: int, rate: str) -> None:
+    def limit_bandwidth(self, number: int, rate: str) -> None:
         """Let no more than ``rate`` (as tc writes it: ``1mbit``) reach a host; nothing of it: all again."""
         where = ("ip", "netns", "exec", self.bridge, "tc", "qdisc")
         if rate:
@@ -122,12 +122,12 @@ class Hosts:
         else:
             run(*where, "del", "dev", f"v{number}", "root")
 
-    def _rule(self, rules: str) -> None:
+    def _set_rules(self, rules: str) -> None:
         chain = f"chain forward {{ type filter hook forward priority 0; {rules} }};"
-        run("ip", "netns", "exec", self.bridge, "nft", "-f", "-", text=f"{_FRESH} table {_TABLE} {{ {chain} }};\n")
+        run("ip", "netns", "exec", self.bridge, "nft", "-f", "-", text=f"{_CLEAR_TABLE} table {_TABLE} {{ {chain} }};\n")
 
 
-_FRESH: Final = f"table {_TABLE} {{ }}; delete table {_TABLE};"
+_CLEAR_TABLE: Final = f"table {_TABLE} {{ }}; delete table {_TABLE};"
 
 
 def run(*line: str, text: str | None = None) -> None:
@@ -138,17 +138,17 @@ def run(*line: str, text: str | None = None) -> None:
 
 
 @contextlib.contextmanager
-def standing_in(name: str) -> Iterator[None]:
+def in_namespace(name: str) -> Iterator[None]:
     """Let this thread, and threads and processes that it starts, be in a network namespace meanwhile."""
     with open("/proc/thread-self/ns/net") as home, (Path("/run/netns") / name).open() as there:
-        enter(there.fileno())
+        enter_namespace(there.fileno())
         try:
             yield
         finally:
-            enter(home.fileno())
+            enter_namespace(home.fileno())
 
 
-def enter(namespace: int) -> None:
+def enter_namespace(namespace: int) -> None:
     """``setns(2)`` into a network: of this thread alone (os.setns comes with Python 3.12)."""
     library = ctypes.CDLL(None, use_errno=True)
     if library.setns(namespace, _CLONE_NEWNET):
@@ -161,7 +161,7 @@ def hosts(count: int = 3) -> Iterator[Hosts]:
     """A network of ``count`` hosts that leaves nothing behind."""
     network = Hosts(count)
     try:
-        network.make()
+        network.create()
         yield network
     finally:
         network.remove()

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from harness.cluster.dns_query import DnsAnswer, ask
+from harness.cluster.dns_query import DnsResponse, query_dns
 from harness.cluster.processes import alive, children
 
 HOST: Final = "127.0.0.1"
@@ -80,7 +80,7 @@ def _lock_port(folder: Path, port: int) -> bool:
 
 
 @dataclass(frozen=True)
-class Answer:
+class HttpResponse:
     """An HTTP answer, read whole."""
 
     status: int
@@ -99,7 +99,7 @@ def request(
     body: object = None,
     headers: Mapping[str, str] | None = None,
     timeout_s: float = 12,
-) -> Answer:
+) -> HttpResponse:
     """One HTTP request on a connection of its own; ``body`` is bytes, or something to send as JSON."""
     host, _, port = url.removeprefix("http://").rpartition(":")
     connection = http.client.HTTPConnection(host, int(port), timeout=timeout_s)
@@ -107,7 +107,7 @@ def request(
     try:
         connection.request(method, path, data, dict(headers or {}))
         response = connection.getresponse()
-        return Answer(response.status, {k.lower(): v for k, v in response.getheaders()}, response.read())
+        return HttpResponse(response.status, {k.lower(): v for k, v in response.getheaders()}, response.read())
     finally:
         connection.close()
 
@@ -202,19 +202,19 @@ class Node:
             raise RuntimeError(f"{error}\n{self.log()}") from error
         return self
 
-    def request(self, method: str, path: str, body: object = None, **more: Any) -> Answer:
+    def request(self, method: str, path: str, body: object = None, **more: Any) -> HttpResponse:
         """One request to its API; ``path`` without ``/api/v1`` when it does not begin with a slash."""
         return request(self.url, method, path if path.startswith("/") else f"/api/v1/{path}", body, **more)
 
-    def ask(self, name: str, qtype: str = "A", **more: Any) -> DnsAnswer:
+    def query(self, name: str, qtype: str = "A", **more: Any) -> DnsResponse:
         """One question to its DNS; a name without a dot at the end is completed by the default zone."""
-        return ask(self.dns, name if name.endswith(".") else f"{name}.svc.cluster.local.", qtype, **more)
+        return query_dns(self.dns, name if name.endswith(".") else f"{name}.svc.cluster.local.", qtype, **more)
 
     def serial(self) -> int:
         """The zone's serial number, as its SOA says."""
-        return int(self.ask("cluster.local.", "SOA").answers[0].split()[2])
+        return int(self.query("cluster.local.", "SOA").answers[0].split()[2])
 
-    def register(self, service: str, id: str, address: str, namespace: str = "default", **fields: Any) -> Answer:
+    def register(self, service: str, id: str, address: str, namespace: str = "default", **fields: Any) -> HttpResponse:
         """Register an instance; ``fields`` go into the body."""
         path = f"namespaces/{namespace}/services/{service}/instances/{id}"
         return self.request("PUT", path, {"address": address, **fields})
@@ -260,7 +260,7 @@ class Node:
         """Kill -9 of the node process alone; the supervisor starts it again."""
         os.kill(self.node_process(), signal.SIGKILL)
 
-    def stop_processes(self, number: signal.Signals) -> None:
+    def signal_processes(self, number: signal.Signals) -> None:
         """Send SIGSTOP or SIGCONT to supervisor and children: the host hangs, or comes back."""
         for pid in (self.supervisor, *children(self.supervisor)):
             os.kill(pid, number)

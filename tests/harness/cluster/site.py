@@ -61,20 +61,20 @@ def live_site(folder: Path, nodes: Sequence[Node]) -> Iterator[Edge]:
     urls = [node.url for node in nodes]
     assert nodes[0].register("fixed", "fixed-0", "10.0.0.21", ttl=None).status == 201
     with _running_client(urls), running_edge(folder, urls) as edge:
-        eventually(lambda: edge.ask("live.default").addresses == [CLIENT_ADDRESS], what="the client at the edge")
+        eventually(lambda: edge.query("live.default").addresses == [CLIENT_ADDRESS], what="the client at the edge")
 
         def resolves() -> None:
             for name in ("live.default", "fixed.default"):
-                answer = edge.ask(name)
+                answer = edge.query(name)
                 assert answer.addresses, f"the edge answered {answer.rcode} for {name}"
 
         with probing(resolves):
             yield edge
             node = next(node for node in nodes if node.process is not None)
             eventually(lambda: node.register("recovered", "0", "10.0.0.22", ttl=None).status < 300, what="a write")
-            eventually(lambda: edge.ask("recovered.default").addresses, what="a new name at the edge")
+            eventually(lambda: edge.query("recovered.default").addresses, what="a new name at the edge")
             _wait_for_heartbeat(node)
-            eventually(lambda: edge.ask("live.default").addresses == [CLIENT_ADDRESS], what="the client's address")
+            eventually(lambda: edge.query("live.default").addresses == [CLIENT_ADDRESS], what="the client's address")
 
 
 def _wait_for_heartbeat(node: Node) -> None:

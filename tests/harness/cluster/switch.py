@@ -22,10 +22,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from harness.cluster.hosts import Hosts, enter, run
+from harness.cluster.hosts import Hosts, enter_namespace, run
 
 FRAME_BYTES_MAX: Final = 65_536
-WAITING_MAX: Final = 100_000  # frames; more are dropped, as by any switch
+QUEUED_FRAMES_MAX: Final = 100_000  # frames; more are dropped, as by any switch
 _TUNSETIFF, _IFF_TAP, _IFF_NO_PI = 0x400454CA, 0x0002, 0x1000
 
 
@@ -34,12 +34,12 @@ class Rules:
 
     def __init__(self, delay_s: float, jitter_s: float, loss: float, doubled: float, seed: int) -> None:
         self.delay_s, self.jitter_s, self.loss, self.doubled = delay_s, jitter_s, loss, doubled
-        self._chance = random.Random(seed)  # noqa: S311 -- a fault to be played again
+        self._random = random.Random(seed)  # noqa: S311 -- a fault to be played again
 
-    def fates(self) -> list[float]:
+    def delays(self) -> list[float]:
         """After how many seconds it arrives, once, twice or never."""
-        copies = 0 if self._chance.random() < self.loss else 2 if self._chance.random() < self.doubled else 1
-        return [max(0.0, self.delay_s + self._chance.uniform(-self.jitter_s, self.jitter_s)) for _ in range(copies)]
+        copies = 0 if self._random.random() < self.loss else 2 if self._random.random() < self.doubled else 1
+        return [max(0.0, self.delay_s + self._random.uniform(-self.jitter_s, self.jitter_s)) for _ in range(copies)]
 
 
 class Switch:
@@ -47,8 +47,8 @@ class Switch:
 
     def __init__(self, ports: Sequence[int], rules: Rules) -> None:
         self._ports, self._rules = ports, rules
-        self._places: dict[bytes, int] = {}
-        self._waiting: list[tuple[float, int, int, bytes]] = []
+        self._port_by_mac: dict[bytes, int] = {}
+        self._queue: list[tuple[float, int, int, bytes]] = []
         self._numbers = itertools.count()
 
     def run(self, until: int) -> None:
@@ -58,27 +58,27 @@ class Switch:
             selector.register(device, selectors.EVENT_READ, port)
         selector.register(until, selectors.EVENT_READ, -1)
         while True:
-            patience = max(0.0, self._waiting[0][0] - time.monotonic()) if self._waiting else None
+            patience = max(0.0, self._queue[0][0] - time.monotonic()) if self._queue else None
             for key, _ in selector.select(patience):
                 if key.data < 0:
                     return
-                self._take(key.data, os.read(self._ports[key.data], FRAME_BYTES_MAX))
-            self._give()
+                self._enqueue(key.data, os.read(self._ports[key.data], FRAME_BYTES_MAX))
+            self._deliver_due()
 
-    def _take(self, port: int, frame: bytes) -> None:
-        self._places[frame[6:12]] = port
-        known = self._places.get(frame[:6])
+    def _enqueue(self, port: int, frame: bytes) -> None:
+        self._port_by_mac[frame[6:12]] = port
+        known = self._port_by_mac.get(frame[:6])
         targets = [known] if known is not None else [other for other in range(len(self._ports)) if other != port]
         client, now = len(self._ports) - 1, time.monotonic()
         for target in targets:
-            for after in [0.0] if client in (port, target) else self._rules.fates():
-                if len(self._waiting) < WAITING_MAX:
-                    heapq.heappush(self._waiting, (now + after, next(self._numbers), target, frame))
+            for after in [0.0] if client in (port, target) else self._rules.delays():
+                if len(self._queue) < QUEUED_FRAMES_MAX:
+                    heapq.heappush(self._queue, (now + after, next(self._numbers), target, frame))
 
-    def _give(self) -> None:
+    def _deliver_due(self) -> None:
         now = time.monotonic()
-        while self._waiting and self._waiting[0][0] <= now:
-            _, _, target, frame = heapq.heappop(self._waiting)
+        while self._queue and self._queue[0][0] <= now:
+            _, _, target, frame = heapq.heappop(self._queue)
             try:
                 os.write(self._ports[target], frame)
             except OSError:  # its host is not up yet, or does not keep up
@@ -88,7 +88,7 @@ class Switch:
 def _tap(namespace: str) -> int:
     """The switch's end of a device ``eth0`` in a namespace. This process stands in that namespace afterwards."""
     with (Path("/run/netns") / namespace).open() as place:
-        enter(place.fileno())
+        enter_namespace(place.fileno())
     device = os.open("/dev/net/tun", os.O_RDWR | os.O_CLOEXEC | os.O_NONBLOCK)
     fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH22x", b"eth0", _IFF_TAP | _IFF_NO_PI))
     return device
@@ -102,7 +102,7 @@ class SwitchedHosts(Hosts):
         self._rules = rules
         self._process: subprocess.Popen[str] | None = None
 
-    def make(self) -> None:
+    def create(self) -> None:
         """Make namespaces and switch. Raises :class:`OSError` when there are no TAP devices here."""
         ends = [*self.names, self.bridge]
         for name in ends:

@@ -18,22 +18,22 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from harness.cluster.hosts import standing_in
+from harness.cluster.hosts import in_namespace
 from harness.cluster.nodes import eventually
 from harness.cluster.processes import children
 from harness.cluster.requirements import require_root, require_tool
-from harness.containers.sandbox import groups
+from harness.containers.sandbox import cgroup_roots
 
 ROOT: Final = Path(__file__).parents[3]
 UNITS: Final = ROOT / "deploy/systemd"
 SYSTEMD: Final = "/lib/systemd/systemd"
-PATIENCE_S: Final = 60.0
+TIMEOUT_S: Final = 60.0
 _BOOT: Final = """
 set -e
 for group in {groups}; do mkdir -p $group/{name}; echo $$ >$group/{name}/cgroup.procs; done
 exec unshare --pid --mount --uts --ipc --net --cgroup --fork --mount-proc --kill-child sh -e {folder}/furnish
 """
-_FURNISH: Final = """
+_SETUP: Final = """
 mount --make-rprivate /
 # Its own view of the control groups: of the machine's, systemd would change the mount and use the roots.
 while read -r source place kind options rest; do
@@ -81,8 +81,8 @@ StandardError=append:{folder}/said
 _TARGET: Final = "[Unit]\nDescription=Tests\nDefaultDependencies=no\n"
 
 
-class Booted:
-    """The running systemd; :func:`booted` makes and removes it."""
+class Systemd:
+    """The running systemd; :func:`running_systemd` makes and removes it."""
 
     def __init__(self, folder: Path, process: subprocess.Popen[bytes]) -> None:
         self.folder, self._process = folder, process
@@ -90,7 +90,7 @@ class Booted:
     @property
     def pid(self) -> int:
         """Of systemd, as everybody else sees it."""
-        return eventually(lambda: children(self._process.pid), PATIENCE_S, f"systemd; {self.log()}")[0]
+        return eventually(lambda: children(self._process.pid), TIMEOUT_S, f"systemd; {self.log()}")[0]
 
     def log(self) -> str:
         """What systemd and the services said."""
@@ -101,7 +101,7 @@ class Booted:
     def run(self, *line: str) -> str:
         """Run a command there; what it printed. Raises :class:`OSError` with what it said when it fails."""
         place = ["nsenter", f"--target={self.pid}", "--mount", "--pid", "--net", "--uts", "--ipc", "--cgroup", "--"]
-        done = subprocess.run([*place, *line], capture_output=True, text=True, timeout=PATIENCE_S, check=False)  # noqa: S603
+        done = subprocess.run([*place, *line], capture_output=True, text=True, timeout=TIMEOUT_S, check=False)  # noqa: S603
         if done.returncode:
             raise OSError(f"{' '.join(line)}: {done.stderr}{done.stdout}\n{self.log()}")
         return done.stdout
@@ -112,7 +112,7 @@ class Booted:
 
     def inside(self) -> contextlib.AbstractContextManager[None]:
         """Let this thread, and sockets that it makes, stand in its network meanwhile."""
-        return standing_in(f"/proc/{self.pid}/ns/net")
+        return in_namespace(f"/proc/{self.pid}/ns/net")
 
 
 def require_systemd() -> None:
@@ -125,7 +125,7 @@ def require_systemd() -> None:
 
 
 @contextlib.contextmanager
-def booted(folder: Path, configuration: Mapping[str, str], service: str = "") -> Iterator[Booted]:
+def running_systemd(folder: Path, configuration: Mapping[str, str], service: str = "") -> Iterator[Systemd]:
     """A systemd that leaves nothing behind. It starts nothing by itself.
 
     Args:
@@ -140,21 +140,21 @@ def booted(folder: Path, configuration: Mapping[str, str], service: str = "") ->
     units["discovery.service.d/test.conf"] += service
     _write(folder / "units", {"test.target": _TARGET, **units})
     _write(folder / "configuration", configuration)
-    hierarchies = [str(root) for root in groups() if root.name != "cpuset"]
+    hierarchies = [str(root) for root in cgroup_roots() if root.name != "cpuset"]
     words = {"folder": folder, "root": ROOT, "units": UNITS, "systemd": SYSTEMD, "prefix": sys.base_prefix}
     words |= {"packages": sysconfig.get_path("purelib"), "python": f"python{sys.version_info[0]}.{sys.version_info[1]}"}
-    (folder / "furnish").write_text(_FURNISH.format(**words))
+    (folder / "furnish").write_text(_SETUP.format(**words))
     script = _BOOT.format(groups=" ".join(hierarchies), name=name, folder=folder)
     with (folder / "log").open("wb") as log:
         process = subprocess.Popen(["sh", "-c", script], stdin=subprocess.DEVNULL, stdout=log, stderr=log)  # noqa: S603, S607
     try:
-        found = Booted(folder, process)
-        eventually(lambda: found.run("systemctl", "is-active", "test.target"), PATIENCE_S, "systemd")
+        found = Systemd(folder, process)
+        eventually(lambda: found.run("systemctl", "is-active", "test.target"), TIMEOUT_S, "systemd")
         yield found
     finally:
         process.kill()
         process.wait()
-        eventually(lambda: _ungrouped(name), PATIENCE_S, "empty control groups")
+        eventually(lambda: _remove_cgroups(name), TIMEOUT_S, "empty control groups")
         shutil.rmtree(folder / "etc", ignore_errors=True)
 
 
@@ -165,9 +165,9 @@ def _write(folder: Path, files: Mapping[str, str]) -> None:
         (folder / name).write_text(text)
 
 
-def _ungrouped(name: str) -> bool:
-    places = [path for root in groups() for path in (root / name).glob("**/")]
+def _remove_cgroups(name: str) -> bool:
+    places = [path for root in cgroup_roots() for path in (root / name).glob("**/")]
     for place in sorted(places, key=lambda path: -len(path.parts)):
         with contextlib.suppress(OSError):
             place.rmdir()
-    return not [root for root in groups() if (root / name).exists()]
+    return not [root for root in cgroup_roots() if (root / name).exists()]

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 PAUSE_S: Final = 0.03
-PATIENCE_S: Final = 40.0
+TIMEOUT_S: Final = 40.0
 
 
 @dataclass(frozen=True)
@@ -30,8 +30,8 @@ class Call:
 
     sent: float
     done: float
-    who: str
-    at: float
+    backend: str
+    received: float
     detail: str = ""
 
 
@@ -55,27 +55,27 @@ class HttpTraffic:
     def __init__(self, port: int) -> None:
         self.calls: list[Call] = []
         self.pause_s = PAUSE_S
-        self._connection = http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE_S)
-        self._over = threading.Event()
+        self._connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     def _run(self) -> None:
-        while not self._over.wait(self.pause_s):
+        while not self._stopped.wait(self.pause_s):
             sent = time.monotonic()
-            who, at, detail = _ask(self._connection)
+            who, at, detail = _request(self._connection)
             self.calls.append(Call(sent, time.monotonic(), who, at, detail))
         self._connection.close()
 
     def close(self) -> None:
         """End it; a request that the proxy holds is broken off."""
-        self._over.set()
+        self._stopped.set()
         with contextlib.suppress(AttributeError, OSError):
             self._connection.sock.shutdown(socket.SHUT_RDWR)
-        self._thread.join(2 * PATIENCE_S)
+        self._thread.join(2 * TIMEOUT_S)
 
 
-def _ask(connection: http.client.HTTPConnection) -> tuple[str, float, str]:
+def _request(connection: http.client.HTTPConnection) -> tuple[str, float, str]:
     try:
         connection.request("GET", "/")
         response = connection.getresponse()
@@ -95,12 +95,12 @@ class LoggedTraffic:
     def __init__(self, path: Path) -> None:
         self._file = path.open()
         self._calls: list[Call] = []
-        self._rest = ""
+        self._buffer = ""
 
     @property
     def calls(self) -> Sequence[Call]:
         """All so far, in order."""
-        *lines, self._rest = (self._rest + self._file.read()).split("\n")
+        *lines, self._buffer = (self._buffer + self._file.read()).split("\n")
         for said in (json.loads(line) for line in lines if line.startswith("{")):
             who = said["who"].partition(":")[0]  # an address and port
             self._calls.append(Call(said["sent"], said["done"], who, said.get("at", 0.0), said["detail"]))
@@ -114,24 +114,24 @@ class LoggedTraffic:
 # What calls tell
 
 
-def first_asked(traffic: Traffic, who: str) -> float:
+def first_request_at(traffic: Traffic, who: str) -> float:
     """When ``who`` was first asked; infinity when never."""
-    return next((call.at for call in traffic.calls if call.who == who), math.inf)
+    return next((call.received for call in traffic.calls if call.backend == who), math.inf)
 
 
-def last_asked(traffic: Traffic, who: str) -> float:
+def last_request_at(traffic: Traffic, who: str) -> float:
     """When ``who`` was last asked; 0 when never."""
-    return max((call.at for call in traffic.calls if call.who == who), default=0.0)
+    return max((call.received for call in traffic.calls if call.backend == who), default=0.0)
 
 
-def quiet(traffic: Traffic, who: str, seconds: float) -> bool:
+def idle_for(traffic: Traffic, who: str, seconds: float) -> bool:
     """Whether ``who`` has not been asked for so long."""
-    return time.monotonic() - last_asked(traffic, who) >= seconds
+    return time.monotonic() - last_request_at(traffic, who) >= seconds
 
 
 def failures(traffic: Traffic, since: float) -> list[Call]:
     """Calls that were under way at ``since`` or sent later, and that nobody answered."""
-    return [call for call in traffic.calls if call.done >= since and not call.who]
+    return [call for call in traffic.calls if call.done >= since and not call.backend]
 
 
 # Backends

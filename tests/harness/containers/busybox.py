@@ -15,16 +15,16 @@ APPLETS: Final = (
     *("sh", "sleep", "cat", "echo", "true", "false", "test", "ls", "mkdir", "touch", "rm", "kill", "ps", "env", "ip"),
     *("httpd", "wget", "nslookup", "hostname", "tail", "dd", "head", "grep", "seq", "nc", "id"),
 )
-FOREVER: Final = ("sh", "-c", "trap exit TERM; sleep 1000000 & wait")
+SLEEP_COMMAND: Final = ("sh", "-c", "trap exit TERM; sleep 1000000 & wait")
 _ETC: Final = {"passwd": "root:x:0:0:root:/:/bin/sh\n", "group": "root:x:0:\n", "hosts": "127.0.0.1 localhost\n"}
 
 
-def serving(port: int, folder: str = "/etc") -> tuple[str, ...]:
+def httpd_command(port: int, folder: str = "/etc") -> tuple[str, ...]:
     """The command of a small web server that, as the first process of a container, also ends on SIGTERM."""
     return "sh", "-c", f"trap exit TERM; httpd -f -p {port} -h {folder} & wait"
 
 
-def root(folder: Path) -> Path:
+def make_rootfs(folder: Path) -> Path:
     """Make the root file system of a container in a folder, if it is not there, and return that."""
     if (folder / "bin/busybox").exists():
         return folder

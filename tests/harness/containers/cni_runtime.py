@@ -34,7 +34,7 @@ def plugin_folder(folder: Path) -> Path:
     return folder
 
 
-class Chain:
+class PluginChain:
     """A network: a bridge with addresses by host-local, and our plugin behind it.
 
     Args:

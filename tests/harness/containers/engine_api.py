@@ -47,7 +47,7 @@ class _Connection(http.client.HTTPConnection):
 class Event:
     """One event: when it came here, seconds of :func:`time.time`, and the object that the engine sent."""
 
-    came: float
+    received_at: float
     body: dict[str, Any]
 
     @property
@@ -61,12 +61,12 @@ class Event:
         return str(self.body.get("Actor", {}).get("Attributes", {}).get("name", ""))
 
     @property
-    def happened(self) -> float:
+    def emitted_at(self) -> float:
         """By the engine's own account, seconds of the wall clock."""
         return int(self.body["timeNano"]) / 1e9
 
 
-class Listener:
+class EventListener:
     """Notes the events of containers from when it is made until :meth:`close`; the engine may die meanwhile."""
 
     def __init__(self, path: Path) -> None:
@@ -75,20 +75,20 @@ class Listener:
         self._connection = _Connection(path, None)
         self._connection.request("GET", f"{VERSION}/events?{filters}")
         self._socket = self._connection.sock
-        self._answer = self._connection.getresponse()  # from now on the engine listens for us
+        self._response = self._connection.getresponse()  # from now on the engine listens for us
         self._thread = threading.Thread(target=self._listen, daemon=True)
         self._thread.start()
 
     def _listen(self) -> None:
         with contextlib.suppress(OSError, http.client.HTTPException, ValueError, AttributeError):
-            while line := self._answer.readline():
+            while line := self._response.readline():
                 self.events.append(Event(time.time(), json.loads(line)))
 
     def wait(self, action: str, name: str, after: float = 0.0) -> Event:
         """The first event ``action`` of a container that came after a moment, waited for."""
 
         def found() -> list[Event]:
-            return [e for e in list(self.events) if e.action == action and e.name == name and e.came >= after]
+            return [e for e in list(self.events) if e.action == action and e.name == name and e.received_at >= after]
 
         return eventually(found, TIMEOUT_S, f"event {action} of {name}")[0]
 
@@ -127,7 +127,7 @@ class EngineApi:
 
     def text(self, method: str, path: str, body: object = None, timeout_s: float = TIMEOUT_S, **query: object) -> str:
         """The same for an answer that is no JSON."""
-        words = {name: _word(value) for name, value in query.items() if value is not None}
+        words = {name: _query_value(value) for name, value in query.items() if value is not None}
         connection = _Connection(self.path, timeout_s)
         data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
         kind = "application/x-tar" if isinstance(body, bytes) else "application/json"
@@ -143,7 +143,7 @@ class EngineApi:
             raise EngineError(answer.status, said)
         return said
 
-    def answers(self) -> bool:
+    def ping(self) -> bool:
         """Whether the engine answers a ping."""
         with contextlib.suppress(OSError):
             self.call("GET", "/_ping", timeout_s=5)
@@ -151,16 +151,16 @@ class EngineApi:
         return False
 
     @contextlib.contextmanager
-    def listening(self) -> Iterator[Listener]:
+    def listening(self) -> Iterator[EventListener]:
         """Note the events of containers for the length of a block."""
-        listener = Listener(self.path)
+        listener = EventListener(self.path)
         try:
             yield listener
         finally:
             listener.close()
 
 
-def _word(value: object) -> str:
+def _query_value(value: object) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     return json.dumps(value) if isinstance(value, list | dict) else str(value)

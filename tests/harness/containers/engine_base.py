@@ -17,10 +17,10 @@ from harness.cluster.nodes import eventually
 from harness.cluster.processes import freeze
 from harness.containers import busybox
 from harness.containers.engine_api import EngineApi
-from harness.containers.sandbox import PATIENCE_S, Room
+from harness.containers.sandbox import TIMEOUT_S, Sandbox
 
 IMAGE: Final = "bb:1"
-KEEPERS: Final = ("conmon", "containerd-shim-runc-v2")
+SHIM_PROGRAMS: Final = ("conmon", "containerd-shim-runc-v2")
 
 
 class Container:
@@ -111,10 +111,10 @@ class Engine:
 
     kind = ""
 
-    def __init__(self, place: Room, options: Sequence[str] = ()) -> None:
-        self.room = place
+    def __init__(self, sandbox: Sandbox, options: Sequence[str] = ()) -> None:
+        self.sandbox = sandbox
         self.options = tuple(options)
-        self.socket = place.folder / "engine.sock"
+        self.socket = sandbox.folder / "engine.sock"
         self.api = EngineApi(self.socket)
         self.service: subprocess.Popen[bytes] | None = None
 
@@ -125,7 +125,7 @@ class Engine:
 
     def log(self) -> str:
         """What the engine said."""
-        return "".join(path.read_text(errors="replace") for path in sorted(self.room.folder.glob("*.log")))
+        return "".join(path.read_text(errors="replace") for path in sorted(self.sandbox.folder.glob("*.log")))
 
     # Containers
 
@@ -149,19 +149,19 @@ class Engine:
 
         Args:
             name: of at least two characters.
-            line: its command; by default it sleeps until SIGTERM (:func:`.busybox.serving` is a web server).
+            line: its command; by default it sleeps until SIGTERM (:func:`.busybox.httpd_command` is a web server).
             labels: of the container.
             network: name of a network, ``host``, ``none`` or ``container:NAME``; None: the default bridge.
             host: further ``HostConfig`` of the API: ``Dns``, ``Memory``, ``PortBindings``, ``RestartPolicy`` …
             image: what it is made of.
             config: further fields of the API's body: ``Hostname``, ``Healthcheck``, ``Env``, ``StopSignal`` …
         """
-        settings = {"CgroupParent": f"/{self.room.name}", **(host or {})}
+        settings = {"CgroupParent": f"/{self.sandbox.name}", **(host or {})}
         if network is not None:
             settings["NetworkMode"] = network
         body = {
             "Image": image,
-            "Cmd": list(line or busybox.FOREVER),
+            "Cmd": list(line or busybox.SLEEP_COMMAND),
             "Labels": dict(labels or {}),
             "HostConfig": settings,
         }
@@ -174,11 +174,11 @@ class Engine:
 
     def containers(self) -> list[Container]:
         """All containers there are, stopped ones too; not the hidden ones of pods."""
-        listed, *_ = eventually(self._listed, PATIENCE_S, "a list of containers")
+        listed, *_ = eventually(self._list_containers, TIMEOUT_S, "a list of containers")
         names = [str(one["Names"][0]).lstrip("/") for one in listed]
         return [Container(self, name) for name in names if not name.endswith("-infra")]
 
-    def _listed(self) -> tuple[list[dict[str, Any]]]:
+    def _list_containers(self) -> tuple[list[dict[str, Any]]]:
         """The engine's list; Podman answers 500 at the moment in which one of them dies ("no such process")."""
         return (self.api.call("GET", "/containers/json", all=True),)
 
@@ -205,7 +205,7 @@ class Engine:
 
     def enter(self, pid: int, *line: str) -> str:
         """Run a command in the network and mounts of a process."""
-        return self.room.run("nsenter", f"--target={pid}", "--mount", "--net", "--", *line)
+        return self.sandbox.run("nsenter", f"--target={pid}", "--mount", "--net", "--", *line)
 
     # Faults
 
@@ -213,7 +213,7 @@ class Engine:
         """Start what does not run and wait until the API answers. Raises :class:`RuntimeError` with the log."""
         self._start()
         try:
-            eventually(self._answers, PATIENCE_S, f"an answer of {self.kind}")
+            eventually(self._is_ready, TIMEOUT_S, f"an answer of {self.kind}")
         except TimeoutError as error:
             raise RuntimeError(f"{error}\n{self.log()}") from error
         return self
@@ -221,16 +221,16 @@ class Engine:
     def _start(self) -> None:
         raise AssertionError("each kind has its own")
 
-    def _answers(self) -> bool:
+    def _is_ready(self) -> bool:
         if self.service is not None and self.service.poll() is not None:
             raise RuntimeError(f"{self.kind} ended with exit code {self.service.returncode}\n{self.log()}")
-        return self.api.answers()
+        return self.api.ping()
 
     def kill(self, number: signal.Signals = signal.SIGKILL) -> None:
         """Kill the API's process (SIGTERM: as an operator stops it) and wait for its end; :meth:`start` starts it."""
         assert self.service is not None, "it does not run"
         self.service.send_signal(number)
-        self.service.wait(PATIENCE_S)
+        self.service.wait(TIMEOUT_S)
         self.service = None
 
     def restore(self) -> None:
@@ -248,11 +248,11 @@ class Engine:
         finally:
             self.service.send_signal(signal.SIGCONT)
 
-    def named(self, program: str) -> list[int]:
+    def pids_of(self, program: str) -> list[int]:
         """Living processes of the room by the name of their program: ``containerd-shim``, ``conmon``."""
-        return [pid for pid in self.room.processes() if _program(pid).startswith(program)]
+        return [pid for pid in self.sandbox.processes() if _program(pid).startswith(program)]
 
-    def keeper(self, container: Container) -> int:
+    def shim_pid(self, container: Container) -> int:
         """The pid of the shim or conmon of a container: that of its main process's parent.
 
         Raises:
@@ -263,7 +263,7 @@ class Engine:
         except OSError as error:
             raise ProcessLookupError(f"{container.name} does not run") from error
         parent = int(status.rpartition(")")[2].split()[1])
-        if _program(parent) not in KEEPERS:
+        if _program(parent) not in SHIM_PROGRAMS:
             raise ProcessLookupError(f"{container.name} has lost its keeper")
         return parent
 

@@ -9,7 +9,7 @@
 The engine is up and has the image ``bb:1`` (busybox, made here) when the block begins; when it ends, also by an
 exception, no process, mount, network or control group of it is left. ``engine.socket`` is the API's socket,
 ``engine.room.prefix`` what stands before a command that is to run beside the engine (its network, its mounts).
-Faults: :meth:`Engine.kill`, :meth:`Engine.start`, :meth:`Engine.pause`, :meth:`Engine.named` (pids of shims, conmons).
+Faults: :meth:`Engine.kill`, :meth:`Engine.start`, :meth:`Engine.pause`, :meth:`Engine.pids_of` (pids of shims, conmons).
 ``docker`` has a containerd of its own beside it, which may be killed alone. For a bare runtime see
 :mod:`harness.containers.runtimes`.
 
@@ -27,7 +27,7 @@ from harness.cluster.nodes import eventually
 from harness.cluster.requirements import require_tool
 from harness.containers import busybox
 from harness.containers.engine_base import IMAGE, Container, Engine
-from harness.containers.sandbox import PATIENCE_S, Room, require_room, room
+from harness.containers.sandbox import TIMEOUT_S, Sandbox, require_sandbox, open_sandbox
 
 
 class Docker(Engine):
@@ -35,20 +35,20 @@ class Docker(Engine):
 
     kind = "docker"
 
-    def __init__(self, place: Room, options: Sequence[str] = (), bridge: str = "172.30.9.1/24") -> None:
+    def __init__(self, place: Sandbox, options: Sequence[str] = (), bridge: str = "172.30.9.1/24") -> None:
         super().__init__(place, options)
         self.bridge = bridge
         self.containerd: subprocess.Popen[bytes] | None = None
 
     def _start(self) -> None:
-        folder = self.room.folder
+        folder = self.sandbox.folder
         if self.containerd is None:
             self.start_containerd()
         (folder / "daemon.json").write_text("{}")
         line = ["dockerd", "--config-file", f"{folder}/daemon.json", "--containerd", f"{folder}/containerd.sock"]
         line += ["--data-root", f"{folder}/data", "--exec-root", f"{folder}/exec", "--pidfile", f"{folder}/pid"]
         line += ["--host", self.url, "--bip", self.bridge, "--shutdown-timeout", "1", *self.options]
-        self.service = self.room.start(line, "dockerd.log")
+        self.service = self.sandbox.start(line, "dockerd.log")
 
     def kill_containerd(self) -> None:
         """Kill -9 of containerd alone."""
@@ -56,7 +56,7 @@ class Docker(Engine):
         self.containerd.kill()
         self.containerd.wait()
         self.containerd = None
-        (self.room.folder / "containerd.sock").unlink(missing_ok=True)
+        (self.sandbox.folder / "containerd.sock").unlink(missing_ok=True)
 
     def restore(self) -> None:
         """Start what was killed, and only that."""
@@ -66,10 +66,10 @@ class Docker(Engine):
 
     def start_containerd(self) -> None:
         """Start containerd, again; a dockerd that runs finds it by itself."""
-        folder = self.room.folder
+        folder = self.sandbox.folder
         (folder / "containerd.toml").write_text(_CONTAINERD.format(folder=folder))
-        self.containerd = self.room.start(["containerd", "-c", f"{folder}/containerd.toml"], "containerd.log")
-        eventually((folder / "containerd.sock").exists, PATIENCE_S, "the socket of containerd")
+        self.containerd = self.sandbox.start(["containerd", "-c", f"{folder}/containerd.toml"], "containerd.log")
+        eventually((folder / "containerd.sock").exists, TIMEOUT_S, "the socket of containerd")
 
 
 class Podman(Engine):
@@ -77,35 +77,35 @@ class Podman(Engine):
 
     kind = "podman"
 
-    def __init__(self, place: Room, options: Sequence[str] = (), config: str = "") -> None:
+    def __init__(self, place: Sandbox, options: Sequence[str] = (), config: str = "") -> None:
         super().__init__(place, options)
         self.config = config
 
     @property
     def environment(self) -> dict[str, str]:
         """For every podman of this engine."""
-        return {"CONTAINERS_CONF": str(self.room.folder / "containers.conf")}
+        return {"CONTAINERS_CONF": str(self.sandbox.folder / "containers.conf")}
 
-    def line(self, *arguments: str) -> list[str]:
+    def command_line(self, *arguments: str) -> list[str]:
         """The command line of a podman of this engine, for within the room."""
-        folder = self.room.folder
+        folder = self.sandbox.folder
         roots = ["--root", f"{folder}/root", "--runroot", f"{folder}/run", "--tmpdir", f"{folder}/temporary"]
         return ["podman", *roots, *self.options, *arguments]
 
     def command(self, *arguments: str) -> str:
         """Run ``podman ARGUMENTS`` and return what it printed. Raises :class:`OSError` when it fails."""
         assign = [f"{name}={value}" for name, value in self.environment.items()]
-        return self.room.run("env", *assign, *self.line(*arguments))
+        return self.sandbox.run("env", *assign, *self.command_line(*arguments))
 
     def make_pod(self, name: str) -> None:
         """Make an empty pod. Its control group is the room's: one of the pod's own needs every controller there is."""
-        self.command("pod", "create", "--name", name, "--share-parent=false", "--cgroup-parent", f"/{self.room.name}")
+        self.command("pod", "create", "--name", name, "--share-parent=false", "--cgroup-parent", f"/{self.sandbox.name}")
 
     def run_in_pod(self, pod: str, name: str, labels: Mapping[str, str]) -> Container:
         """Run a container that sleeps in a pod."""
         words = [word for label, value in labels.items() for word in ("--label", f"{label}={value}")]
-        place = ["--pod", pod, "--cgroup-parent", f"/{self.room.name}"]
-        self.command("run", "--detach", *place, "--name", name, *words, IMAGE, *busybox.FOREVER)
+        place = ["--pod", pod, "--cgroup-parent", f"/{self.sandbox.name}"]
+        self.command("run", "--detach", *place, "--name", name, *words, IMAGE, *busybox.SLEEP_COMMAND)
         return Container(self, name)
 
     def check_health(self, container: Container) -> str:
@@ -119,10 +119,10 @@ class Podman(Engine):
         self.api.call("POST", "/libpod/images/import", body, reference=f"docker.io/library/{name}")
 
     def _start(self) -> None:
-        folder = self.room.folder
+        folder = self.sandbox.folder
         (folder / "containers.conf").write_text(self.config or _CONTAINERS_CONF.format(folder=folder))
-        line = self.line("system", "service", "--time=0", self.url)
-        self.service = self.room.start(line, "podman.log", self.environment)
+        line = self.command_line("system", "service", "--time=0", self.url)
+        self.service = self.sandbox.start(line, "podman.log", self.environment)
 
 
 _CONTAINERD: Final = """version = 2
@@ -150,7 +150,7 @@ network_config_dir = "{folder}/networks"
 
 def require_docker() -> None:
     """Skip the test where no Docker can run."""
-    require_room()
+    require_sandbox()
     for program, package in (("dockerd", "docker.io"), ("containerd", "containerd"), ("runc", "runc")):
         require_tool(program, package)
     require_tool("busybox", "busybox-static")
@@ -158,7 +158,7 @@ def require_docker() -> None:
 
 def require_podman() -> None:
     """Skip the test where no Podman can run."""
-    require_room()
+    require_sandbox()
     for name in ("podman", "conmon", "catatonit", "runc"):
         require_tool(name, name)
     require_tool("busybox", "busybox-static")
@@ -175,7 +175,7 @@ def docker(network: str | None = None, options: Sequence[str] = (), bridge: str 
         bridge: address of ``docker0`` and its network: containers of several hosts should differ.
     """
     require_docker()
-    with room(network) as place:
+    with open_sandbox(network) as place:
         engine = Docker(place, options, bridge)
         engine.start()
         engine.import_image()
@@ -192,7 +192,7 @@ def podman(network: str | None = None, options: Sequence[str] = (), config: str 
         config: text of ``containers.conf``, for another network backend; empty: netavark and runc.
     """
     require_podman()
-    with room(network) as place:
+    with open_sandbox(network) as place:
         engine = Podman(place, options, config)
         engine.start()
         engine.import_image()

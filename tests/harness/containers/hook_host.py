@@ -16,22 +16,22 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from discovery.containers.hooks.records import Folder
+from discovery.containers.hooks.records import RecordDirectory
 from harness.cluster.hosts import cluster_on, hosts
 from harness.cluster.nodes import Node, eventually
 from harness.cluster.processes import alive
 from harness.cluster.requirements import require_root, require_tool
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
-class Host:
+class HookHost:
     """A host: its network namespace, its node, and the folder of its attendant."""
 
     def __init__(self, network: str, node: Node, folder: Path) -> None:
         self.network = network
         self.node = node
-        self.records = Folder(str(folder))
+        self.records = RecordDirectory(str(folder))
 
     def module(self, name: str, *arguments: str) -> list[str]:
         """The command line of a module of ours."""
@@ -43,37 +43,37 @@ class Host:
         hook = {"path": sys.executable, "args": line, "env": environment(), "timeout": 10}
         return {"poststart": [hook], "poststop": [hook]}
 
-    def attendant(self) -> int:
+    def agent_pid(self) -> int:
         """Process id of the attendant, 0 when there is none."""
         with contextlib.suppress(OSError, ValueError):
             pid = int(Path(self.records.file("attend.lock")).read_text())
             return pid if alive(pid) else 0
         return 0
 
-    def kill_attendant(self) -> None:
+    def kill_agent(self) -> None:
         """Kill -9; returns when it is dead."""
-        if pid := self.attendant():
+        if pid := self.agent_pid():
             os.kill(pid, signal.SIGKILL)
-            eventually(lambda: not alive(pid), PATIENCE_S, "the attendant's death")
+            eventually(lambda: not alive(pid), TIMEOUT_S, "the attendant's death")
 
     def addresses(self, service: str) -> list[str]:
         """What DNS says."""
         return sorted(
-            self.node.ask(f"{service}.default").addresses + self.node.ask(f"{service}.default", "AAAA").addresses
+            self.node.query(f"{service}.default").addresses + self.node.query(f"{service}.default", "AAAA").addresses
         )
 
-    def wait(self, service: str, *addresses: str) -> None:
+    def wait_for_addresses(self, service: str, *addresses: str) -> None:
         """Wait until DNS says that."""
-        eventually(lambda: self.addresses(service) == sorted(addresses), PATIENCE_S, f"{service}: {addresses}")
+        eventually(lambda: self.addresses(service) == sorted(addresses), TIMEOUT_S, f"{service}: {addresses}")
 
     def events(self, service: str) -> list[str]:
         """Kinds of the events of a service."""
         found = self.node.request("GET", f"events?service={service}").json()["events"]
         return [event["kind"] for event in found]
 
-    def said(self, key: str) -> str:
+    def last_message(self, key: str) -> str:
         """What the attendant said about a container last."""
-        return self.records.said(key)
+        return self.records.read_message(key)
 
 
 def environment() -> list[str]:
@@ -82,7 +82,7 @@ def environment() -> list[str]:
 
 
 @contextlib.contextmanager
-def host(folder: Path) -> Iterator[Host]:
+def host(folder: Path) -> Iterator[HookHost]:
     """A host with a running node; the caller stands where he reaches it."""
     require_root()
     require_tool("ip", "iproute2")
@@ -90,11 +90,11 @@ def host(folder: Path) -> Iterator[Host]:
     records = Path(tempfile.mkdtemp(prefix="attend-"))  # short: a socket is bound in it
     with hosts(1) as network, network.inside():
         cluster = cluster_on(network, folder)
-        made = Host(network.names[0], cluster.nodes[0], records)
+        made = HookHost(network.names[0], cluster.nodes[0], records)
         try:
             cluster.start()
             yield made
         finally:
-            made.kill_attendant()
+            made.kill_agent()
             cluster.close()
             shutil.rmtree(records, ignore_errors=True)

@@ -25,7 +25,7 @@ ROOT: Final = Path(__file__).parents[3]
 WHEELS: Final = ROOT / ".wheels"
 BASE: Final = "python-here:1"
 VERSION: Final = f"python{sys.version_info[0]}.{sys.version_info[1]}"
-LEFT_OUT: Final = frozenset(
+EXCLUDED: Final = frozenset(
     ("test", "tests", "idlelib", "tkinter", "turtledemo", "lib2to3", "ensurepip", "site-packages", "dist-packages")
 )
 NATIVE: Final = ("uvloop", "cryptography", "msgspec", "aiohttp")
@@ -42,31 +42,31 @@ def require_wheels() -> Path:
     return WHEELS
 
 
-def base() -> bytes:
+def base_image() -> bytes:
     """The root file system of the base, as a tar."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as tar:
         for name, mode in (("tmp", 0o1777), ("root", 0o700), ("proc", 0o555), ("sys", 0o555), ("dev", 0o755)):
-            _entry(tar, name, tarfile.DIRTYPE, mode=mode)
-        _entry(tar, "etc/passwd", data=b"root:x:0:0:root:/root:/bin/sh\nnode:x:65532:65532::/:/bin/sh\n")
-        _entry(tar, "etc/pip.conf", data=PIP_CONF.encode())
+            _add_entry(tar, name, tarfile.DIRTYPE, mode=mode)
+        _add_entry(tar, "etc/passwd", data=b"root:x:0:0:root:/root:/bin/sh\nnode:x:65532:65532::/:/bin/sh\n")
+        _add_entry(tar, "etc/pip.conf", data=PIP_CONF.encode())
         tar.add(require_tool("busybox", "busybox-static"), "bin/busybox")
         for applet in APPLETS:
-            _entry(tar, f"bin/{applet}", tarfile.SYMTYPE, link="busybox")
-        _python(tar)
+            _add_entry(tar, f"bin/{applet}", tarfile.SYMTYPE, link="busybox")
+        _add_python(tar)
         for wheel in sorted(require_wheels().glob("[!.]*")):
             tar.add(wheel, f"wheels/{wheel.name}")
     return buffer.getvalue()
 
 
-def _python(tar: tarfile.TarFile) -> None:
+def _add_python(tar: tarfile.TarFile) -> None:
     """Interpreter, standard library (compiled) and pip, below ``/usr/local``; shared libraries where ld looks."""
     program, library = Path(sys.executable).resolve(), Path(sysconfig.get_path("stdlib"))
     home = f"usr/local/lib/{VERSION}"
     tar.add(program, f"usr/local/bin/{VERSION}")
     for name in ("python3", "python"):
-        _entry(tar, f"usr/local/bin/{name}", tarfile.SYMTYPE, link=VERSION)
-    for place in _tops(library):
+        _add_entry(tar, f"usr/local/bin/{name}", tarfile.SYMTYPE, link=VERSION)
+    for place in _stdlib_entries(library):
         tar.add(place, f"{home}/{place.name}", filter=_without_tests)
     tar.add(Path(sysconfig.get_path("purelib")) / "pip", f"{home}/site-packages/pip")
     ours = [path for name in NATIVE for path in (Path(sysconfig.get_path("platlib")) / name).rglob("*.so")]
@@ -76,9 +76,9 @@ def _python(tar: tarfile.TarFile) -> None:
         tar.add(path.resolve(), str(path).lstrip("/") if loader else f"lib/{_triplet()}/{path.name}")
 
 
-def _tops(library: Path) -> Iterator[Path]:
+def _stdlib_entries(library: Path) -> Iterator[Path]:
     for place in sorted(library.iterdir()):
-        if place.name not in LEFT_OUT and not place.name.startswith("config-"):
+        if place.name not in EXCLUDED and not place.name.startswith("config-"):
             yield place
 
 
@@ -99,7 +99,7 @@ def _libraries(programs: Iterable[Path]) -> set[Path]:
     return {Path(found) for found in _LIBRARY.findall(done.stdout) if not found.startswith(str(ROOT))}
 
 
-def _entry(
+def _add_entry(
     tar: tarfile.TarFile, name: str, kind: bytes = tarfile.REGTYPE, mode: int = 0o755, data: bytes = b"", link: str = ""
 ) -> None:
     entry = tarfile.TarInfo(name)

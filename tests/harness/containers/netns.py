@@ -18,8 +18,8 @@ from typing import Any, Final
 
 import dnslib
 
-from harness.cluster.hosts import run, standing_in
-from harness.cluster.nodes import Answer, Node
+from harness.cluster.hosts import run, in_namespace
+from harness.cluster.nodes import HttpResponse, Node
 from harness.cluster.requirements import require_root, require_tool
 from harness.fakes.dns_upstream import Upstream, reply_to
 
@@ -47,7 +47,7 @@ class Container:
             "n1", folder / "node", 8500, 53, 8300, options=(*everywhere, *options), prefix=self.prefix, host=NAMESERVER
         )
 
-    def make(self) -> None:
+    def create(self) -> None:
         """Make the namespace and start the node."""
         self.etc.mkdir(parents=True)
         (self.etc / "resolv.conf").write_text(f"nameserver {NAMESERVER}\nsearch {SEARCH}\noptions {OPTIONS}\n")
@@ -56,7 +56,7 @@ class Container:
         self.node.start().wait_ready(60)
 
     def remove(self) -> None:
-        """Remove what :meth:`make` made, as far as it came."""
+        """Remove what :meth:`create` made, as far as it came."""
         self.node.close()
         if (Path("/run/netns") / self.name).exists():
             run("ip", "netns", "del", self.name)
@@ -64,7 +64,7 @@ class Container:
 
     def inside(self) -> contextlib.AbstractContextManager[None]:
         """Let this thread, and threads and sockets that it makes, stand in the namespace meanwhile."""
-        return standing_in(self.name)
+        return in_namespace(self.name)
 
     def run(self, *command: str, **more: Any) -> subprocess.CompletedProcess[str]:
         """Run a program in it to its end, which comes within a minute."""
@@ -94,7 +94,7 @@ class Container:
 
     # The node's API
 
-    def request(self, method: str, path: str, body: object = None) -> Answer:
+    def request(self, method: str, path: str, body: object = None) -> HttpResponse:
         """One request to the API of the node; ``path`` without ``/api/v1``. A refusal is an error of the test."""
         with self.inside():
             answer = self.node.request(method, path, body)
@@ -106,14 +106,14 @@ class Container:
         path = f"namespaces/default/services/{service}/instances/{instance}"
         self.request("PUT", path, {"ttl": None, **body})
 
-    def settings(self, namespace: str, service: str, **body: object) -> None:
+    def configure_service(self, namespace: str, service: str, **body: object) -> None:
         """Set a service up."""
         self.request("PUT", f"namespaces/{namespace}/services/{service}", body)
 
     def addresses(self, name: str) -> list[str]:
         """What the node's DNS answers for a name."""
         with self.inside():
-            return self.node.ask(name).addresses
+            return self.node.query(name).addresses
 
 
 @contextlib.contextmanager
@@ -123,7 +123,7 @@ def container(folder: Path, *options: str) -> Iterator[Container]:
     require_tool("ip", "iproute2")
     made = Container(folder, *options)
     try:
-        made.make()
+        made.create()
         yield made
     finally:
         made.remove()
@@ -134,7 +134,7 @@ def forwarding_container(folder: Path, *options: str) -> Iterator[Container]:
     """The same; names outside the zone go to a server that knows one: ``OUTSIDE_NAME``, ``OUTSIDE_ADDRESSES``."""
     with container(folder, "--dns-forward", f"{NAMESERVER}:{OUTSIDE_PORT}", *options) as made:
         with made.inside():
-            server = Upstream(_world, NAMESERVER, OUTSIDE_PORT)
+            server = Upstream(_external_dns, NAMESERVER, OUTSIDE_PORT)
         try:
             yield made
         finally:
@@ -142,7 +142,7 @@ def forwarding_container(folder: Path, *options: str) -> Iterator[Container]:
                 server.close()
 
 
-def _world(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
+def _external_dns(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
     """One name with an address of each family, and no other."""
     asked = dnslib.DNSRecord.parse(packet).q
     qtype = str(dnslib.QTYPE.get(asked.qtype))

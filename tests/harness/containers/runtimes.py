@@ -23,7 +23,7 @@ from typing import Any
 from harness.cluster.nodes import eventually
 from harness.cluster.requirements import require_tool
 from harness.containers import busybox
-from harness.containers.sandbox import PATIENCE_S, Room, require_room, room
+from harness.containers.sandbox import TIMEOUT_S, Sandbox, require_sandbox, open_sandbox
 
 Hooks = Mapping[str, Sequence[Mapping[str, Any]]]
 
@@ -32,13 +32,13 @@ class Bundle:
     """One container of a runtime, by its id."""
 
     def __init__(self, owner: Runtime, id: str, folder: Path) -> None:
-        self.owner = owner
+        self.runtime = owner
         self.id = id
         self.folder = folder
 
     def state(self) -> dict[str, Any]:
         """What the runtime says: ``status``, ``pid``, ``bundle`` … Raises :class:`OSError` when it is gone."""
-        found = json.loads(self.owner.command("state", self.id))
+        found = json.loads(self.runtime.command("state", self.id))
         assert isinstance(found, dict)
         return found
 
@@ -51,24 +51,24 @@ class Bundle:
         """Kill -9 of its main process from outside, past the runtime; its pid. Returns when it is ``stopped``."""
         pid = self.pid
         os.kill(pid, signal.SIGKILL)
-        eventually(lambda: self.state()["status"] == "stopped", PATIENCE_S, f"{self.id} to be stopped")
+        eventually(lambda: self.state()["status"] == "stopped", TIMEOUT_S, f"{self.id} to be stopped")
         return pid
 
     def delete(self, force: bool = False) -> None:
         """Let the runtime forget it; ``force`` kills it first."""
-        self.owner.command("delete", *(["--force"] if force else []), self.id)
+        self.runtime.command("delete", *(["--force"] if force else []), self.id)
 
 
 class Runtime:
     """A runtime in its room. ``program`` is ``runc`` or ``crun``."""
 
-    def __init__(self, place: Room, program: str) -> None:
-        self.room = place
+    def __init__(self, place: Sandbox, program: str) -> None:
+        self.sandbox = place
         self.program = program
 
     def command(self, *arguments: str) -> str:
         """Run ``runc ARGUMENTS``; what it printed. Raises :class:`OSError` when it fails."""
-        return self.room.run(self.program, "--root", f"{self.room.folder}/state", *arguments)
+        return self.sandbox.run(self.program, "--root", f"{self.sandbox.folder}/state", *arguments)
 
     def bundle(
         self,
@@ -87,15 +87,15 @@ class Runtime:
             hooks: as in ``config.json``: ``{"poststart": [{"path", "args", "env", "timeout"}]}``.
             annotations: of the container, handed to the hooks.
         """
-        folder = self.room.folder / "bundles" / id
-        busybox.root(folder / "rootfs")
+        folder = self.sandbox.folder / "bundles" / id
+        busybox.make_rootfs(folder / "rootfs")
         if not (folder / "config.json").exists():
             self.command("spec", "--bundle", str(folder))
         config = json.loads((folder / "config.json").read_text())
-        config["process"].update(terminal=False, args=list(line or busybox.FOREVER))
+        config["process"].update(terminal=False, args=list(line or busybox.SLEEP_COMMAND))
         config["process"].pop("rlimits", None)  # raising them is not allowed everywhere
         config["root"]["readonly"] = False
-        config["linux"]["cgroupsPath"] = f"/{self.room.name}/{id}"
+        config["linux"]["cgroupsPath"] = f"/{self.sandbox.name}/{id}"
         config.update(hooks=dict(hooks or {}), annotations=dict(annotations or {}))
         if network is not None:
             spaces = config["linux"]["namespaces"]
@@ -108,9 +108,9 @@ class Runtime:
         made = self.bundle(id, *line, **settings)
         log = made.folder / "output"  # a pipe would keep the runtime's caller waiting for the container's end
         script = 'exec "$@" >"$0" 2>&1 </dev/null'
-        start = ["sh", "-c", script, str(log), self.program, "--root", f"{self.room.folder}/state", "run", "--detach"]
+        start = ["sh", "-c", script, str(log), self.program, "--root", f"{self.sandbox.folder}/state", "run", "--detach"]
         try:
-            self.room.run(*start, "--bundle", str(made.folder), id)
+            self.sandbox.run(*start, "--bundle", str(made.folder), id)
         except OSError as error:
             raise OSError(f"{self.program}: {log.read_text()}") from error
         return made
@@ -119,10 +119,10 @@ class Runtime:
 @contextlib.contextmanager
 def runtime(program: str = "runc", network: str | None = None) -> Iterator[Runtime]:
     """A runtime in a room that leaves nothing behind; ``network`` as for :func:`harness.containers.engines.docker`."""
-    require_room()
+    require_sandbox()
     require_tool(program, program)
     require_tool("busybox", "busybox-static")
-    with room(network) as place:
+    with open_sandbox(network) as place:
         if program == "crun":  # it gives up where both versions of control groups are mounted
             with contextlib.suppress(OSError):
                 place.run("umount", "/sys/fs/cgroup/unified")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from discovery.containers.model.container import Container, of_inspection
+from discovery.containers.model.container import Container, parse_inspection
 
 ID = "0123456789abcdef" * 4
 
@@ -26,4 +26,4 @@ def container(labels: dict[str, str] | None = None, **changes: Any) -> Container
     """The same as it is read, of an engine at ``/run/d.sock``."""
     if labels is not None:
         changes["Config"] = {"Labels": {"discovery.service": "web", **labels}, "Hostname": ID[:12]}
-    return of_inspection("/run/d.sock", inspection(**changes))
+    return parse_inspection("/run/d.sock", inspection(**changes))

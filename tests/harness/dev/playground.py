@@ -17,7 +17,7 @@ import dnslib
 
 from harness.dev import procfile
 
-ASK_S_MAX: Final = 1.0
+QUERY_TIMEOUT_S: Final = 1.0
 POLL_S: Final = 0.1
 
 
@@ -31,7 +31,7 @@ def servers(commands: Mapping[str, Sequence[str]], flag: str) -> list[str]:
     return [found for command in commands.values() if "serve" in command and (found := option(command, flag))]
 
 
-def sample(commands: Mapping[str, Sequence[str]]) -> str | None:
+def sample_name(commands: Mapping[str, Sequence[str]]) -> str | None:
     """The DNS name of the first service that the Procfile runs by ``discovery run``."""
     for command in commands.values():
         if "run" in command[:-1]:
@@ -44,7 +44,7 @@ def resolves(server: str, name: str) -> bool:
     host, _, port = server.rpartition(":")
     question = dnslib.DNSRecord.question(name)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        sock.settimeout(ASK_S_MAX)
+        sock.settimeout(QUERY_TIMEOUT_S)
         try:
             sock.connect((host, int(port)))
             sock.send(question.pack())
@@ -73,7 +73,7 @@ def greeting(commands: Mapping[str, Sequence[str]], name: str) -> str:
 
 def greet(runner: procfile.Runner, commands: Mapping[str, Sequence[str]]) -> None:
     """Wait until every node resolves the sample service, then say what to try."""
-    name, nodes = sample(commands), servers(commands, "--dns")
+    name, nodes = sample_name(commands), servers(commands, "--dns")
     if name is None or not nodes:
         return
     while not all(resolves(server, name) for server in nodes):
@@ -81,7 +81,7 @@ def greet(runner: procfile.Runner, commands: Mapping[str, Sequence[str]]) -> Non
             return
         time.sleep(POLL_S)
     for line in greeting(commands, name).splitlines():
-        runner.say("", line)
+        runner.print_line("", line)
 
 
 def main(arguments: list[str]) -> int:

@@ -24,7 +24,7 @@ from typing import IO, Final, TextIO
 from discovery.system.process import die_with_parent
 
 LINE: Final = re.compile(r"([A-Za-z0-9_-]+):\s*(\S.*)")
-END_S_MAX: Final = 25.0  # a node drains for up to 20 s
+STOP_TIMEOUT_S: Final = 25.0  # a node drains for up to 20 s
 POLL_S: Final = 0.05
 
 
@@ -60,7 +60,7 @@ class Runner:
         self._stopping = False
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
-    def say(self, name: str, text: str) -> None:
+    def print_line(self, name: str, text: str) -> None:
         """Write one line of one process; lines of several never mix."""
         with self._lock:
             print(f"{name.ljust(self._width)} | {text}", file=self._out, flush=True)
@@ -73,7 +73,7 @@ class Runner:
             try:
                 self.processes[name] = process = self._spawn(command)
             except OSError as problem:
-                self.say(name, f"cannot start {command[0]}: {problem.strerror}")
+                self.print_line(name, f"cannot start {command[0]}: {problem.strerror}")
                 continue
             self._watch(name, process)
 
@@ -92,7 +92,7 @@ class Runner:
 
     def _watch(self, name: str, process: subprocess.Popen[bytes]) -> None:
         assert process.stdout is not None
-        for target, arguments in ((self._copy, (name, process.stdout)), (self._await, (name, process))):
+        for target, arguments in ((self._copy, (name, process.stdout)), (self._report_exit, (name, process))):
             thread = threading.Thread(target=target, args=arguments, daemon=True)
             thread.start()
             self._threads.append(thread)
@@ -100,18 +100,18 @@ class Runner:
     def _copy(self, name: str, pipe: IO[bytes]) -> None:
         with pipe:
             for line in pipe:
-                self.say(name, line.decode(errors="replace").rstrip())
+                self.print_line(name, line.decode(errors="replace").rstrip())
 
-    def _await(self, name: str, process: subprocess.Popen[bytes]) -> None:
+    def _report_exit(self, name: str, process: subprocess.Popen[bytes]) -> None:
         status = process.wait()
         how = signal.Signals(-status).name if status < 0 else f"exit code {status}"
-        self.say(name, f"ended ({how})" if self._stopping else f"ended ({how}); the others run on")
+        self.print_line(name, f"ended ({how})" if self._stopping else f"ended ({how}); the others run on")
 
     def running(self) -> list[str]:
         """Names of the processes that live."""
         return [name for name, process in self.processes.items() if process.poll() is None]
 
-    def stop(self, timeout_s: float = END_S_MAX) -> None:
+    def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
         """End all: SIGTERM, after ``timeout_s`` seconds SIGKILL. Returns when all have ended and said it."""
         self._stopping = True
         self._signal(self.running(), signal.SIGTERM)
@@ -129,7 +129,7 @@ class Runner:
             self.processes[name].send_signal(number)
 
 
-def run(commands: Mapping[str, list[str]], out: TextIO, meanwhile: Callable[[Runner], None] | None = None) -> int:
+def run(commands: Mapping[str, list[str]], out: TextIO, on_start: Callable[[Runner], None] | None = None) -> int:
     """Run ``commands`` until SIGINT or SIGTERM, or until all have ended by themselves. SIGUSR1 starts again what ended.
 
     Args:
@@ -144,8 +144,8 @@ def run(commands: Mapping[str, list[str]], out: TextIO, meanwhile: Callable[[Run
     signal.signal(signal.SIGUSR1, lambda *_: again.set())
     runner = Runner(commands, out)
     runner.start()
-    if meanwhile is not None:
-        threading.Thread(target=meanwhile, args=(runner,), daemon=True).start()
+    if on_start is not None:
+        threading.Thread(target=on_start, args=(runner,), daemon=True).start()
     while (runner.running() or again.is_set()) and not told.wait(POLL_S):
         if again.is_set():
             again.clear()

@@ -17,7 +17,7 @@ from harness.cluster.requirements import require_package, require_tool
 
 SERVICES: Final = {"api": 5, "auth": 2, "checkout": 3, "mail": 2, "postgres": 2, "redis": 3, "search": 4, "web": 4}
 SILENT: Final = ("checkout", "checkout-1")
-BEAT_S: Final = 1.1
+HEARTBEAT_S: Final = 1.1
 PICTURES: Final[dict[str, dict[str, Any]]] = {
     "ui-light": {"viewport": {"width": 1280, "height": 760}, "color_scheme": "light"},
     "ui-dark": {"viewport": {"width": 1280, "height": 760}, "color_scheme": "dark"},
@@ -32,7 +32,7 @@ class Scene:
         self._node: Final[Node] = cluster.nodes[0]
         self._names: Final = [(service, f"{service}-{i}") for service, size in SERVICES.items() for i in range(size)]
         self._end: Final = threading.Event()
-        self._threads: Final = [threading.Thread(target=self._beat, args=(part,)) for part in range(3)]
+        self._threads: Final = [threading.Thread(target=self._send_heartbeats, args=(part,)) for part in range(3)]
 
     def __enter__(self) -> Scene:
         for number, (service, id) in enumerate(self._names):
@@ -49,9 +49,9 @@ class Scene:
         for thread in self._threads:
             thread.join()
 
-    def _beat(self, part: int) -> None:
+    def _send_heartbeats(self, part: int) -> None:
         mine = [["default", *name] for name in self._names[part::3] if name != SILENT]
-        while not self._end.wait(BEAT_S * (part + 2)):
+        while not self._end.wait(HEARTBEAT_S * (part + 2)):
             self._node.request("POST", "heartbeats", {"instances": mine})
 
     def play(self) -> None:
@@ -63,7 +63,7 @@ class Scene:
         eventually(lambda: b"expired" in self._node.request("GET", "events?service=checkout").body, 30, "a death")
 
 
-def take(url: str, folder: Path) -> None:
+def take_screenshots(url: str, folder: Path) -> None:
     """Every picture of the page at ``url``."""
     program, smaller = require_tool("chromium", "chromium"), require_tool("pngquant", "pngquant")
     with require_package("playwright.sync_api").sync_playwright() as playwright:
@@ -86,7 +86,7 @@ def main() -> None:
         Scene(cluster) as scene,
     ):
         scene.play()
-        take(cluster.urls[0], Path(sys.argv[1]))
+        take_screenshots(cluster.urls[0], Path(sys.argv[1]))
 
 
 if __name__ == "__main__":

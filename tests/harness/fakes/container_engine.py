@@ -15,7 +15,7 @@ from typing import Any, Self
 from aiohttp import web
 
 
-class StandIn:
+class FakeEngine:
     """One engine. Use it as an asynchronous context.
 
     Attributes:
@@ -31,18 +31,18 @@ class StandIn:
         self.path = path
         self.url = f"unix://{path}"
         self.containers: dict[str, dict[str, Any]] = {}
-        self.asked: list[str] = []
-        self.refused: dict[str, int] = {}
-        self.odd: dict[str, Any] = {}
-        self.silent = asyncio.Event()
-        self.silent.set()
-        self.prompt = asyncio.Event()
-        self.prompt.set()
+        self.requests: list[str] = []
+        self.error_statuses: dict[str, int] = {}
+        self.overrides: dict[str, Any] = {}
+        self.responsive = asyncio.Event()
+        self.responsive.set()
+        self.inspections_released = asyncio.Event()
+        self.inspections_released.set()
         self._streams: dict[web.StreamResponse, asyncio.Event] = {}
         self._runner: web.AppRunner | None = None
 
     async def __aenter__(self) -> Self:
-        app = web.Application(middlewares=[self._note])
+        app = web.Application(middlewares=[self._intercept])
         app.router.add_get("/_ping", self._ping)
         app.router.add_get("/version", self._version)
         app.router.add_get("/v1.41/version", self._version)
@@ -57,20 +57,20 @@ class StandIn:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.silent.set()
-        self.prompt.set()
+        self.responsive.set()
+        self.inspections_released.set()
         await self.end_streams()
         assert self._runner is not None
         await self._runner.cleanup()
 
     @web.middleware
-    async def _note(self, request: web.Request, handler: Any) -> web.StreamResponse:
-        self.asked.append(request.path.removeprefix("/v1.41"))
-        await self.silent.wait()
-        if (status := self.refused.get(self.asked[-1])) is not None:
+    async def _intercept(self, request: web.Request, handler: Any) -> web.StreamResponse:
+        self.requests.append(request.path.removeprefix("/v1.41"))
+        await self.responsive.wait()
+        if (status := self.error_statuses.get(self.requests[-1])) is not None:
             return web.json_response({"message": "refused"}, status=status)
-        if self.asked[-1] in self.odd:
-            return web.json_response(self.odd[self.asked[-1]])
+        if self.requests[-1] in self.overrides:
+            return web.json_response(self.overrides[self.requests[-1]])
         answer: web.StreamResponse = await handler(request)
         return answer
 
@@ -90,7 +90,7 @@ class StandIn:
     async def _inspect(self, request: web.Request) -> web.Response:
         found = self.containers.get(request.match_info["id"])
         text = json.dumps(found or {"message": "no such container"})
-        await self.prompt.wait()
+        await self.inspections_released.wait()
         return web.Response(text=text, status=200 if found else 404, content_type="application/json")
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
@@ -106,7 +106,7 @@ class StandIn:
 
     # What happens
 
-    async def say(self, action: str, id: str, kind: str = "container", **attributes: str) -> None:
+    async def emit(self, action: str, id: str, kind: str = "container", **attributes: str) -> None:
         """An event about a container that has our labels."""
         labels = {"discovery.service": "web"} if kind == "container" else {}
         actor = {"ID": id, "Attributes": {**labels, **attributes}}

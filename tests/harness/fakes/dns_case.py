@@ -56,8 +56,8 @@ class Registry:
             made.put_service(service)
         for spec in self.specs.values():
             made.put_instance(spec)
-        for key, record in [one for prefix in consul_names.IN_DNS for one in self.keys(prefix)]:
-            shown = consul_names.shown(key, record.value)
+        for key, record in [one for prefix in consul_names.DNS_LOCATIONS for one in self.keys(prefix)]:
+            shown = consul_names.dns_instance(key, record.value)
             if shown is not None:
                 made.put_instance(shown)
         return made
@@ -73,7 +73,7 @@ class Registry:
     def service(self, namespace: str, service: str) -> ServiceRecord | None:
         """The service's settings."""
         found = self.settings.get((namespace, service))
-        return None if found is None else record_of(found)
+        return None if found is None else service_record(found)
 
     def services(self, namespace: str) -> Sequence[str]:
         """The namespace's services."""
@@ -94,7 +94,7 @@ class Registry:
 
     def all_services(self) -> Iterator[ServiceRecord]:
         """The settings of every service that has some."""
-        return map(record_of, self.settings.values())
+        return map(service_record, self.settings.values())
 
 
 def instance_record(spec: Instance) -> InstanceRecord:
@@ -102,12 +102,12 @@ def instance_record(spec: Instance) -> InstanceRecord:
     return InstanceRecord(spec, 0, 1, 1, 1)
 
 
-def record_of(spec: Service) -> ServiceRecord:
+def service_record(spec: Service) -> ServiceRecord:
     """The record of settings, with revisions that do not matter."""
     return ServiceRecord(spec, 1, 1, 1)
 
 
-def question(name: str, rtype: str = "A", *, edns: int | None = None, rd: bool = False, ident: int = 4711) -> bytes:
+def query_packet(name: str, rtype: str = "A", *, edns: int | None = None, rd: bool = False, ident: int = 4711) -> bytes:
     """A question's bytes; ``edns``: the UDP size of its OPT record."""
     packet = dnslib.DNSRecord.question(name, rtype)
     packet.header.id = ident
@@ -131,7 +131,7 @@ class Case(NamedTuple):
 def check(responder: Responder, case: Case) -> None:
     """Ask and compare."""
     name, rtype = case.question.split()
-    reply = responder.message(question(name, rtype))
+    reply = responder.handle_message(query_packet(name, rtype))
     assert reply is not None, "no answer"
     message = dnslib.DNSRecord.parse(reply)
     found = {
@@ -180,6 +180,6 @@ def rows(text: str) -> list[str]:
 
 def responder(registry: Registry, settings: Settings | None = None, zone: str = ZONE) -> Responder:
     """A server of a worker's view of ``registry``."""
-    made = network_responder.responder(settings or Settings(), "0.1.0")
+    made = network_responder.make_responder(settings or Settings(), "0.1.0")
     made.install(registry.zone(settings, zone))
     return made

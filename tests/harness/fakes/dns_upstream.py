@@ -12,7 +12,7 @@ import dnslib
 
 _JOIN_S_MAX: Final = 10.0
 Sender = tuple[Any, ...]
-Behave = Callable[["Upstream", bytes, bool], list[bytes]]
+Behavior = Callable[["Upstream", bytes, bool], list[bytes]]
 
 
 class Upstream:
@@ -28,9 +28,9 @@ class Upstream:
         senders: where the UDP questions came from.
     """
 
-    def __init__(self, behave: Behave, host: str = "127.0.0.1", port: int = 0) -> None:
-        self.behave = behave
-        self.asked: list[str] = []
+    def __init__(self, behave: Behavior, host: str = "127.0.0.1", port: int = 0) -> None:
+        self.behavior = behave
+        self.names: list[str] = []
         self.packets: list[bytes] = []
         self.senders: list[Sender] = []
         self.host = host
@@ -51,9 +51,9 @@ class Upstream:
                 packet, sender = self._udp.recvfrom(65535)
                 if not packet:
                     return
-                self._note(packet)
+                self._record(packet)
                 self.senders.append(sender)
-                for reply in self.behave(self, packet, False):
+                for reply in self.behavior(self, packet, False):
                     self._udp.sendto(reply, sender)
 
     def _serve_tcp(self) -> None:
@@ -66,16 +66,16 @@ class Upstream:
                     packet = sock.recv(size, socket.MSG_WAITALL)
                     if not packet:
                         continue
-                    self._note(packet)
-                    for reply in self.behave(self, packet, True):
+                    self._record(packet)
+                    for reply in self.behavior(self, packet, True):
                         sock.sendall(len(reply).to_bytes(2, "big") + reply)
 
-    def _note(self, packet: bytes) -> None:
+    def _record(self, packet: bytes) -> None:
         self.packets.append(packet)
         with contextlib.suppress(Exception):
-            self.asked.append(str(dnslib.DNSRecord.parse(packet).q.qname))
+            self.names.append(str(dnslib.DNSRecord.parse(packet).q.qname))
 
-    def send_from_elsewhere(self, reply: bytes, to: Sender) -> None:
+    def send_from_other_port(self, reply: bytes, to: Sender) -> None:
         """Send from another port than the one that was asked."""
         with socket.socket(self._udp.family, socket.SOCK_DGRAM) as other:
             other.bind((self.host, 0))
@@ -113,7 +113,7 @@ def _sockets(host: str, port: int) -> tuple[socket.socket, socket.socket]:
 
 
 @contextlib.contextmanager
-def upstream(behave: Behave, host: str = "127.0.0.1", port: int = 0) -> Iterator[Upstream]:
+def upstream(behave: Behavior, host: str = "127.0.0.1", port: int = 0) -> Iterator[Upstream]:
     """An :class:`Upstream` that is gone afterwards."""
     server = Upstream(behave, host, port)
     try:
@@ -140,7 +140,7 @@ def reply_to(packet: bytes, *records: str, rcode: str = "NOERROR", authority: st
     return answer
 
 
-def honest(*records: str, **fields: Any) -> Behave:
+def answering(*records: str, **fields: Any) -> Behavior:
     """Answers every question with the same records."""
 
     def behave(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:

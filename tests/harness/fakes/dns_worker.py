@@ -18,7 +18,7 @@ from typing import Final, TypeVar
 
 from discovery.feed import frames as feed
 from discovery.model import InstanceRecord, ServiceRecord
-from discovery.security.server_tls import Files
+from discovery.security.server_tls import TlsFiles
 from harness.cluster.nodes import POLL_S, free_port
 
 WAIT_S_MAX: Final = 10.0
@@ -46,7 +46,7 @@ class FeedNode:
         self._sock.settimeout(WAIT_S_MAX)
         self._splitter = feed.Splitter()
         self._frames.clear()
-        return self.take(feed.Hello)
+        return self.receive(feed.Hello)
 
     def send(self, *frames: feed.FromNode) -> None:
         """Send frames, in one go."""
@@ -57,7 +57,7 @@ class FeedNode:
         assert self._sock is not None
         self._sock.sendall(data)
 
-    def take(self, kind: type[_Frame]) -> _Frame:
+    def receive(self, kind: type[_Frame]) -> _Frame:
         """Wait for the next frame of a kind; others before it are dropped."""
         assert self._sock is not None
         while True:
@@ -77,7 +77,7 @@ class FeedNode:
             self._frames += map(feed.decode_from_worker, self._splitter.push(data))
         return any(isinstance(frame, feed.Ack) and frame.revision >= revision for frame in self._frames)
 
-    def forget(self) -> None:
+    def discard_frames(self) -> None:
         """Drop what has come and was not taken."""
         self._frames.clear()
 
@@ -92,14 +92,14 @@ class FeedNode:
     ) -> None:
         """Send a whole view and a known leader; wait until the worker serves it."""
         self.send(feed.State(leader=True, stale_ms=0))
-        for frame in feed.whole_view(feed.Begin(history, revision, serial), instances, services):
+        for frame in feed.full_view(feed.Begin(history, revision, serial), instances, services):
             self.send_bytes(frame)
-        assert self.take(feed.Ack).revision == revision
+        assert self.receive(feed.Ack).revision == revision
 
     def change(self, revision: int, *changes: feed.ViewChange, serial: int | None = None) -> None:
         """Send one revision; wait until the worker serves it."""
         self.send(feed.Changes(revision, revision if serial is None else serial, changes))
-        while self.take(feed.Ack).revision < revision:
+        while self.receive(feed.Ack).revision < revision:
             pass
 
     def hang_up(self) -> None:
@@ -132,7 +132,7 @@ class DnsWorker:
         join: str = "first",
         index: int = 0,
         listener: socket.socket | None = None,
-        certificate: Files | None = None,
+        certificate: TlsFiles | None = None,
     ) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         # No port of those that the kernel hands out: while it is closed a client could get it, and hear himself.
@@ -176,25 +176,25 @@ class DnsWorker:
                 sock.close()
         return code
 
-    def ask(self, packet: bytes, timeout_s: float = 5.0) -> bytes:
+    def query(self, packet: bytes, timeout_s: float = 5.0) -> bytes:
         """Send a datagram from a new socket; the reply. Raises ``TimeoutError``."""
         with self.udp() as sock:
             sock.settimeout(timeout_s)
             sock.send(packet)
             return sock.recv(65535)
 
-    def ask_by_tcp(self, packet: bytes) -> bytes:
+    def query_tcp(self, packet: bytes) -> bytes:
         """Send a message over a new connection; the reply."""
         with self.tcp() as sock:
             sock.sendall(framed(packet))
             return read_framed(sock)
 
-    def ask_until(self, packet: bytes, good: Callable[[bytes], bool]) -> bytes:
+    def query_until(self, packet: bytes, good: Callable[[bytes], bool]) -> bytes:
         """Ask again until a reply is good; it is returned."""
         end = time.monotonic() + WAIT_S_MAX
         while True:
             try:
-                reply = self.ask(packet, timeout_s=0.1)
+                reply = self.query(packet, timeout_s=0.1)
             except (TimeoutError, ConnectionRefusedError):
                 reply = b""
             if reply and good(reply):
@@ -223,10 +223,10 @@ def framed(message: bytes) -> bytes:
 
 def read_framed(sock: socket.socket) -> bytes:
     """The next DNS message of a TCP connection. Raises ``EOFError`` at its end."""
-    return _exactly(sock, struct.unpack("!H", _exactly(sock, 2))[0])
+    return _read_exactly(sock, struct.unpack("!H", _read_exactly(sock, 2))[0])
 
 
-def _exactly(sock: socket.socket, count: int) -> bytes:
+def _read_exactly(sock: socket.socket, count: int) -> bytes:
     data = b""
     while len(data) < count:
         poll = select.poll()  # also for a descriptor above 1,023

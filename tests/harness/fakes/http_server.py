@@ -14,7 +14,7 @@ from typing import Any
 
 
 @dataclass
-class Asked:
+class RecordedRequest:
     """One request."""
 
     method: str
@@ -32,17 +32,17 @@ class Asked:
 class Server:
     """``answers`` are given in turn, the last one for ever: (status, body) or (status, body, headers)."""
 
-    answers: deque[tuple[Any, ...]] = field(default_factory=lambda: deque([(200, {})]))
-    asked: list[Asked] = field(default_factory=list)
+    responses: deque[tuple[Any, ...]] = field(default_factory=lambda: deque([(200, {})]))
+    requests: list[RecordedRequest] = field(default_factory=list)
     url: str = ""
 
-    def will_answer(self, *answers: tuple[Any, ...]) -> None:
+    def respond_with(self, *answers: tuple[Any, ...]) -> None:
         """From now on."""
-        self.answers = deque(answers)
+        self.responses = deque(answers)
 
-    def next_answer(self) -> tuple[Any, ...]:
+    def next_response(self) -> tuple[Any, ...]:
         """The one whose turn it is."""
-        return self.answers.popleft() if len(self.answers) > 1 else self.answers[0]
+        return self.responses.popleft() if len(self.responses) > 1 else self.responses[0]
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -53,10 +53,10 @@ class _Handler(BaseHTTPRequestHandler):
         with contextlib.suppress(ConnectionError):  # who was killed says no goodbye
             super().handle()
 
-    def _answer(self) -> None:
+    def _respond(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        self.stub.asked.append(Asked(self.command, self.path, body, dict(self.headers.items()), self.client_address[1]))
-        status, content, *headers = self.stub.next_answer()
+        self.stub.requests.append(RecordedRequest(self.command, self.path, body, dict(self.headers.items()), self.client_address[1]))
+        status, content, *headers = self.stub.next_response()
         data = content if isinstance(content, bytes) else json.dumps(content).encode()
         self.send_response(status)
         self.send_header("Content-Length", "0" if status == 204 else str(len(data)))
@@ -66,7 +66,7 @@ class _Handler(BaseHTTPRequestHandler):
         if status != 204:
             self.wfile.write(data)
 
-    do_GET = do_PUT = do_POST = do_DELETE = _answer
+    do_GET = do_PUT = do_POST = do_DELETE = _respond
 
     def log_message(self, *_: object) -> None:
         """Say nothing."""

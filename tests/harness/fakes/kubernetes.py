@@ -29,14 +29,14 @@ class ApiServer:
     """
 
     def __init__(self) -> None:
-        self.asked: list[str] = []
-        self.refuse = 0
+        self.requests: list[str] = []
+        self.error_status = 0
         self.silent = False
         self.token = ""
         self._version = 100
         self._objects: dict[tuple[str, str, str], dict[str, Any]] = {}
         self._changes: list[tuple[int, str, str, dict[str, Any]]] = []
-        self._floor = 0
+        self._oldest_version = 0
         self._epoch = 0
         self._changed = threading.Condition()
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), self._handler())
@@ -46,7 +46,7 @@ class ApiServer:
 
     def close(self) -> None:
         """Stop listening and end all watches."""
-        self.cut()
+        self.end_watches()
         self._server.shutdown()
         self._server.server_close()
 
@@ -83,15 +83,15 @@ class ApiServer:
             {"metadata": meta, "addressType": "IPv4", "endpoints": list(endpoints), "ports": ports, **more},
         )
 
-    def forget(self) -> None:
+    def compact(self) -> None:
         """Compact: no version so far can be watched from (410), and end all watches."""
         with self._changed:
             self._version += 1
             self._changes.clear()
-            self._floor = self._version
-        self.cut()
+            self._oldest_version = self._version
+        self.end_watches()
 
-    def cut(self) -> None:
+    def end_watches(self) -> None:
         """End all watches and waits, as a restart does."""
         with self._changed:
             self._epoch += 1
@@ -103,24 +103,24 @@ class ApiServer:
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
                 """Any request."""
-                server._answer(self)
+                server._handle(self)
 
             def log_message(self, format: str, *args: Any) -> None:
                 """Say nothing."""
 
         return Handler
 
-    def _answer(self, handler: BaseHTTPRequestHandler) -> None:
-        self.asked.append(handler.path)
+    def _handle(self, handler: BaseHTTPRequestHandler) -> None:
+        self.requests.append(handler.path)
         parts = urlsplit(handler.path)
         query = {name: values[0] for name, values in parse_qs(parts.query).items()}
         *scope, resource = parts.path.strip("/").split("/")
         namespace = scope[-1] if "namespaces" in scope else ""
         if self.silent:
-            self._wait_for_cut()
-        elif self.refuse or (self.token and handler.headers.get("Authorization") != f"Bearer {self.token}"):
-            code = self.refuse or 401
-            _send(handler, code, {"kind": "Status", "code": code, "message": "not now" if self.refuse else "who is it"})
+            self._wait_for_end()
+        elif self.error_status or (self.token and handler.headers.get("Authorization") != f"Bearer {self.token}"):
+            code = self.error_status or 401
+            _send(handler, code, {"kind": "Status", "code": code, "message": "not now" if self.error_status else "who is it"})
         elif resource not in RESOURCES:
             _send(handler, 404, {"kind": "Status", "code": 404, "message": "no such resource"})
         elif query.get("watch"):
@@ -128,7 +128,7 @@ class ApiServer:
         else:
             _send(handler, 200, self._page(resource, namespace, query.get("continue", "")))
 
-    def _wait_for_cut(self) -> None:
+    def _wait_for_end(self) -> None:
         with self._changed:
             epoch = self._epoch
             self._changed.wait_for(lambda: self._epoch != epoch)
@@ -142,7 +142,7 @@ class ApiServer:
             return {"items": items, "metadata": {"resourceVersion": str(self._version), "continue": more}}
 
     def _stream(self, handler: BaseHTTPRequestHandler, resource: str, namespace: str, version: int) -> None:
-        if version < self._floor:
+        if version < self._oldest_version:
             _send(handler, 410, {"kind": "Status", "code": 410, "reason": "Expired"})
             return
         handler.send_response(200)
@@ -154,14 +154,14 @@ class ApiServer:
         except OSError:
             return
 
-    def _moved(self, version: int, epoch: int) -> bool:
+    def _has_changed(self, version: int, epoch: int) -> bool:
         return self._version > version or self._epoch != epoch
 
     def _events(self, resource: str, namespace: str, version: int) -> Iterator[tuple[str, dict[str, Any]]]:
         epoch = self._epoch
         while True:
             with self._changed:
-                self._changed.wait_for(partial(self._moved, version, epoch), BOOKMARK_S)
+                self._changed.wait_for(partial(self._has_changed, version, epoch), BOOKMARK_S)
                 if self._epoch != epoch:
                     return
                 found = [(kind, one) for number, of, kind, one in self._changes if number > version and of == resource]

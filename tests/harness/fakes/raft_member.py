@@ -29,7 +29,7 @@ from discovery.raft.storage.disk import RealDisk
 _LINE_BYTES_MAX: Final = 1 << 24
 
 
-class Items:
+class ItemsMachine:
     """The simplest state machine: a list of the commands applied; ``apply`` answers the new length."""
 
     def __init__(self) -> None:
@@ -61,9 +61,9 @@ class Items:
 
         return chunks
 
-    def load(self, chunks: Iterator[bytes]) -> Items:
+    def load(self, chunks: Iterator[bytes]) -> ItemsMachine:
         """The copy again."""
-        loaded = Items()
+        loaded = ItemsMachine()
         try:
             loaded.time_ms = msgspec.msgpack.decode(next(chunks), type=int)
             for chunk in chunks:
@@ -72,7 +72,7 @@ class Items:
             raise CorruptData(f"no list: {error}") from error
         return loaded
 
-    def install(self, state: Items) -> None:
+    def install(self, state: ItemsMachine) -> None:
         """Take its place."""
         self.items, self.time_ms = state.items, state.time_ms
 
@@ -81,13 +81,13 @@ class Items:
         self.roles.append((role, term, leader, ready))
 
 
-class _Program:
+class _CommandLoop:
     """Does what the lines on stdin say."""
 
-    def __init__(self, raft: Raft, machine: Items) -> None:
+    def __init__(self, raft: Raft, machine: ItemsMachine) -> None:
         self._raft, self._machine = raft, machine
         self._tasks: set[asyncio.Task[None]] = set()
-        self._does: Final = {
+        self._handlers: Final = {
             "status": self._status,
             "propose": self._propose,
             "load": self._load,
@@ -102,17 +102,17 @@ class _Program:
         loop = asyncio.get_running_loop()
         await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
         while line := await reader.readline():
-            task = loop.create_task(self._answer(json.loads(line)))
+            task = loop.create_task(self._handle(json.loads(line)))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         await self._raft.stop()
 
-    async def _answer(self, wish: dict[str, Any]) -> None:
+    async def _handle(self, wish: dict[str, Any]) -> None:
         try:
-            answer = await self._does[wish["do"]](wish)
+            answer = await self._handlers[wish["do"]](wish)
         except RegistryError as error:
             answer = {"error": error.code, "detail": error.detail}
-        _say({"id": wish["id"], **answer})
+        _emit({"id": wish["id"], **answer})
 
     async def _status(self, wish: dict[str, Any]) -> dict[str, Any]:
         return {"status": msgspec.to_builtins(self._raft.status()), "waiting": self._raft.waiting()}
@@ -139,7 +139,7 @@ class _Program:
                 count += 1
                 with contextlib.suppress(RegistryError):
                     await self._raft.propose(f"{item} {padding}".encode(), 2.0)
-                    _say({"ack": item})
+                    _emit({"ack": item})
                     continue
                 await asyncio.sleep(0.01)
 
@@ -150,7 +150,7 @@ class _Program:
         callers, total = wish["callers"], wish["total"]
         command = b"x" * wish.get("size", 20)
         times: list[float] = []
-        stalls = asyncio.create_task(_stalls())
+        stalls = asyncio.create_task(_max_loop_lag_ms())
 
         async def caller() -> None:
             for _ in range(total // callers):
@@ -172,7 +172,7 @@ class _Program:
         }
 
 
-async def _stalls() -> float:
+async def _max_loop_lag_ms() -> float:
     """The longest time, in ms, that the loop was late, until cancelled."""
     worst = 0.0
     with contextlib.suppress(asyncio.CancelledError):
@@ -183,13 +183,13 @@ async def _stalls() -> float:
     return worst * 1e3
 
 
-def _say(answer: dict[str, Any]) -> None:
+def _emit(answer: dict[str, Any]) -> None:
     sys.stdout.write(json.dumps(answer) + "\n")
     sys.stdout.flush()
 
 
 async def _main(options: dict[str, Any]) -> None:
-    machine = Items()
+    machine = ItemsMachine()
     config = RaftConfig(
         node=options["node"],
         zone="cluster.local",
@@ -203,8 +203,8 @@ async def _main(options: dict[str, Any]) -> None:
         RealDisk.sync = RealDisk.sync_dir = lambda *_: None  # type: ignore[assignment, method-assign]
     raft = Raft(config, machine)
     await raft.start([socket.socket(fileno=options["fd"])])
-    _say({"started": options["node"]})
-    await _Program(raft, machine).run()
+    _emit({"started": options["node"]})
+    await _CommandLoop(raft, machine).run()
 
 
 if __name__ == "__main__":

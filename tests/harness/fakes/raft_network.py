@@ -14,7 +14,7 @@ from discovery.errors import DiskFull
 from discovery.raft.core.engine import Engine
 from discovery.raft.core.syncobj import Core
 from discovery.raft.protocol import messages as codec
-from discovery.raft.protocol.configuration import Change, Configuration, Member, founding
+from discovery.raft.protocol.configuration import Change, Configuration, Member, initial_configuration
 from discovery.raft.protocol.types import EngineStatus, Job, Output, Role, Settings, run_job
 from discovery.raft.storage.snapshots import SnapshotStore
 from discovery.raft.storage.wal import Wal
@@ -59,13 +59,13 @@ class ListMachine:
         self.roles.append((role, term, leader, ready))
 
 
-class RigNode:
+class FakeNode:
     """One engine with its disk and what it answered."""
 
-    def __init__(self, rig: Rig, name: str) -> None:
-        self.rig, self.name = rig, name
+    def __init__(self, rig: FakeNetwork, name: str) -> None:
+        self.network, self.name = rig, name
         self.disk = SimDisk(random.Random(name))  # noqa: S311
-        self.answers: dict[Any, Any] = {}
+        self.results: dict[Any, Any] = {}
         self.jobs: list[Job] = []
         self.output: Output | None = None
         self.settings = rig.settings
@@ -73,7 +73,7 @@ class RigNode:
 
     def start(self) -> None:
         """Start a process on what the disk holds."""
-        rig = self.rig
+        rig = self.network
         self.wal = Wal.open(self.disk, segment_bytes=1024, retained_bytes=rig.retained_bytes)
         self.snapshots = SnapshotStore(self.disk)
         self.machine = ListMachine()
@@ -113,7 +113,7 @@ class RigNode:
     def begin(self) -> Output:
         """The first half of a pass: before the sync."""
         output = self.engine.step()
-        self.rig.post(self.name, output.early)
+        self.network.post(self.name, output.early)
         self.jobs += output.jobs
         return output
 
@@ -123,13 +123,13 @@ class RigNode:
             if output.batch is not None:
                 self.wal.write(output.batch)
         except DiskFull as error:
-            self.engine.unsynced(error.detail)
+            self.engine.sync_failed(error.detail)
         else:
             self.engine.synced()
-            self.rig.post(self.name, output.late)
+            self.network.post(self.name, output.late)
         self.disk.settle()
         for token, result in [*output.resolved, *output.confirmed, *output.readable]:
-            self.answers[token] = result
+            self.results[token] = result
 
     def run_jobs(self) -> None:
         """Do what waits for a thread."""
@@ -145,16 +145,16 @@ class RigNode:
 
     def wipe(self) -> None:
         """Lose the data directory, and start on an empty one."""
-        self.rig.isolate(self.name)
-        self.rig.queue = [item for item in self.rig.queue if item[0] != self.name]
-        self.rig.wiped[self.name] = self.rig.wiped.get(self.name, 0) + 1
+        self.network.isolate(self.name)
+        self.network.queue = [item for item in self.network.queue if item[0] != self.name]
+        self.network.wiped[self.name] = self.network.wiped.get(self.name, 0) + 1
         self.disk = SimDisk(random.Random(self.name))  # noqa: S311
         self.start()
 
     def restart(self, *, power: bool = False) -> None:
         """Kill -9 (or loss of power) and start."""
-        self.rig.isolate(self.name)
-        self.rig.queue = [item for item in self.rig.queue if item[0] != self.name]
+        self.network.isolate(self.name)
+        self.network.queue = [item for item in self.network.queue if item[0] != self.name]
         if power:
             self.disk.crash()
         else:
@@ -162,7 +162,7 @@ class RigNode:
         self.start()
 
 
-class Rig:
+class FakeNetwork:
     """Some engines and the table between them."""
 
     def __init__(
@@ -173,30 +173,30 @@ class Rig:
         settings: Settings = SMALL,
         retained_bytes: int = 1 << 30,
         voters: int | None = None,
-        known: dict[str, int] | None = None,
+        levels: dict[str, int] | None = None,
         level: int = feature_levels.LEVEL,
     ) -> None:
         """``voters``: only the first so many are members, the others may be added; ``None``: all are.
 
         ``known``: the feature levels that nodes know, the latest unless named; ``level``: that of the cluster.
         """
-        self.known = known or {}
+        self.levels = levels or {}
         self.now = 1000.0
         self.names = ["a", "b", "c", "d", "e"][:count]
         self.wiped: dict[str, int] = {}
         self.members: Configuration | None = None
         if voters is not None:
-            self.members = founding({name: Member("", f"{name}-0") for name in self.names[:voters]}, level)
+            self.members = initial_configuration({name: Member("", f"{name}-0") for name in self.names[:voters]}, level)
         self.core_class, self.settings, self.retained_bytes = core_class, settings, retained_bytes
         self.queue: list[tuple[str, str, codec.RaftMessage]] = []
         self.links: set[tuple[str, str]] = set()
         self.stopped: set[str] = set()
         self.hold_jobs = False
-        self.nodes = {name: RigNode(self, name) for name in self.names}
+        self.nodes = {name: FakeNode(self, name) for name in self.names}
         for name in self.names:
             self.join(name)
 
-    def __getitem__(self, name: str) -> RigNode:
+    def __getitem__(self, name: str) -> FakeNode:
         return self.nodes[name]
 
     def incarnation(self, name: str) -> str:
@@ -205,7 +205,7 @@ class Rig:
 
     def level_of(self, name: str) -> int:
         """The highest feature level that the version of a node knows."""
-        return self.known.get(name, feature_levels.LEVEL)
+        return self.levels.get(name, feature_levels.LEVEL)
 
     def post(self, source: str, messages: Sequence[tuple[str, codec.RaftMessage]]) -> None:
         """Lay messages on the table, if there is a stream."""
@@ -222,7 +222,7 @@ class Rig:
             if other != name and (name, other) not in self.links:
                 self.links |= {(name, other), (other, name)}
                 for here, there in ((name, other), (other, name)):
-                    self.nodes[here].engine.knows(there, self.level_of(there))
+                    self.nodes[here].engine.level_announced(there, self.level_of(there))
                     self.nodes[here].engine.connected(there, self.incarnation(there))
 
     def isolate(self, name: str, *others: str, hint: bool = False) -> None:
@@ -255,7 +255,7 @@ class Rig:
             if not busy:
                 return
 
-    def _due(self, node: RigNode) -> bool:
+    def _due(self, node: FakeNode) -> bool:
         return node.engine.next_deadline() <= self.now
 
     def run(self, seconds: float) -> None:
@@ -270,7 +270,7 @@ class Rig:
 
     def elect(self, name: str) -> None:
         """Make a node campaign now; it wins if its peers let it."""
-        self.nodes[name].engine._prevoting.campaign()
+        self.nodes[name].engine._prevote.campaign()
         self.nodes[name].step()
         self.settle()
 
@@ -281,10 +281,10 @@ class Rig:
     def change(self, name: str, change: Change) -> Any:
         """Ask a node for a change of members; what it answered, ``None`` if nothing yet."""
         node = self.nodes[name]
-        node.answers.pop(change, None)
+        node.results.pop(change, None)
         node.engine.change(change, change)
         self.settle()
-        return node.answers.get(change)
+        return node.results.get(change)
 
     def leaders(self) -> list[str]:
         """Names of those that lead and are ready."""

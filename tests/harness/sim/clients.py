@@ -14,19 +14,19 @@ from harness.sim.invariants import Violation
 
 if TYPE_CHECKING:
     from discovery.store import Store
-    from harness.sim.invariants import Watch
+    from harness.sim.invariants import Invariants
     from harness.sim.network import World
     from harness.sim.node import SimNode
 
 _HOLDERS = 6
 
 
-class Holder:
+class LeaseHolder:
     """One instance's process: registers, beats every quarter of its TTL with some lapses, dies at some time."""
 
     def __init__(self, number: int, clients: Clients) -> None:
         self._clients = clients
-        self._world, self._watch = clients.world, clients.watch
+        self._world, self._invariants = clients.world, clients.invariants
         self.name = f"i{number}"
         self._ttl_s = self._world.random.choice((1.0, 1.5, 2.5))
         self._lease: int | None = None
@@ -36,28 +36,28 @@ class Holder:
         """Beat no more."""
         self.dead = True
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start, some time soon."""
-        self._world.after(self._world.between(0.5, 2.0), self._turn)
+        self._world.after(self._world.between(0.5, 2.0), self._tick)
 
-    def _turn(self) -> None:
+    def _tick(self) -> None:
         if self.dead:
             return
         # After a lapse the heartbeat finds its lease checkpointed, or races with the eviction.
         lapse = self._world.now < self._clients.until and self._world.chance(0.1)
         lapse_s = self._ttl_s + self._world.between(*self._world.random.choice(((-0.5, 0.0), (0.02, 0.06))))
-        self._world.after(lapse_s if lapse else self._ttl_s / 4, self._turn)
+        self._world.after(lapse_s if lapse else self._ttl_s / 4, self._tick)
         node = self._clients.pick()
         if node is None:
             return
         if self._lease is None:
-            self._put(node, 0)
+            self._register(node, 0)
         elif not self._clients.quiet and self._world.chance(0.1):
-            self._put(node, self._lease)
+            self._register(node, self._lease)
         else:
-            self._beat(node, self._lease)
+            self._heartbeat(node, self._lease)
 
-    def _put(self, node: SimNode, holder: int) -> None:
+    def _register(self, node: SimNode, holder: int) -> None:
         """Register; with ``holder`` the lease is kept and started afresh."""
         sent = self._world.now
         lease = self._clients.new_lease(self._ttl_s)
@@ -67,84 +67,84 @@ class Holder:
         def answered(result: Any) -> None:
             if isinstance(result, Written) and result.lease is not None:
                 self._lease = result.lease.id
-                self._watch.heartbeat_acknowledged(self._lease, sent)
+                self._invariants.heartbeat_acknowledged(self._lease, sent)
             elif not isinstance(result, Exception):
                 self._lease = None
 
         node.propose(encode(command), answered)
 
-    def _beat(self, node: SimNode, lease: int) -> None:
+    def _heartbeat(self, node: SimNode, lease: int) -> None:
         sent = self._world.now
 
         def answered(result: Any) -> None:
             if isinstance(result, Exception):
                 return
             if result.renewed:
-                self._watch.heartbeat_acknowledged(lease, sent)
+                self._invariants.heartbeat_acknowledged(lease, sent)
             elif self._lease == lease:
                 self._lease = None
 
         node.call(lambda: node.registry.heartbeat([("default", "web", self.name, lease)]), answered)
 
 
-class Persistent:
+class IdempotentWriter:
     """One write that must happen, once: repeated under its key, at any node, until it is acknowledged, and later."""
 
     def __init__(self, name: str, clients: Clients) -> None:
         self.name = name
-        self._clients, self._world, self._watch = clients, clients.world, clients.watch
+        self._clients, self._world, self._invariants = clients, clients.world, clients.invariants
         self._command = encode(Put(name, name.encode(), if_revision=0), Idempotency(name, name.encode()))
-        self._again = self._world.chance(0.3)
-        self._tries = 0
+        self._repeat_after_ack = self._world.chance(0.3)
+        self._attempts = 0
 
     def send(self) -> None:
         """To some node; who answers nothing in time is not waited for."""
         node = self._clients.pick()
-        self._tries += 1
-        if self._tries > 1:
-            self._watch.once.repeats += 1
-        try_number = self._tries
+        self._attempts += 1
+        if self._attempts > 1:
+            self._invariants.exactly_once.repeats += 1
+        try_number = self._attempts
         if node is not None:
-            node.propose(self._command, self._answered, within=1.0)
-        self._world.after(1.5, lambda: self.send() if self._tries == try_number and not self._known else None)
+            node.propose(self._command, self._on_result, within=1.0)
+        self._world.after(1.5, lambda: self.send() if self._attempts == try_number and not self._acknowledged else None)
 
     @property
-    def _known(self) -> bool:
-        return self.name in self._watch.acknowledged
+    def _acknowledged(self) -> bool:
+        return self.name in self._invariants.acknowledged
 
-    def _answered(self, result: Any) -> None:
+    def _on_result(self, result: Any) -> None:
         if isinstance(result, Exception):
-            try_number = self._tries
+            try_number = self._attempts
             wait = self._world.between(0.01, 0.5)
-            self._world.after(wait, lambda: self.send() if self._tries == try_number and not self._known else None)
+            self._world.after(wait, lambda: self.send() if self._attempts == try_number and not self._acknowledged else None)
             return
-        self._watch.once.answered(self.name, result)
-        self._watch.acknowledge(self.name, result)
-        if self._again:
-            self._again = False
+        self._invariants.exactly_once.write_completed(self.name, result)
+        self._invariants.acknowledge(self.name, result)
+        if self._repeat_after_ack:
+            self._repeat_after_ack = False
             self._world.after(self._world.between(0.1, 6.0), lambda: None if self._clients.quiet else self.send())
 
 
 class Clients:
     """Everybody outside."""
 
-    def __init__(self, world: World, nodes: list[SimNode], watch: Watch) -> None:
-        self.world, self.nodes, self.watch = world, nodes, watch
-        self.holders = [Holder(number, self) for number in range(_HOLDERS)]
+    def __init__(self, world: World, nodes: list[SimNode], watch: Invariants) -> None:
+        self.world, self.nodes, self.invariants = world, nodes, watch
+        self.holders = [LeaseHolder(number, self) for number in range(_HOLDERS)]
         self._writes = 0
         self._leases = 0
         self.until = 0.0
         self.quiet = False
         """Nobody writes any more who has what he wants."""
 
-    def begin(self, until: float) -> None:
+    def start(self, until: float) -> None:
         """Go on until then; half of the holders die on the way."""
         self.until = until
         self.world.after(0.1, self._write)
-        self.world.after(0.15, self._write_once)
+        self.world.after(0.15, self._write_idempotent)
         self.world.after(0.2, self._read)
         for number, holder in enumerate(self.holders):
-            holder.begin()
+            holder.start()
             if number % 2:
                 self.world.at(self.world.between(self.world.now + 2, until), holder.die)
 
@@ -156,7 +156,7 @@ class Clients:
     def new_lease(self, ttl_s: float) -> int:
         """An id for a lease that may have to be granted."""
         self._leases += 1
-        self.watch.ttl_s[self._leases] = ttl_s
+        self.invariants.ttl_s[self._leases] = ttl_s
         return self._leases
 
     def _write(self) -> None:
@@ -171,14 +171,14 @@ class Clients:
             name = f"w{self._writes}"
             size = self.world.random.choice((10, 10, 10, 600))
             command = encode(Put(name, bytes(size)))
-            node.propose(command, partial(self.watch.answered, name))
+            node.propose(command, partial(self.invariants.write_completed, name))
 
-    def _write_once(self) -> None:
+    def _write_idempotent(self) -> None:
         if self.world.now > self.until:
             return
-        self.world.after(self.world.between(0.05, 0.3), self._write_once)
+        self.world.after(self.world.between(0.05, 0.3), self._write_idempotent)
         self._writes += 1
-        Persistent(f"k{self._writes}", self).send()
+        IdempotentWriter(f"k{self._writes}", self).send()
 
     def _read(self) -> None:
         if self.world.now > self.until:
@@ -190,13 +190,13 @@ class Clients:
 
             def answered(result: Any) -> None:
                 if not isinstance(result, Exception):
-                    self.watch.read(node, begun)
+                    self.invariants.read(node, begun)
 
             node.call(node.registry.barrier, answered)
 
     def check_end(self, store: Store) -> None:
         """Dead means gone, living means there (after a quiet time); who repeats until he knows knows."""
-        unknown = [name for name in self.watch.once.effects if name[0] == "k" and name not in self.watch.acknowledged]
+        unknown = [name for name in self.invariants.exactly_once.effects if name[0] == "k" and name not in self.invariants.acknowledged]
         if unknown:
             raise Violation(f"{unknown} took effect, and nobody was told in all the quiet time")
         present = store.instances("default", "web")

@@ -26,46 +26,46 @@ class _File:
     Up to ``same`` bytes cache and medium are equal.
     """
 
-    __slots__ = ("cache", "medium", "same", "seen")
+    __slots__ = ("cache", "medium", "clean_bytes", "visible")
 
     def __init__(self) -> None:
-        self.seen = bytearray()
+        self.visible = bytearray()
         self.cache = bytearray()
         self.medium = bytearray()
-        self.same = 0
+        self.clean_bytes = 0
 
     def truncate(self, size: int) -> None:
         """Cut the cache."""
         del self.cache[size:]
-        self.same = min(self.same, size)
+        self.clean_bytes = min(self.clean_bytes, size)
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """What is dirty in the cache goes to the medium."""
-        self.medium.extend(bytes(max(0, self.same - len(self.medium))))
-        self.medium[self.same :] = self.cache[self.same :]
-        self.same = len(self.cache)
+        self.medium.extend(bytes(max(0, self.clean_bytes - len(self.medium))))
+        self.medium[self.clean_bytes :] = self.cache[self.clean_bytes :]
+        self.clean_bytes = len(self.cache)
 
     def overwrite(self, offset: int, data: bytes) -> None:
         """Write in place; it is dirty from there on."""
         self.cache[offset : offset + len(data)] = data
-        self.same = min(self.same, offset)
+        self.clean_bytes = min(self.clean_bytes, offset)
 
-    def fail(self, source: random.Random) -> None:
+    def fail_sync(self, source: random.Random) -> None:
         """A sync that fails: any subset of the blocks reaches the medium, and all of them count as clean."""
-        self.medium = self._partly(source)
-        self.same = len(self.cache)
+        self.medium = self._partial_flush(source)
+        self.clean_bytes = len(self.cache)
 
-    def lose(self, source: random.Random) -> None:
+    def crash(self, source: random.Random) -> None:
         """Keep any subset of the blocks that are dirty."""
-        kept = self._partly(source)
-        self.medium, self.cache, self.seen = kept, bytearray(kept), bytearray(kept)
-        self.same = len(kept)
+        kept = self._partial_flush(source)
+        self.medium, self.cache, self.visible = kept, bytearray(kept), bytearray(kept)
+        self.clean_bytes = len(kept)
 
-    def _partly(self, source: random.Random) -> bytearray:
+    def _partial_flush(self, source: random.Random) -> bytearray:
         kept = bytearray(self.medium)
         if len(self.cache) < len(kept) and source.random() < 0.5:
             del kept[len(self.cache) :]
-        for begin in range(self.same - self.same % BLOCK_BYTES, len(self.cache), BLOCK_BYTES):
+        for begin in range(self.clean_bytes - self.clean_bytes % BLOCK_BYTES, len(self.cache), BLOCK_BYTES):
             block = self.cache[begin : begin + BLOCK_BYTES]
             if source.random() < 0.5:
                 kept.extend(bytes(max(0, begin + len(block) - len(kept))))
@@ -76,11 +76,11 @@ class _File:
 class SimDisk:
     """One node's directory (fulfils ``discovery.raft.storage.disk.Disk``)."""
 
-    def __init__(self, source: random.Random, *, lying: bool = False) -> None:
+    def __init__(self, source: random.Random, *, skip_syncs: bool = False) -> None:
         """``lying``: syncs of files do nothing, as for a program that forgot them."""
         self._random = source
-        self._lying = lying
-        self._seen: dict[str, _File] = {}
+        self._skip_syncs = skip_syncs
+        self._visible: dict[str, _File] = {}
         self._names: dict[str, _File] = {}
         self._pending_names: list[Callable[[dict[str, _File]], None]] = []
         self._durable_names: dict[str, _File] = {}
@@ -94,30 +94,30 @@ class SimDisk:
 
     def list(self) -> list[str]:
         """Names of the files."""
-        return list(self._seen)
+        return list(self._visible)
 
     def read(self, name: str, offset: int = 0, size: int = -1) -> bytes:
         """Bytes of a file; FileNotFoundError when there is none."""
-        data = self._file(name).seen
+        data = self._file(name).visible
         return bytes(data[offset:] if size < 0 else data[offset : offset + size])
 
     def size(self, name: str) -> int:
         """Bytes in the file."""
-        return len(self._file(name).seen)
+        return len(self._file(name).visible)
 
     def create(self, name: str) -> None:
         """An empty file; DiskFull."""
-        self._need_room(name)
-        file = self._seen[name] = _File()
-        self._rename_later(lambda names: names.__setitem__(name, file))
+        self._require_space(name)
+        file = self._visible[name] = _File()
+        self._queue_name_change(lambda names: names.__setitem__(name, file))
 
     def append(self, name: str, data: bytes) -> None:
         """Add bytes; on a full disk a part of them, and DiskFull."""
         file = self._file(name)
         part = data[: self._random.randint(0, len(data) - 1)] if self.full and data else data
-        file.seen += part
+        file.visible += part
         self._queue.append(lambda: file.cache.extend(part))
-        self._need_room(name)
+        self._require_space(name)
 
     def sync(self, name: str) -> None:
         """The file's bytes are on the medium once this is settled; OSError when it was made to fail, once."""
@@ -125,48 +125,48 @@ class SimDisk:
         if self.failing:
             self.failing = False
             self.settle()
-            file.fail(self._random)
+            file.fail_sync(self._random)
             raise OSError(errno.EIO, "fsync failed", name)
-        if not self._lying:
-            self._queue.append(file.settle)
+        if not self._skip_syncs:
+            self._queue.append(file.flush)
 
     def rewrite(self, name: str, offset: int, data: bytes) -> None:
         """Write in place what is there."""
         file = self._file(name)
-        file.seen[offset : offset + len(data)] = data
+        file.visible[offset : offset + len(data)] = data
         self._queue.append(lambda: file.overwrite(offset, data))
 
     def truncate(self, name: str, size: int) -> None:
         """Cut the file."""
         file = self._file(name)
-        del file.seen[size:]
+        del file.visible[size:]
         self._queue.append(lambda: file.truncate(size))
 
     def rename(self, old: str, new: str) -> None:
         """Give the file another name; DiskFull."""
-        self._need_room(new)
-        self._seen[new] = self._file(old)
-        del self._seen[old]
+        self._require_space(new)
+        self._visible[new] = self._file(old)
+        del self._visible[old]
 
         def move(names: dict[str, _File]) -> None:
             if old in names:
                 names[new] = names.pop(old)
 
-        self._rename_later(move)
+        self._queue_name_change(move)
 
     def remove(self, name: str) -> None:
         """Remove the file."""
         self._file(name)
-        del self._seen[name]
-        self._rename_later(lambda names: _forget(names, name))
+        del self._visible[name]
+        self._queue_name_change(lambda names: _remove_name(names, name))
 
-    def room_bytes(self) -> int:
+    def free_bytes(self) -> int:
         """None, or plenty."""
         return 0 if self.full else 1 << 40
 
     def sync_dir(self) -> None:
         """Names are on the medium once this is settled."""
-        self._queue.append(self._settle_names)
+        self._queue.append(self._flush_names)
 
     # -- what the simulator does --------------------------------------------------------------------------------------
 
@@ -185,8 +185,8 @@ class SimDisk:
             rename(self._durable_names)
         self._pending_names.clear()
         for file in self._durable_names.values():
-            file.lose(self._random)
-        self._seen = dict(self._durable_names)
+            file.crash(self._random)
+        self._visible = dict(self._durable_names)
 
     def stop(self) -> None:
         """Only the process dies: the kernel keeps what it was given, up to some point of the call it was in."""
@@ -197,31 +197,31 @@ class SimDisk:
             rename(self._durable_names)
         self._pending_names.clear()
         for file in self._durable_names.values():
-            file.seen = bytearray(file.cache)
-        self._seen = dict(self._durable_names)
+            file.visible = bytearray(file.cache)
+        self._visible = dict(self._durable_names)
 
     def wipe(self) -> None:
         """Somebody emptied the directory."""
-        self.__init__(self._random, lying=self._lying)  # type: ignore[misc]
+        self.__init__(self._random, skip_syncs=self._skip_syncs)  # type: ignore[misc]
 
-    def _need_room(self, name: str) -> None:
+    def _require_space(self, name: str) -> None:
         if self.full:
             raise DiskFull(f"the disk is full: {name}")
 
     def _file(self, name: str) -> _File:
         try:
-            return self._seen[name]
+            return self._visible[name]
         except KeyError:
             raise FileNotFoundError(name) from None
 
-    def _rename_later(self, change: Callable[[dict[str, _File]], None]) -> None:
+    def _queue_name_change(self, change: Callable[[dict[str, _File]], None]) -> None:
         self._queue.append(lambda: self._pending_names.append(change))
 
-    def _settle_names(self) -> None:
+    def _flush_names(self) -> None:
         for change in self._pending_names:
             change(self._durable_names)
         self._pending_names.clear()
 
 
-def _forget(names: dict[str, _File], name: str) -> None:
+def _remove_name(names: dict[str, _File], name: str) -> None:
     names.pop(name, None)

@@ -15,19 +15,19 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.raft.protocol.configuration import Add, Change, Configuration, Member, Remove, founding
+from discovery.raft.protocol.configuration import Add, Change, Configuration, Member, Remove, initial_configuration
 from discovery.raft.protocol.types import Output
 from harness.sim.disk import SimDisk
 from harness.sim.invariants import Violation
-from harness.sim.membership_invariants import MemberWatch
+from harness.sim.membership_invariants import MemberInvariants
 from harness.sim.network import Host
 from harness.sim.node import SimNode
 from harness.sim.runner import Plan, Report, Simulation
-from harness.sim.store_invariants import Follower
+from harness.sim.store_invariants import FeedSubscriber
 
-GROWTH: Final = (("add", "n4"), ("add", "n5"), ("replace", ""), ("remove", ""), ("remove", ""))
-ALONE: Final = (("add", "n2"), ("add", "n3"))
-FEWEST: Final = 3
+CHANGES_FROM_THREE: Final = (("add", "n4"), ("add", "n5"), ("replace", ""), ("remove", ""), ("remove", ""))
+CHANGES_FROM_ONE: Final = (("add", "n2"), ("add", "n3"))
+VOTERS_MIN: Final = 3
 _OPERATOR_S: Final = (0.02, 0.4)
 _GOSSIP_S: Final = 0.05
 
@@ -36,7 +36,7 @@ class MemberNode(SimNode):
     """A node that may be added later, lose its disk, and be told that it was removed."""
 
     seed: Configuration | None
-    told = 0
+    removal_index = 0
     empty = False
 
     def start(self) -> None:
@@ -44,11 +44,11 @@ class MemberNode(SimNode):
         if self.empty:
             return
         super().start()
-        self.engine.told(self.told)
+        self.engine.removal_reported(self.removal_index)
 
     def join(self, members: Configuration) -> None:
         """Adopt the cluster that has added this node."""
-        self.seed, self.empty, self.told = members, False, 0
+        self.seed, self.empty, self.removal_index = members, False, 0
         self.start()
 
     def wipe(self) -> None:
@@ -57,10 +57,10 @@ class MemberNode(SimNode):
         self.disk = SimDisk(random.Random(self.world.random.random()))  # noqa: S311
         number = int(self.incarnation.rpartition("-")[2])
         self.incarnation = f"{self.name}-{number + 1}"
-        self.follower = Follower(self.name)
+        self.subscriber = FeedSubscriber(self.name)
         self.empty = True
 
-    def knows(self, other: Host) -> bool:
+    def accepts(self, other: Host) -> bool:
         """All that are of this cluster talk; the engine knows who counts."""
         return isinstance(other, MemberNode) and not (self.empty or other.empty)
 
@@ -78,18 +78,18 @@ class MemberNode(SimNode):
     def _synced(self, output: Output, epochs: dict[str, int], full: str = "") -> None:
         super()._synced(output, epochs, full)
         applied = self.engine.members()[1]
-        assert isinstance(self.watch, MemberWatch)
-        self.watch.members_applied(self, applied)
+        assert isinstance(self.invariants, MemberInvariants)
+        self.invariants.members_applied(self, applied)
         if self.seed is None or (applied.index > self.seed.index and self.world.chance(0.3)):
             self.seed = applied  # the identity file is written beside everything else
 
-    def hear(self, applied: Configuration) -> None:
+    def receive_configuration(self, applied: Configuration) -> None:
         """Another node of the cluster says what it has applied."""
-        left_out = applied.standing(self.name, self.incarnation) in ("removed", "unknown")
-        known = max(self.told, self.engine.members()[0].index, 0 if self.seed is None else self.seed.index)
+        left_out = applied.member_role(self.name, self.incarnation) in ("removed", "unknown")
+        known = max(self.removal_index, self.engine.members()[0].index, 0 if self.seed is None else self.seed.index)
         if left_out and applied.index > known:
-            self.told = applied.index
-            self._event(lambda: self.engine.told(self.told))
+            self.removal_index = applied.index
+            self._event(lambda: self.engine.removal_reported(self.removal_index))
 
 
 class Operator:
@@ -97,57 +97,57 @@ class Operator:
 
     def __init__(self, simulation: MemberSimulation, wishes: Sequence[tuple[str, str]]) -> None:
         self._simulation, self._world = simulation, simulation.world
-        self._source = random.Random(f"operator {simulation.seed}")  # noqa: S311
-        self._wishes = list(wishes)
+        self._random = random.Random(f"operator {simulation.seed}")  # noqa: S311
+        self._steps = list(wishes)
         self.done: list[str] = []
         self.refused = 0
 
     @property
     def idle(self) -> bool:
         """Whether all is as it was wanted."""
-        return not self._wishes
+        return not self._steps
 
-    def turn(self) -> None:
+    def tick(self) -> None:
         """Look, and ask."""
-        self._world.after(self._source.uniform(*_OPERATOR_S), self.turn)
+        self._world.after(self._random.uniform(*_OPERATOR_S), self.tick)
         leader = next((node for node in self._simulation.nodes if node.running and node.engine.status().ready), None)
-        if leader is None or not self._wishes:
+        if leader is None or not self._steps:
             return
-        kind, name = self._wishes[0]
+        kind, name = self._steps[0]
         if not name:
-            self._wishes[0] = kind, self._choose(leader)
+            self._steps[0] = kind, self._choose(leader)
             return
         {"add": self._add, "remove": self._remove, "replace": self._replace}[kind](leader, name)
-        if self._source.random() < 0.2:
-            haste = kind == "remove" and len(leader.engine.members()[0].voters()) > FEWEST
-            self._ask(leader, Remove(self._choose(leader)) if haste else Add("n9", "", ""))
+        if self._random.random() < 0.2:
+            haste = kind == "remove" and len(leader.engine.members()[0].voters()) > VOTERS_MIN
+            self._request_change(leader, Remove(self._choose(leader)) if haste else Add("n9", "", ""))
 
     def _choose(self, leader: SimNode) -> str:
-        return self._source.choice(sorted(leader.engine.members()[0].voters()))
+        return self._random.choice(sorted(leader.engine.members()[0].voters()))
 
     def _add(self, leader: SimNode, name: str) -> None:
         node = self._simulation.host(name)
-        if leader.engine.members()[1].standing(name, node.incarnation) == "voter":
-            self._next(f"{name} added")
+        if leader.engine.members()[1].member_role(name, node.incarnation) == "voter":
+            self._finish_step(f"{name} added")
         elif name not in leader.engine.members()[0].members:
-            if node.empty and self._source.random() < 0.7:
-                leader.engine.met(name, node.incarnation)
-            self._ask(leader, Add(name, "", ""))
+            if node.empty and self._random.random() < 0.7:
+                leader.engine.empty_node_connected(name, node.incarnation)
+            self._request_change(leader, Add(name, "", ""))
         elif node.empty:
-            leader.engine.met(name, node.incarnation)
+            leader.engine.empty_node_connected(name, node.incarnation)
             leader.wake()
 
     def _remove(self, leader: SimNode, name: str) -> None:
         if name not in leader.engine.members()[1].members:
-            self._next(f"{name} removed")
-        elif name != "n9" and not self._lost(name) and len(leader.engine.members()[0].voters()) <= FEWEST:
-            self._next(f"{name} stays: haste removed another")
+            self._finish_step(f"{name} removed")
+        elif name != "n9" and not self._is_wiped(name) and len(leader.engine.members()[0].voters()) <= VOTERS_MIN:
+            self._finish_step(f"{name} stays: haste removed another")
         elif leader.name == name:
             leader.transfer(self._choose(leader))
         else:
-            self._ask(leader, Remove(name))
+            self._request_change(leader, Remove(name))
 
-    def _lost(self, name: str) -> bool:
+    def _is_wiped(self, name: str) -> bool:
         """Whether its disk was lost: then it goes also when haste has removed another meanwhile."""
         return self._simulation.host(name).empty
 
@@ -155,20 +155,20 @@ class Operator:
         """A member's disk is lost; he is removed, and added as somebody new."""
         node = self._simulation.host(name)
         if leader.name == name or not self._healthy(leader):
-            self._wishes[0] = "replace", ""  # what is lost must be a minority, with what is down already
+            self._steps[0] = "replace", ""  # what is lost must be a minority, with what is down already
             return
         node.wipe()
-        self._simulation.out(node)
-        self._next(f"{name} wiped")
-        self._wishes[:0] = [("remove", name), ("add", name)]
+        self._simulation.retire(node)
+        self._finish_step(f"{name} wiped")
+        self._steps[:0] = [("remove", name), ("add", name)]
 
     def _healthy(self, leader: SimNode) -> bool:
         voters = leader.engine.members()[0].voters()
         return all(node.running for node in self._simulation.nodes if node.name in voters)
 
-    def _ask(self, leader: SimNode, change: Change) -> None:
-        watch = self._simulation.watch
-        assert isinstance(watch, MemberWatch)
+    def _request_change(self, leader: SimNode, change: Change) -> None:
+        watch = self._simulation.invariants
+        assert isinstance(watch, MemberInvariants)
 
         def answered(result: Any) -> None:
             self.refused += isinstance(result, Exception)
@@ -178,14 +178,14 @@ class Operator:
         leader.engine.change(answered, change)
         leader.wake()
 
-    def _next(self, done: str) -> None:
+    def _finish_step(self, done: str) -> None:
         self.done.append(done)
-        del self._wishes[0]
+        del self._steps[0]
         # Whoever waits for n9 waits in vain: it is taken out again.
-        if "n9" in self._some_leader_members():
-            self._wishes.insert(0, ("remove", "n9"))
+        if "n9" in self._leader_members():
+            self._steps.insert(0, ("remove", "n9"))
 
-    def _some_leader_members(self) -> Container[str]:
+    def _leader_members(self) -> Container[str]:
         leaders = [node for node in self._simulation.nodes if node.running and node.engine.status().ready]
         return leaders[0].engine.members()[0].members if leaders else ()
 
@@ -194,23 +194,23 @@ class MemberSimulation(Simulation):
     """One run with changing members."""
 
     node_class = MemberNode
-    watch_class = MemberWatch
+    invariants_class = MemberInvariants
 
     def __init__(self, seed: int, plan: Plan, *, only: Container[int] | None = None) -> None:
         super().__init__(seed, plan, only=only)
-        members = founding({node.name: Member("", node.incarnation) for node in self.nodes})
+        members = initial_configuration({node.name: Member("", node.incarnation) for node in self.nodes})
         for node in self.nodes:
             node.seed = members
-        self._later: dict[str, MemberNode] = {}
-        wishes = ALONE if plan.nodes == 1 else GROWTH
+        self._future_members: dict[str, MemberNode] = {}
+        wishes = CHANGES_FROM_ONE if plan.nodes == 1 else CHANGES_FROM_THREE
         for kind, name in wishes:
             if kind == "add":
-                self._later[name] = self._empty(name)
+                self._future_members[name] = self._new_empty_node(name)
         self.operator = Operator(self, wishes)
-        self.ghosts: list[SimNode] = []
+        self.removed_running: list[SimNode] = []
 
-    def _empty(self, name: str) -> MemberNode:
-        node = MemberNode(name, [other.name for other in self.nodes], self.world, self.network, self.watch)
+    def _new_empty_node(self, name: str) -> MemberNode:
+        node = MemberNode(name, [other.name for other in self.nodes], self.world, self.network, self.invariants)
         node.empty = True
         return node
 
@@ -220,16 +220,16 @@ class MemberSimulation(Simulation):
         assert isinstance(node, MemberNode)
         return node
 
-    def out(self, node: SimNode) -> None:
+    def retire(self, node: SimNode) -> None:
         """No client and no fault looks for it any more; if it runs, it goes on."""
         if node in self.nodes:
             self.nodes.remove(node)
             if node.running:
-                self.ghosts.append(node)
+                self.removed_running.append(node)
 
     def run(self) -> Report:
         """As :meth:`Simulation.run`, until the operator has what he wants."""
-        self.world.after(1.5, self.operator.turn)
+        self.world.after(1.5, self.operator.tick)
         self.world.after(0.5, self._gossip)
         return super().run()
 
@@ -245,41 +245,41 @@ class MemberSimulation(Simulation):
                 if other.empty and not other.alive:
                     self._maybe_join(other, applied)
                 elif other is not teller and other.running and self._linked(teller, other):
-                    other.hear(applied)
+                    other.receive_configuration(applied)
         for node in list(self.nodes):
-            if isinstance(node, MemberNode) and node.running and node.engine.status().standing == "removed":
-                self.out(node)
+            if isinstance(node, MemberNode) and node.running and node.engine.status().member_role == "removed":
+                self.retire(node)
 
     def _linked(self, one: SimNode, two: SimNode) -> bool:
-        return self.network.steady_since(one.name, two.name) < float("inf")
+        return self.network.connected_since(one.name, two.name) < float("inf")
 
     def _maybe_join(self, node: MemberNode, applied: Configuration) -> None:
-        if applied.standing(node.name, node.incarnation) in ("learner", "voter"):
+        if applied.member_role(node.name, node.incarnation) in ("learner", "voter"):
             node.join(msgspec.structs.replace(applied))
             if node not in self.nodes:
                 self.nodes.append(node)
 
-    def _calm(self) -> None:
-        super()._calm()
+    def _end_faults(self) -> None:
+        super()._end_faults()
         for _ in range(60):
             if self.operator.idle:
                 break
             self.world.run_until(self.world.now + 0.5)
         if not self.operator.idle:
             raise Violation(f"the members are not as wanted after all is calm: {self.operator.done}")
-        for ghost in self.ghosts:
+        for ghost in self.removed_running:
             if ghost.alive and ghost.engine.status().role == "leader":
                 raise Violation(f"{ghost.name} was removed and leads")
 
-    def _sum_up(self) -> Report:
+    def _final_check(self) -> Report:
         newest = max((node.engine.members()[1] for node in self.nodes if node.alive), key=lambda members: members.index)
         for node in list(self.nodes):
-            if newest.standing(node.name, node.incarnation) != "voter":
-                self.out(node)
+            if newest.member_role(node.name, node.incarnation) != "voter":
+                self.retire(node)
         self.nodes.sort(key=lambda node: node.name)
         if {node.name for node in self.nodes} != newest.voters():
             raise Violation(f"members are {sorted(newest.voters())}, but {[n.name for n in self.nodes]} run")
-        return super()._sum_up()
+        return super()._final_check()
 
 
 def simulate(seed: int, plan: Plan | None = None) -> tuple[Report, list[str], int]:
@@ -301,11 +301,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     plan = Plan(nodes=options.nodes, chaos_s=options.chaos_s)
     failed = 0
     for seed in range(int(first), int(last or first) + 1):
-        failed += not _one(seed, plan, options.verbose)
+        failed += not _run_seed(seed, plan, options.verbose)
     return 1 if failed else 0
 
 
-def _one(seed: int, plan: Plan, verbose: bool) -> bool:
+def _run_seed(seed: int, plan: Plan, verbose: bool) -> bool:
     try:
         report, done, refused = simulate(seed, plan)
     except Exception as error:

@@ -14,14 +14,14 @@ from discovery import command as commands
 from discovery.command import Evict, Meta
 from discovery.errors import NotApplied
 from discovery.lease.carryover import Carryover
-from discovery.lease.checkpoints import Checkpoints
-from discovery.lease.evictions import Evictions
+from discovery.lease.checkpoints import Checkpointer
+from discovery.lease.evictions import Evictor
 from discovery.lease.heartbeats import Beat, HeartbeatService
-from discovery.lease.lessor import Due, LeaseClock, Lessor
+from discovery.lease.lessor import ExpiredLease, LeaseClock, Lessor
 from discovery.model import Group
 from discovery.raft.core import member
-from discovery.raft.core.conf_change import Changes
-from discovery.raft.core.prevote import PreVoting
+from discovery.raft.core.conf_change import ConfChanges
+from discovery.raft.core.prevote import PreVoter
 from discovery.raft.core.syncobj import LEADER, Core
 from discovery.raft.protocol.configuration import Change
 from discovery.raft.protocol.entries import LogClock
@@ -47,14 +47,14 @@ class ForgetsVotes(Core):
     def _SyncObj__votedForNodeId(self, node_id: str | None) -> None:
         self._vote = node_id
 
-    def adopt(self, term: int) -> None:
+    def adopt_term(self, term: int) -> None:
         """With a new term comes no vote."""
         if term > self.term:
             self._vote = None
-        super().adopt(term)
+        super().adopt_term(term)
 
 
-class BelievesOldAnswers(Core):
+class AcceptsStaleAcks(Core):
     """Counts acknowledgements of any term (hazard 10)."""
 
     def on_next_index(self, peer: str, message: NextIndex) -> bool:
@@ -62,16 +62,16 @@ class BelievesOldAnswers(Core):
         return super().on_next_index(peer, msgspec.structs.replace(message, term=self.term))
 
 
-class NeverAdopts(Core):
+class IgnoresHigherTerms(Core):
     """Follows a higher term only where the Raft paper's RPCs say so, and not in answers to them (hazard 16)."""
 
-    def adopt(self, term: int) -> None:
+    def adopt_term(self, term: int) -> None:
         """Not for answers and questions."""
 
     def on_append(self, peer: str, message: AppendEntries) -> None:
         """A leader of a higher term is followed."""
         if message.term >= self.term:
-            Core.adopt(self, message.term)
+            Core.adopt_term(self, message.term)
             super().on_append(peer, message)
 
 
@@ -112,45 +112,45 @@ class ObeysStaleResets(Core):
         return ours
 
 
-class BeginsBeforeCommitted(Changes):
+class StartsChangeBeforeCommit(ConfChanges):
     """Begins a change of members while the last one is not committed (hazard 15)."""
 
-    def _guard(self) -> None:
+    def _check_can_change(self) -> None:
         """Whoever leads may."""
         if not self._core.ready:
-            super()._guard()
+            super()._check_can_change()
 
-    def lead(self) -> None:
+    def tick(self) -> None:
         """Promote whoever caught up, whether the last change is committed or not."""
         core = self._core
-        for peer, one in core.electorate.active.members.items():
+        for peer, one in core.configurations.active.members.items():
             if one.role == "learner" and core.is_member(peer) and core.match[core.nodes[peer]] == core.last_index:
-                self._append(core.electorate.active.promoted(peer))
+                self._append(core.configurations.active.promote(peer))
                 return
-        super().lead()
+        super().tick()
 
 
-class AnswersBeforeCommitted(Changes):
+class AcknowledgesChangeBeforeCommit(ConfChanges):
     """Tells an operator that the members are changed when that is in the leader's log."""
 
-    def ask(self, token: Hashable, change: Change) -> None:
+    def submit(self, token: Hashable, change: Change) -> None:
         """Done."""
-        super().ask(token, change)
-        self.resolved += [(waiting, self._core.electorate.active) for waiting, _ in self._waiting]
+        super().submit(token, change)
+        self.resolved += [(waiting, self._core.configurations.active) for waiting, _ in self._waiting]
         self._waiting = []
 
 
-class GrantsAfterWinning(PreVoting):
+class GrantsAfterWinning(PreVoter):
     """Gives a pre-vote away in the very pass in which it won one itself."""
 
-    def _grants(self, peer: str, message: PreVote) -> bool:
+    def _should_grant(self, peer: str, message: PreVote) -> bool:
         won, self._won = self._won, False
-        granted = super()._grants(peer, message)
+        granted = super()._should_grant(peer, message)
         self._won = won
         return granted
 
 
-class BelievesTheWall(LogClock):
+class UsesRawWallClock(LogClock):
     """Stamps entries with the leader's wall clock, as it is."""
 
     def stamp(self, now: float, wall_ms: int) -> int:
@@ -158,7 +158,7 @@ class BelievesTheWall(LogClock):
         return wall_ms
 
 
-class LeapsWithEachEntry(LogClock):
+class GainsSecondPerEntry(LogClock):
     """Lets a clock that is ahead gain a second with every entry."""
 
     def stamp(self, now: float, wall_ms: int) -> int:
@@ -181,10 +181,10 @@ class EvictsUnconditionally(Registry):
         return self.store.apply(command, meta)
 
 
-class ForwardsEvictions(Evictions):
+class ForwardsEvictions(Evictor):
     """Proposes an eviction like any other command: a later leader may append it (hazard 17)."""
 
-    async def _decide(self, term: int, candidates: Sequence[Due]) -> None:
+    async def _confirm_and_evict(self, term: int, candidates: Sequence[ExpiredLease]) -> None:
         pairs = tuple((due.id, due.version, None) for due in candidates)
         await self._raft.propose(commands.encode(Evict(term, pairs)), 3.0)
 
@@ -192,18 +192,18 @@ class ForwardsEvictions(Evictions):
 class AcknowledgesUnconfirmed(HeartbeatService):
     """Acknowledges a heartbeat once it is noted, without asking whether it still leads."""
 
-    def _confirmed(self, count: int) -> Awaitable[int]:
-        return asyncio.sleep(0, self._lead.term)
+    def _join_round(self, count: int) -> Awaitable[int]:
+        return asyncio.sleep(0, self._leadership.term)
 
 
 class AcknowledgesDuringEviction(HeartbeatService):
     """Acknowledges a heartbeat although an eviction of its lease has been proposed."""
 
-    async def _evicted_or_not(self, noted: object) -> None:
+    async def _await_evictions(self, noted: object) -> None:
         pass
 
 
-class KeepsCheckpoints(Checkpoints):
+class KeepsCheckpoints(Checkpointer):
     """Leaves the checkpoint of a renewed lease in the log."""
 
     async def clear(self, ids: Iterable[int]) -> None:
@@ -221,7 +221,7 @@ class AcceptsTtlsOfAnyTerm(Carryover):
     """Accepts remaining TTLs although another leader may have acknowledged heartbeats since."""
 
     def _is_successor(self, term: int) -> bool:
-        return self._lead.ready
+        return self._leadership.ready
 
 
 class CarriesRestartedLeases(Carryover):
@@ -256,14 +256,14 @@ class CountsStalls(LeaseClock):
         return monotonic
 
 
-class NeverLooks(Evictions):
+class ScansTooRarely(Evictor):
     """Looks for what is due far too seldom."""
 
-    async def _room(self) -> None:
+    async def _wait_for_capacity(self) -> None:
         await asyncio.sleep(3.0)
 
 
-class ForgetsKeys(Registry):
+class IgnoresIdempotencyKeys(Registry):
     """Keeps no results of requests with an Idempotency-Key."""
 
     def _apply_to_store(self, command: bytes, meta: Meta) -> Outcome:
@@ -279,7 +279,7 @@ class ReadsLocally(Registry):
         """Return at once."""
 
 
-class UsesItsOwnClock(Registry):
+class AppliesLocalTime(Registry):
     """Lets the wall clock into the state."""
 
     def _apply_to_store(self, command: bytes, meta: Meta) -> Outcome:
@@ -291,7 +291,7 @@ class SkipsGroups(ProbedRegistry):
 
     def _report_group(self, group: Group) -> None:
         if group.revision % 50:
-            self.node.follower.published(group, self.node.watch.groups)
+            self.node.subscriber.published(group, self.node.invariants.groups)
 
 
 class TrustsThePageCache(SimNode):
@@ -299,9 +299,9 @@ class TrustsThePageCache(SimNode):
 
     def start(self) -> None:
         """Sync nothing of it."""
-        self.disk._lying, lying = True, self.disk._lying
+        self.disk._skip_syncs, lying = True, self.disk._skip_syncs
         super().start()
-        self.disk._lying = lying
+        self.disk._skip_syncs = lying
 
 
 class IgnoresFailedSyncs(SimNode):
@@ -318,17 +318,17 @@ class IgnoresFailedSyncs(SimNode):
         self.disk.sync = forgiving  # type: ignore[method-assign]
 
 
-class PromisesWithoutRoom(SimNode):
+class AcknowledgesOnFullDisk(SimNode):
     """Takes a batch that found no room for written."""
 
     def _synced(self, output: Output, epochs: dict[str, int], full: str = "") -> None:
         super()._synced(output, epochs)
 
 
-class Trusting(SimNode):
+class IgnoresIncarnations(SimNode):
     """Takes everybody by name, also one with an emptied disk."""
 
-    def knows(self, other: Any) -> bool:
+    def accepts(self, other: Any) -> bool:
         """Whoever says so."""
         return True
 
@@ -336,7 +336,7 @@ class Trusting(SimNode):
 class WipedVoter(Simulation):
     """Wipes nodes in the middle of it all, and nobody asks who they are (hazard 20)."""
 
-    node_class = Trusting
+    node_class = IgnoresIncarnations
 
     def kill(self, node: SimNode, *, power: bool) -> None:
         """Sometimes with the disk."""
@@ -361,7 +361,7 @@ def mutated(*mutants: type) -> Iterator[None]:
         yield
 
 
-def breed(
+def mutant_simulation(
     core: type[Core] = Core,
     registry: type | None = None,
     node: type[SimNode] = SimNode,

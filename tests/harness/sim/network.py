@@ -21,15 +21,15 @@ from discovery.raft.protocol import messages as codec
 _DIAL_S: Final = (0.05, 0.2)
 
 
-class Weather(msgspec.Struct, frozen=True):
+class LatencyProfile(msgspec.Struct, frozen=True):
     """How long a piece travels, seconds: mostly ``usual``, with the chance ``late`` rather ``tail``."""
 
     usual: tuple[float, float] = (0.0001, 0.002)
     tail: tuple[float, float] = (0.002, 0.02)
-    late: float = 0.03
+    tail_probability: float = 0.03
 
 
-FINE: Final = Weather()
+NORMAL_LATENCY: Final = LatencyProfile()
 
 
 class World:
@@ -78,7 +78,7 @@ class Host(Protocol):
     def running(self) -> bool:
         """Whether a process is there to accept a connection."""
 
-    def knows(self, other: Host) -> bool:
+    def accepts(self, other: Host) -> bool:
         """Whether the handshake with the other succeeds (identity, DESIGN 3.11)."""
 
     def on_connected(self, peer: str) -> None:
@@ -106,10 +106,10 @@ class Network:
     def __init__(self, world: World) -> None:
         self.world = world
         self.hosts: dict[str, Host] = {}
-        self._weather = FINE
-        self.fine_since = world.now
+        self._latency = NORMAL_LATENCY
+        self.normal_since = world.now
         self._streams: dict[frozenset[str], Stream] = {}
-        self._steady: dict[frozenset[str], float] = {}
+        self._connected_since: dict[frozenset[str], float] = {}
         self._blocked: dict[tuple[str, str], set[Hashable]] = {}
         self._dialing: set[frozenset[str]] = set()
 
@@ -142,8 +142,8 @@ class Network:
             self.send(source, peer, *piece)
 
     def _deliver_later(self, stream: Stream, source: str, target: str, piece: list[bytes]) -> None:
-        world, weather = self.world, self._weather
-        delay = world.between(*(weather.tail if world.chance(weather.late) else weather.usual))
+        world, weather = self.world, self._latency
+        delay = world.between(*(weather.tail if world.chance(weather.tail_probability) else weather.usual))
         when = max(stream.last.get(source, 0.0), world.now + delay)
         stream.last[source] = when
         world.at(when, lambda: self._deliver(stream, source, target, piece))
@@ -164,7 +164,7 @@ class Network:
         self._break(frozenset((first, second)), {first, second})
 
     def _break(self, pair: frozenset[str], told: set[str]) -> None:
-        self._steady.pop(pair, None)
+        self._connected_since.pop(pair, None)
         stream = self._streams.pop(pair, None)
         if stream is None:
             return
@@ -191,34 +191,34 @@ class Network:
         self._dialing.discard(pair)
         one, two = self.hosts[first], self.hosts[second]
         blocked = (first, second) in self._blocked or (second, first) in self._blocked
-        if blocked or not (one.running and two.running and one.knows(two) and two.knows(one)):
+        if blocked or not (one.running and two.running and one.accepts(two) and two.accepts(one)):
             self._dial(first, second)
             return
         self._streams[pair] = Stream()
-        self._steady[pair] = self.world.now
+        self._connected_since[pair] = self.world.now
         one.on_connected(second)
         two.on_connected(first)
 
-    def steady_since(self, first: str, second: str) -> float:
+    def connected_since(self, first: str, second: str) -> float:
         """Since when both directions of the stream work without a break; ``inf``: they do not."""
-        return self._steady.get(frozenset((first, second)), float("inf"))
+        return self._connected_since.get(frozenset((first, second)), float("inf"))
 
     # -- faults ---------------------------------------------------------------------------------------------------
 
     @property
-    def weather(self) -> Weather:
+    def latency(self) -> LatencyProfile:
         """How long what is sent now travels."""
-        return self._weather
+        return self._latency
 
-    @weather.setter
-    def weather(self, weather: Weather) -> None:
-        self._weather = weather
-        self.fine_since = self.world.now if weather is FINE else float("inf")
+    @latency.setter
+    def latency(self, weather: LatencyProfile) -> None:
+        self._latency = weather
+        self.normal_since = self.world.now if weather is NORMAL_LATENCY else float("inf")
 
     def block(self, source: str, target: str, by: Hashable = None) -> None:
         """Hold what goes from ``source`` to ``target``, until everybody who blocked it lets go."""
         self._blocked.setdefault((source, target), set()).add(by)
-        self._steady.pop(frozenset((source, target)), None)
+        self._connected_since.pop(frozenset((source, target)), None)
 
     def unblock(self, by: Hashable) -> None:
         """Let go what ``by`` blocked; what was held is released, late but in order."""
@@ -239,6 +239,6 @@ class Network:
         if stream is None:
             return
         if (target, source) not in self._blocked:
-            self._steady[pair] = self.world.now
+            self._connected_since[pair] = self.world.now
         for piece in stream.held.pop(source, []):
             self._deliver_later(stream, source, target, piece)

@@ -18,11 +18,11 @@ from discovery.raft.storage.snapshots import SnapshotStore
 from discovery.raft.storage.wal import Wal
 from harness.sim.disk import SimDisk
 from harness.sim.event_loop import SimLoop
-from harness.sim.invariants import Watch
+from harness.sim.invariants import Invariants
 from harness.sim.network import Host, Network, World
 from harness.sim.probes import ProbedRegistry
 from harness.sim.raft import SimRaft
-from harness.sim.store_invariants import Follower
+from harness.sim.store_invariants import FeedSubscriber
 
 SETTINGS = Settings(snapshot_bytes=24 * 1024, window_bytes=16 * 1024, batch_bytes=4 * 1024, chunk_bytes=2 * 1024)
 """Small sizes, so that compaction, transfers and full windows happen in every run."""
@@ -38,12 +38,12 @@ class SimNode:
     engine_class: type[Engine] = Engine
 
     def __init__(
-        self, name: str, peers: list[str], world: World, network: Network, watch: Watch, *, lying_disk: bool = False
+        self, name: str, peers: list[str], world: World, network: Network, watch: Invariants, *, skip_syncs: bool = False
     ) -> None:
         self.name = name
         self.peers = peers
-        self.world, self.network, self.watch = world, network, watch
-        self.disk = SimDisk(random.Random(world.random.random()), lying=lying_disk)  # noqa: S311
+        self.world, self.network, self.invariants = world, network, watch
+        self.disk = SimDisk(random.Random(world.random.random()), skip_syncs=skip_syncs)  # noqa: S311
         self.incarnation = f"{name}-1"
         self.members: dict[str, str] = {}
         self.seed: Configuration | None = None
@@ -51,19 +51,19 @@ class SimNode:
         self.alive = False
         self.paused = False
         self.slow_disk = False
-        self.busy_s = self.usual_s = world.random.choice((0.0, 0.0005, 0.003, 0.01))
+        self.busy_s = self.baseline_busy_s = world.random.choice((0.0, 0.0005, 0.003, 0.01))
         """How long the process takes at most until it looks at what arrived, or at the clock; and usually."""
-        self._stood_s = self._paused_at = 0.0
-        self.well_since = float("inf")
+        self._paused_total_s = self._paused_at = 0.0
+        self.healthy_since = float("inf")
         """Since when the process runs without anything being wrong with its machine; ``inf``: it does not."""
         self.skew_ms = world.random.randint(-3000, 3000)
-        self.follower = Follower(name)
-        self._parcel: list[Callable[[], None]] = []
+        self.subscriber = FeedSubscriber(name)
+        self._deferred: list[Callable[[], None]] = []
         self._process = 0
         self._syncing = False
         self._epochs: dict[str, int] = {}
         self._wake_at = float("inf")
-        self.fulls = self.failures = 0
+        self.disk_full_count = self.failures = 0
         network.add(self)
 
     @property
@@ -76,9 +76,9 @@ class SimNode:
     def start(self) -> None:
         """Start the process on what the disk holds."""
         self._process += 1
-        self.alive, self.paused, self._syncing, self._parcel = True, False, False, []
+        self.alive, self.paused, self._syncing, self._deferred = True, False, False, []
         self._wake_at = float("inf")
-        self.note_health()
+        self.update_health()
         self.loop = SimLoop(self.world, partial(self._dispatch, self._process))
         try:
             self.loop.run(self._build)
@@ -93,7 +93,7 @@ class SimNode:
         self.wal = Wal.open(self.disk, self.incarnation.encode(), segment_bytes=8 * 1024, retained_bytes=8 * 1024)
         self.snapshots = SnapshotStore(self.disk)
         self.registry = ProbedRegistry(self)
-        self.follower.restarted(self.registry.store.revision)
+        self.subscriber.restarted(self.registry.store.revision)
         self.engine = self.engine_class(
             node_id=self.name,
             peers=self.peers,
@@ -125,7 +125,7 @@ class SimNode:
         if not self.alive:
             return
         self.alive = False
-        self.well_since = float("inf")
+        self.healthy_since = float("inf")
         self._process += 1
         self.network.closed_by(self.name)
         if power:
@@ -136,28 +136,28 @@ class SimNode:
     def pause(self) -> None:
         """SIGSTOP: the kernel goes on receiving."""
         self.paused, self._paused_at = True, self.world.now
-        self.note_health()
+        self.update_health()
 
     def resume(self) -> None:
         """SIGCONT."""
         if self.alive and self.paused:
             self.paused = False
             stood_s = self.world.now - self._paused_at
-            self._stood_s += stood_s if stood_s > 2 * STALL_S else 0.0
-            parcel, self._parcel = self._parcel, []
+            self._paused_total_s += stood_s if stood_s > 2 * STALL_S else 0.0
+            parcel, self._deferred = self._deferred, []
             for event in parcel:
                 event()
-            self.note_health()
+            self.update_health()
             self.wake()
 
     def awake_s(self) -> float:
         """A clock that does not count long pauses; within one process differences have a meaning."""
-        return self.world.now - self._stood_s
+        return self.world.now - self._paused_total_s
 
-    def note_health(self) -> None:
+    def update_health(self) -> None:
         """Something about the process or its machine changed."""
-        well = self.running and not self.slow_disk and not self.disk.full and self.busy_s <= self.usual_s
-        self.well_since = self.world.now if well else float("inf")
+        well = self.running and not self.slow_disk and not self.disk.full and self.busy_s <= self.baseline_busy_s
+        self.healthy_since = self.world.now if well else float("inf")
 
     def wall_ms(self) -> int:
         """A wall clock that is a little wrong, and after a jump very much so."""
@@ -165,7 +165,7 @@ class SimNode:
 
     def _wall_to_stamp(self) -> int:
         core = self.engine._core
-        self.watch.log_time.stamping(core.term, core.last_index + 1, self.world.now)
+        self.invariants.log_time.stamping(core.term, core.last_index + 1, self.world.now)
         return self.wall_ms()
 
     # -- Host -----------------------------------------------------------------------------------------------------
@@ -175,23 +175,23 @@ class SimNode:
         """Whether handshakes are answered."""
         return self.alive and not self.paused
 
-    def knows(self, other: Host) -> bool:
+    def accepts(self, other: Host) -> bool:
         """Membership by (id, incarnation): a known id with an emptied disk is nobody (hazard 20)."""
         return not self.members or self.members.get(other.name) == getattr(other, "incarnation", None)
 
     def on_connected(self, peer: str) -> None:
         """A stream begins."""
-        self._event(lambda: self._met(peer))
+        self._event(lambda: self._peer_connected(peer))
 
     def on_disconnected(self, peer: str, hint: bool) -> None:
         """A stream ended."""
-        self._event(lambda: self._lost(peer, hint))
+        self._event(lambda: self._peer_disconnected(peer, hint))
 
-    def _met(self, peer: str) -> None:
+    def _peer_connected(self, peer: str) -> None:
         self._epochs[peer] = self._epochs.get(peer, 0) + 1
         self.engine.connected(peer)
 
-    def _lost(self, peer: str, hint: bool) -> None:
+    def _peer_disconnected(self, peer: str, hint: bool) -> None:
         self._epochs[peer] = self._epochs.get(peer, 0) + 1
         self.raft.rpc.disconnected(peer)
         self.engine.disconnected(peer, hint)
@@ -214,7 +214,7 @@ class SimNode:
         if not self.alive or process != self._process:
             return
         if self.paused:
-            self._parcel.append(lambda: self._dispatch(process, action))
+            self._deferred.append(lambda: self._dispatch(process, action))
         else:
             self.loop.run(action)
 
@@ -262,26 +262,26 @@ class SimNode:
         if when < self._wake_at:
             self._wake_at = when
             process = self._process
-            self.world.at(when, lambda: self._woken(when) if self._process == process else None)
+            self.world.at(when, lambda: self._on_wake(when) if self._process == process else None)
 
-    def _woken(self, when: float) -> None:
+    def _on_wake(self, when: float) -> None:
         if when != self._wake_at:
             return
         self._wake_at = float("inf")
         if self._syncing:
             return
         if self.paused:
-            self._parcel.append(lambda: None)
+            self._deferred.append(lambda: None)
             return
         self._pass()
 
     def _pass(self) -> None:
         epochs = dict(self._epochs)
         output = self.loop.run(self.engine.step)
-        self.watch.stepped(self)
+        self.invariants.stepped(self)
         self.network.send_all(self.name, output.early)
         for job in output.jobs:
-            self._begin(job)
+            self._start_job(job)
         if output.batch is None:
             self._synced(output, epochs)
             return
@@ -302,7 +302,7 @@ class SimNode:
         if self._process != process:
             return
         if self.paused:
-            self._parcel.append(lambda: self._sync_ended(process, output, epochs, full))
+            self._deferred.append(lambda: self._sync_ended(process, output, epochs, full))
             return
         self._syncing = False
         self.disk.settle()
@@ -310,22 +310,22 @@ class SimNode:
 
     def _synced(self, output: Output, epochs: dict[str, int], full: str = "") -> None:
         if full:
-            self.fulls += 1
-            self.engine.unsynced(full)
+            self.disk_full_count += 1
+            self.engine.sync_failed(full)
         else:
             self.engine.synced()
             # What was meant for a stream that ended since the pass began is dropped with it, as the driver does.
             late = [item for item in output.late if self._epochs.get(item[0]) == epochs.get(item[0])]
             self.network.send_all(self.name, late)
         for token, result in [*output.resolved, *output.confirmed, *output.readable]:
-            self._answer(token, result)
+            self._resolve(token, result)
         self._wake(max(self.world.now, self.engine.next_deadline()))
 
-    def _answer(self, token: Hashable, result: Any) -> None:
+    def _resolve(self, token: Hashable, result: Any) -> None:
         assert callable(token)
         self.loop.run(token, result)
 
-    def _begin(self, job: Job) -> None:
+    def _start_job(self, job: Job) -> None:
         """A thread's work: it ends some time later, or the process dies before."""
         result: Any = None
         try:
@@ -335,8 +335,8 @@ class SimNode:
             return
         except Exception as error:
             result = error
-        self.timer(self.world.between(0.001, 0.2), lambda: self._ended(job, result))
+        self.timer(self.world.between(0.001, 0.2), lambda: self._job_finished(job, result))
 
-    def _ended(self, job: Job, result: Any) -> None:
+    def _job_finished(self, job: Job, result: Any) -> None:
         self.disk.settle()
         self.engine.job_done(job, result)

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from discovery.command import Envelope, Meta, decode
-from discovery.feed.server import Hub
-from discovery.lease.lessor import Lessor, Timed
+from discovery.feed.server import FeedHub
+from discovery.lease.lessor import Lessor, LeaseTerms
 from discovery.model import Group
 from discovery.raft.protocol.types import Role
 from discovery.registry.service import Registry
@@ -22,7 +22,7 @@ class ProbedRegistry(Registry):
 
     def __init__(self, node: SimNode) -> None:
         clock = node.loop.time
-        hub = Hub(lambda pid: None, clock)
+        hub = FeedHub(lambda pid: None, clock)
         super().__init__(node.name, hub, history=lambda: node.name, clock=clock, wall_ms=node.wall_ms, fatal=_raise)
         self.node = node
         self.lead.lessor = _ProbedLessor(node)
@@ -33,19 +33,19 @@ class ProbedRegistry(Registry):
         try:
             return super().apply(command, meta)
         except Exception as error:
-            self.node.watch.broken = self.node.watch.broken or error
+            self.node.invariants.deferred_error = self.node.invariants.deferred_error or error
             raise
 
     def _apply_to_store(self, command: bytes, meta: Meta) -> Outcome:
         index, position = self._position
-        watch, name = self.node.watch, self.node.name
+        watch, name = self.node.invariants, self.node.name
         if index == meta.index:
             position += 1
         else:
             position = 0
-            watch.same.state(name, meta.index, self.store)
+            watch.replicas.state(name, meta.index, self.store)
         self._position = (meta.index, position)
-        watch.same.command(name, command, meta, position)
+        watch.replicas.command(name, command, meta, position)
         outcome = super()._apply_to_store(command, meta)
         envelope = decode(command)
         assert isinstance(envelope, Envelope)
@@ -55,45 +55,45 @@ class ProbedRegistry(Registry):
         return outcome
 
     def _report_group(self, group: Group) -> None:
-        self.node.follower.published(group, self.node.watch.groups)
+        self.node.subscriber.published(group, self.node.invariants.groups)
 
     def install(self, state: Store) -> None:
         """Report an installed snapshot."""
         super().install(state)
-        self.node.watch.installed(self.node.follower, state)
+        self.node.invariants.installed(self.node.subscriber, state)
 
     def role(self, role: Role, term: int, leader: str | None, ready: bool) -> None:
         """Report a change of role."""
-        self.node.watch.role(self.node.name, role, term)
+        self.node.invariants.role(self.node.name, role, term)
         super().role(role, term, leader, ready)
 
 
 class _ProbedLessor(Lessor):
     def __init__(self, node: SimNode) -> None:
         super().__init__()
-        self._node, self._lateness = node, node.watch.lateness
+        self._node, self._expiry = node, node.invariants.lease_expiry
 
-    def promote(self, now: float, leases: Mapping[int, Timed]) -> None:
+    def promote(self, now: float, leases: Mapping[int, LeaseTerms]) -> None:
         super().promote(now, leases)
-        self._lateness.promoted(self._node, self._node.registry.store)
+        self._expiry.promoted(self._node, self._node.registry.store)
 
     def start(self, id: int, version: int, ttl_ms: int, now: float) -> None:
-        self._lateness.heard(id, self._node)
+        self._expiry.renewed(id, self._node)
         super().start(id, version, ttl_ms, now)
 
     def renew(self, id: int, now: float) -> int | None:
-        self._lateness.heard(id, self._node)
+        self._expiry.renewed(id, self._node)
         return super().renew(id, now)
 
     def renew_all(self, ids: Sequence[int], now: float) -> list[int] | None:
         for id in ids:
-            self._lateness.heard(id, self._node)
+            self._expiry.renewed(id, self._node)
         return super().renew_all(ids, now)
 
     def hold(self, ids: Iterable[int]) -> None:
         ids = list(ids)
         for id in ids:
-            self._lateness.evicting(id, self._node)
+            self._expiry.evicting(id, self._node)
         super().hold(ids)
 
 

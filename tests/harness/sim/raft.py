@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from discovery import limits
 from discovery.errors import InvalidInput, NotApplied, OutcomeUnknown, Unavailable
 from discovery.raft.admin import Admin
-from discovery.raft.pending_calls import Calls
+from discovery.raft.pending_calls import PendingCalls
 from discovery.raft.protocol.messages import AppRequest, AppResponse
 from discovery.raft.protocol.types import RaftStatus
 from discovery.raft.transport.rpc import Handler, Rpc
@@ -27,36 +27,36 @@ class SimRaft:
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
-        self._calls = Calls()
+        self._calls = PendingCalls()
         self.rpc = Rpc(node.name, self._send)
 
     async def propose(self, command: bytes, timeout_s: float, term: int | None = None) -> Any:
         """Replicate a command and return its result."""
-        future = self._calls.open(timeout_s, OutcomeUnknown, "the proposal timed out")
+        future = self._calls.create(timeout_s, OutcomeUnknown, "the proposal timed out")
         self._node.propose(command, partial(_resolve, future), term, timeout_s)
-        return await self._calls.answer(future)
+        return await self._calls.wait(future)
 
     async def confirm(self) -> int:
         """Confirm leadership with a majority and return the term."""
         node, started = self._node, self._node.world.now
-        future = self._calls.open(limits.HEARTBEAT_TIMEOUT_S, NotApplied, "the leadership round timed out")
+        future = self._calls.create(limits.HEARTBEAT_TIMEOUT_S, NotApplied, "the leadership round timed out")
 
         def check(result: Any) -> None:
             if not isinstance(result, Exception):
-                node.watch.confirmed(node.name, result, started)
+                node.invariants.confirmed(node.name, result, started)
             _resolve(future, result)
 
         node.engine.confirm(check)
         node.wake()
-        term: int = await self._calls.answer(future)
+        term: int = await self._calls.wait(future)
         return term
 
     async def read_barrier(self, timeout_s: float) -> None:
         """Wait until the local state includes every acknowledged write."""
-        future = self._calls.open(timeout_s, Unavailable, "the read timed out")
+        future = self._calls.create(timeout_s, Unavailable, "the read timed out")
         self._node.engine.read_index(partial(_resolve, future), self._node.world.now + timeout_s)
         self._node.wake()
-        await self._calls.answer(future)
+        await self._calls.wait(future)
 
     def request(self, peer: str, kind: str, payload: bytes, timeout_s: float) -> asyncio.Future[bytes]:
         """Send a request to a peer."""
@@ -76,7 +76,7 @@ class SimRaft:
 
     async def transfer(self, peer: str) -> None:
         """Start a planned leadership transfer."""
-        self._node.watch.lateness.transferring(self._node)
+        self._node.invariants.lease_expiry.transferring(self._node)
         await self._before_transfer()
         self._node.engine.transfer(peer)
         self._node.wake()

@@ -20,14 +20,14 @@ import msgspec
 from discovery import limits
 from discovery.lease import checkpoints, lessor
 from harness.sim.clients import Clients
-from harness.sim.faults import USUAL, Chaos, Weights, draw
-from harness.sim.invariants import Violation, Watch
-from harness.sim.network import FINE, Network, World
+from harness.sim.faults import DEFAULT_WEIGHTS, FaultInjector, Weights, draw_faults
+from harness.sim.invariants import Violation, Invariants
+from harness.sim.network import NORMAL_LATENCY, Network, World
 from harness.sim.node import SimNode
-from harness.sim.shrink import kind_of, shrink
+from harness.sim.shrink import failure_signature, shrink
 
-_LOOK_S = 0.1
-_ROOM_S = 20.0
+_CHECK_INTERVAL_S = 0.1
+_CATCH_UP_S = 20.0
 """A snapshot that found no room, here or on its way to here, is tried again after up to 16 s only."""
 
 _LIMITS = (
@@ -54,7 +54,7 @@ class Plan(msgspec.Struct, frozen=True):
     chaos_s: float = 8.0
     quiet_s: float = 6.0
     fault_every_s: tuple[float, float] = (0.1, 1.2)
-    weights: Weights = USUAL
+    weights: Weights = DEFAULT_WEIGHTS
     busy_s: float = 0.0
 
 
@@ -72,11 +72,11 @@ class Report(msgspec.Struct, frozen=True):
     leaders: int
     evictions: int
     checkpoints: int
-    judged: int
-    fulls: int
+    expiry_checks: int
+    disk_fulls: int
     failures: int
     installs: int
-    views: int
+    full_syncs: int
     last_index: int
     digest: str
 
@@ -85,13 +85,13 @@ class Simulation:
     """One run. ``only``: numbers of the faults to do, ``None`` for all."""
 
     node_class: type[SimNode] = SimNode
-    watch_class: type[Watch] = Watch
+    invariants_class: type[Invariants] = Invariants
 
-    def __init__(self, seed: int, plan: Plan, *, only: Container[int] | None = None, lying_disk: bool = False) -> None:
+    def __init__(self, seed: int, plan: Plan, *, only: Container[int] | None = None, skip_syncs: bool = False) -> None:
         self.seed, self.plan = seed, plan
         self.world = World(seed)
         self.network = Network(self.world)
-        self.watch = self.watch_class(self.world, plan.nodes // 2 + 1)
+        self.invariants = self.invariants_class(self.world, plan.nodes // 2 + 1)
         names = [f"n{number}" for number in range(1, plan.nodes + 1)]
         self.nodes = [
             self.node_class(
@@ -99,18 +99,18 @@ class Simulation:
                 [other for other in names if other != name],
                 self.world,
                 self.network,
-                self.watch,
-                lying_disk=lying_disk,
+                self.invariants,
+                lying_disk=skip_syncs,
             )
             for name in names
         ]
         members = {node.name: node.incarnation for node in self.nodes}
         for node in self.nodes:
             node.members = dict(members)
-            node.usual_s = node.busy_s = plan.busy_s or node.usual_s
-        self.clients = Clients(self.world, self.nodes, self.watch)
-        faults = draw(seed, plan.fault_every_s, plan.chaos_s, plan.weights, plan.nodes)
-        self.chaos = Chaos(self, faults, only)
+            node.baseline_busy_s = node.busy_s = plan.busy_s or node.baseline_busy_s
+        self.clients = Clients(self.world, self.nodes, self.invariants)
+        faults = draw_faults(seed, plan.fault_every_s, plan.chaos_s, plan.weights, plan.nodes)
+        self.injector = FaultInjector(self, faults, only)
 
     def run(self) -> Report:
         """Chaos, quiet, sum.
@@ -125,18 +125,18 @@ class Simulation:
         world, plan = self.world, self.plan
         for node in self.nodes:
             world.after(world.between(0, 0.3), node.start)
-        world.after(_LOOK_S, self._look)
-        self.clients.begin(until=world.now + plan.chaos_s)
-        self.chaos.begin()
+        world.after(_CHECK_INTERVAL_S, self._check)
+        self.clients.start(until=world.now + plan.chaos_s)
+        self.injector.schedule()
         world.run_until(world.now + plan.chaos_s)
-        self._calm()
+        self._end_faults()
         world.run_until(world.now + plan.quiet_s)
-        end = world.now + _ROOM_S
-        while world.now < end and not self._level():
+        end = world.now + _CATCH_UP_S
+        while world.now < end and not self._caught_up():
             world.run_until(world.now + 1.0)
         self.clients.quiet = True
         world.run_until(world.now + 1.0)
-        return self._sum_up()
+        return self._final_check()
 
     def kill(self, node: SimNode, *, power: bool) -> None:
         """End a process."""
@@ -144,38 +144,38 @@ class Simulation:
 
     # -- checks ---------------------------------------------------------------------------------------------------
 
-    def _look(self) -> None:
-        self.watch.look(self.nodes, self.network)
-        self.world.after(_LOOK_S, self._look)
+    def _check(self) -> None:
+        self.invariants.check_periodically(self.nodes, self.network)
+        self.world.after(_CHECK_INTERVAL_S, self._check)
 
-    def _calm(self) -> None:
+    def _end_faults(self) -> None:
         self.network.heal()
-        self.network.weather = FINE
+        self.network.latency = NORMAL_LATENCY
         for node in self.nodes:
-            node.slow_disk, node.busy_s = False, node.usual_s
+            node.slow_disk, node.busy_s = False, node.baseline_busy_s
             node.disk.full = node.disk.failing = False
             if node.alive:
                 node.resume()
-                node.note_health()
+                node.update_health()
             else:
                 node.start()
 
-    def _level(self) -> bool:
+    def _caught_up(self) -> bool:
         """Whether all nodes have about the same, and room for more."""
         states = [node.engine.status() for node in self.nodes]
         applied = [status.applied for status in states]
         return max(applied) - min(applied) < 10 and not any(status.full for status in states)
 
-    def _sum_up(self) -> Report:
-        watch, states = self.watch, [node.engine.status() for node in self.nodes]
+    def _final_check(self) -> Report:
+        watch, states = self.invariants, [node.engine.status() for node in self.nodes]
         if len({status.applied for status in states}) != 1:
             raise Violation(f"not all caught up: {[(s.node, s.applied, s.commit, s.last_index) for s in states]}")
         stores = [node.registry.store for node in self.nodes]
         digests = {store.digest() for store in stores}
         if len(digests) != 1:
             raise Violation("equal indices, different states")
-        if {node.follower.revision for node in self.nodes} != {stores[0].revision}:
-            raise Violation(f"followers stand at {[node.follower.revision for node in self.nodes]}")
+        if {node.subscriber.revision for node in self.nodes} != {stores[0].revision}:
+            raise Violation(f"followers stand at {[node.subscriber.revision for node in self.nodes]}")
         missing = [name for name in watch.acknowledged if not self.nodes[0].has(name)]
         if missing:
             raise Violation(f"{len(missing)} acknowledged writes are lost: {sorted(missing)[:5]}")
@@ -186,17 +186,17 @@ class Simulation:
             acknowledged=len(watch.acknowledged),
             refused=len(watch.refused),
             unknown=watch.unknown,
-            repeats=watch.once.repeats,
+            repeats=watch.exactly_once.repeats,
             reads=watch.reads,
             confirmations=watch.confirmations,
             leaders=len(watch.leaders),
             evictions=len(watch.evicted),
             checkpoints=watch.checkpoints,
-            judged=watch.lateness.judged,
-            fulls=sum(node.fulls for node in self.nodes),
+            expiry_checks=watch.lease_expiry.checks,
+            disk_fulls=sum(node.disk_full_count for node in self.nodes),
             failures=sum(node.failures for node in self.nodes),
             installs=watch.installs,
-            views=sum(node.follower.views for node in self.nodes),
+            full_syncs=sum(node.subscriber.full_syncs for node in self.nodes),
             last_index=max(status.last_index for status in states),
             digest=digests.pop(),
         )
@@ -226,17 +226,17 @@ def simulate(seed: int, plan: Plan | None = None, only: Container[int] | None = 
     return Simulation(seed, plan or Plan(), only=only).run()
 
 
-def shrunk(kind: type[Simulation], seed: int, plan: Plan, error: Exception) -> list[int]:
+def minimal_faults(kind: type[Simulation], seed: int, plan: Plan, error: Exception) -> list[int]:
     """The faults that are enough for a seed to fail as it did."""
 
     def fails(numbers: tuple[int, ...]) -> bool:
         try:
             kind(seed, plan, only=numbers).run()
         except Exception as other:
-            return kind_of(other) == kind_of(error)
+            return failure_signature(other) == failure_signature(error)
         return False
 
-    return shrink([fault.number for fault in kind(seed, plan).chaos.faults], fails)
+    return shrink([fault.number for fault in kind(seed, plan).injector.faults], fails)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -251,7 +251,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     first, _, last = options.seeds.partition("..")
     plan = Plan(nodes=options.nodes, chaos_s=options.chaos_s)
     seeds = range(int(first), int(last or first) + 1)
-    failed = [seed for seed in seeds if not _one(seed, plan, options.faults, options.verbose)]
+    failed = [seed for seed in seeds if not _run_seed(seed, plan, options.faults, options.verbose)]
     if failed:
         print(f"{len(failed)} of {len(seeds)} seeds failed: {failed}", flush=True)
     return 1 if failed else 0
@@ -261,12 +261,12 @@ def _numbers(text: str) -> list[int]:
     return [int(part) for part in text.split(",") if part.strip()]
 
 
-def _one(seed: int, plan: Plan, only: list[int] | None, verbose: bool) -> bool:
+def _run_seed(seed: int, plan: Plan, only: list[int] | None, verbose: bool) -> bool:
     try:
         report = simulate(seed, plan, only)
     except Exception as error:
         print(f"seed {seed} FAILED: {type(error).__name__}: {error}", flush=True)
-        _explain(seed, plan, only if only is not None else shrunk(Simulation, seed, plan, error))
+        _explain(seed, plan, only if only is not None else minimal_faults(Simulation, seed, plan, error))
         return False
     if verbose:
         print(report, flush=True)
@@ -280,7 +280,7 @@ def _explain(seed: int, plan: Plan, numbers: list[int]) -> None:
         run.run()
     except Exception as error:
         print(f"  so with these faults alone: {type(error).__name__}: {error}")
-    for line in run.chaos.story:
+    for line in run.injector.log:
         print(f"    {line}")
     again = (
         f"--seeds {seed} --nodes {plan.nodes} --chaos-s {plan.chaos_s} --faults {','.join(map(str, numbers)) or ','}"

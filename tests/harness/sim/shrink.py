@@ -35,7 +35,7 @@ def shrink(numbers: Sequence[int], fails: Callable[[tuple[int, ...]], bool], run
     return left
 
 
-def kind_of(error: BaseException) -> str:
+def failure_signature(error: BaseException) -> str:
     """What makes two failures alike: type and the words of the message, without names and numbers."""
     words = [word for word in str(error).split() if word.isalpha()]
     return f"{type(error).__name__} {' '.join(words[:6])}"

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 DIGEST_EVERY: Final = 64
 """A digest costs much more than a command: the states are compared before each so-manieth entry."""
 
-LATE_S: Final = 0.7
+EXPIRY_SLACK_S: Final = 0.7
 """Beyond the TTL, in the leader's time: two slots, a round and a commit with the slowest pieces on
 their way, and the 0.3 s that a leader waits for a successor who fell silent in the middle of the hand-over."""
 
@@ -50,7 +50,7 @@ class LogTime:
         self._stamped: dict[tuple[int, int], float] = {}
         self._first: tuple[int, float] | None = None
         self._last = (0, 0, 0.0)
-        self.judged = 0
+        self.checks = 0
 
     def stamping(self, term: int, index: int, now: float) -> None:
         """A leader asks its wall clock: for the entry that will stand at ``index``, if it makes one."""
@@ -71,7 +71,7 @@ class LogTime:
         if self._first is None:
             self._first = (meta.time_ms, now)
             return
-        self.judged += 1
+        self.checks += 1
         for since_ms, since in (self._first, (time_ms, at)):
             if meta.time_ms - since_ms > 1250 * (now - since) + 2:
                 raise Violation(
@@ -79,7 +79,7 @@ class LogTime:
                 )
 
 
-class Sameness:
+class ReplicaEquality:
     """One content and one outcome for each command of the log, one state for each index."""
 
     def __init__(self) -> None:
@@ -108,7 +108,7 @@ class Sameness:
                 raise Violation(f"{node} has another state than the others before index {index}")
 
 
-class Once:
+class ExactlyOnce:
     """One effect for one write, however often it is sent with its Idempotency-Key, and one answer."""
 
     def __init__(self) -> None:
@@ -122,7 +122,7 @@ class Once:
         if known != (index, position):
             raise Violation(f"{name} took effect at {known} and again at {(index, position)}")
 
-    def answered(self, name: str, result: Any) -> None:
+    def write_completed(self, name: str, result: Any) -> None:
         """A client that repeats until he knows got an answer."""
         if isinstance(result, Failure) or not isinstance(result, Written):
             raise Violation(f"{name}, written once, repeated with its key: {result}")
@@ -133,33 +133,33 @@ class Once:
             raise Violation(f"{name} was acknowledged but never took effect")
 
 
-class Groups:
+class GroupEquality:
     """What the feed said for each revision, the same on every node."""
 
     def __init__(self) -> None:
         self._known: dict[int, int] = {}
 
-    def judge(self, node: str, group: Group) -> None:
+    def check(self, node: str, group: Group) -> None:
         """A group is published by a node."""
         mark = fingerprint(group)
         if self._known.setdefault(group.revision, mark) != mark:
             raise Violation(f"{node} published other changes for revision {group.revision} than another")
 
 
-class Follower:
+class FeedSubscriber:
     """A DNS worker of one node: it outlives the process, resumes, and never takes a gap or goes back."""
 
     def __init__(self, node: str) -> None:
         self.node = node
         self.revision = 0
         self._published = 0
-        self.views = 0
+        self.full_syncs = 0
 
     def restarted(self, revision: int) -> None:
         """A new process of the node, whose state stands at ``revision``; the follower knows more, mostly."""
         self._published = revision
 
-    def jumped(self, store: Store, groups: Groups) -> None:
+    def snapshot_installed(self, store: Store, groups: GroupEquality) -> None:
         """A snapshot became the state: resume from its change log, or take the whole view when that is too short."""
         self._published = store.revision
         try:
@@ -168,36 +168,36 @@ class Follower:
             return
         except Compacted:
             self.revision = store.revision
-            self.views += 1
+            self.full_syncs += 1
             return
         for group in missed:
-            groups.judge(self.node, group)
-            self._take(group)
+            groups.check(self.node, group)
+            self._accept(group)
         if self.revision != store.revision:
             raise Violation(f"{self.node}: the change log ends at {self.revision}, the state is at {store.revision}")
 
-    def published(self, group: Group, groups: Groups) -> None:
+    def published(self, group: Group, groups: GroupEquality) -> None:
         """The node published a group."""
-        groups.judge(self.node, group)
+        groups.check(self.node, group)
         if group.revision != self._published + 1:
             raise Violation(f"{self.node} published revision {group.revision} after {self._published}")
         self._published = group.revision
         if group.revision > self.revision:
-            self._take(group)
+            self._accept(group)
 
-    def _take(self, group: Group) -> None:
+    def _accept(self, group: Group) -> None:
         if group.revision != self.revision + 1:
             raise Violation(f"the follower of {self.node} got revision {group.revision} after {self.revision}")
         self.revision = group.revision
 
 
-class Strong:
+class StrongReads:
     """Revisions never fall for who reads strongly or writes, wherever he asks."""
 
     def __init__(self) -> None:
         self._seen: list[tuple[float, int]] = [(0.0, 0)]
 
-    def seen(self, now: float, revision: int) -> None:
+    def observe(self, now: float, revision: int) -> None:
         """Somebody was told a revision."""
         if revision > self._seen[-1][1]:
             self._seen.append((now, revision))
@@ -209,7 +209,7 @@ class Strong:
                 if revision < known:
                     raise Violation(f"a read begun at {begun} on {node} saw {revision}, {known} was known at {at}")
                 break
-        self.seen(now, revision)
+        self.observe(now, revision)
 
 
 class _Transfer(msgspec.Struct, frozen=True):
@@ -220,7 +220,7 @@ class _Transfer(msgspec.Struct, frozen=True):
     silent_s: dict[int, float]
 
 
-class Lateness:
+class LeaseExpiry:
     """No lease lives longer than its TTL and a bound, in the time of a leader that has a majority all the while.
 
     And none shorter: time in which the leader's process stood still counts against nobody.
@@ -229,24 +229,24 @@ class Lateness:
 
     def __init__(self, majority: int) -> None:
         self._majority = majority
-        self._heard: dict[tuple[str, int], float] = {}
-        self._awake: dict[tuple[str, int], float] = {}
-        self._led: tuple[tuple[str, int, int], float] = (("", 0, 0), 0.0)
+        self._renewed_at: dict[tuple[str, int], float] = {}
+        self._renewed_awake_s: dict[tuple[str, int], float] = {}
+        self._leadership: tuple[tuple[str, int, int], float] = (("", 0, 0), 0.0)
         self._transfers: dict[int, list[_Transfer]] = {}  # by term
         self._counted_from: dict[int, float] = {}  # by lease, at the last look
         self._carried_over: dict[int, float] = {}  # the same, as the current leader must have taken it over
         self._predecessor: _Transfer | None = None
-        self.judged = self.carried = 0
+        self.checks = self.carried = 0
 
     def transferring(self, leader: SimNode) -> None:
         """Record that a leader is asked to transfer its leadership."""
-        silent_s = {lease: leader.awake_s() - at for (name, lease), at in self._awake.items() if name == leader.name}
+        silent_s = {lease: leader.awake_s() - at for (name, lease), at in self._renewed_awake_s.items() if name == leader.name}
         self._transfers.setdefault(leader.registry.lead.term, []).append(_Transfer(leader, leader.world.now, silent_s))
 
-    def heard(self, lease: int, leader: SimNode) -> None:
+    def renewed(self, lease: int, leader: SimNode) -> None:
         """The leader noted a sign of life, or started the lease."""
         key = (leader.name, lease)
-        self._heard[key], self._awake[key] = leader.world.now, leader.awake_s()
+        self._renewed_at[key], self._renewed_awake_s[key] = leader.world.now, leader.awake_s()
 
     def promoted(self, leader: SimNode, store: Store) -> None:
         """A new leader begins to count, from a checkpoint or from where a planned transfer left off."""
@@ -254,38 +254,38 @@ class Lateness:
         for lease in store.leases():
             used_s = 0.0 if lease.remaining_ms is None else (lease.ttl_ms - lease.remaining_ms) / 1000
             used_s = max([used_s, *(transfer.silent_s.get(lease.id, 0.0) for transfer in transfers)])
-            self._awake[leader.name, lease.id] = leader.awake_s() - used_s
+            self._renewed_awake_s[leader.name, lease.id] = leader.awake_s() - used_s
 
     def evicting(self, lease: int, leader: SimNode) -> None:
         """A leader decides that a lease is over."""
         held = leader.registry.store.lease(lease)
-        silent = leader.awake_s() - self._awake.get((leader.name, lease), 0.0)
+        silent = leader.awake_s() - self._renewed_awake_s.get((leader.name, lease), 0.0)
         if held is not None and silent * 1000 < held.ttl_ms - 1:
             raise Violation(
                 f"{leader.name} evicts lease {lease} of {held.ttl_ms} ms after it listened in vain for {silent:.3f} s"
             )
 
-    def look(self, nodes: list[SimNode], network: Network, now: float) -> None:
+    def check_periodically(self, nodes: list[SimNode], network: Network, now: float) -> None:
         """Called often."""
-        leader = max((node for node in nodes if _leads(node)), key=lambda n: n.engine.status().term, default=None)
+        leader = max((node for node in nodes if _is_ready_leader(node)), key=lambda n: n.engine.status().term, default=None)
         if leader is None:
             return
         reign = (leader.name, leader.process, leader.engine.status().term)
-        if self._led[0] != reign:
+        if self._leadership[0] != reign:
             self._expect_carryover(reign[2], now)
-            self._led = (reign, now)
-            self._begin_reign(leader, now)
-        since = max(self._led[1], network.fine_since, self._carried_since(leader, nodes, network))
-        if since > self._led[1] or self._transfer_was_disturbed(leader, nodes, network):
+            self._leadership = (reign, now)
+            self._on_new_leader(leader, now)
+        since = max(self._leadership[1], network.normal_since, self._quorum_since(leader, nodes, network))
+        if since > self._leadership[1] or self._transfer_was_disturbed(leader, nodes, network):
             self._carried_over = {}
         self._counted_from = {}
         for lease in leader.registry.store.leases():
             # Even a lease that was overdue at the transfer gets the time that the transfer may take.
             carried = max(self._carried_over.get(lease.id, since), since + TRANSFER_S - lease.ttl_ms / 1000)
-            begun = self._counted_from[lease.id] = max(carried, self._heard.get((leader.name, lease.id), 0.0))
+            begun = self._counted_from[lease.id] = max(carried, self._renewed_at.get((leader.name, lease.id), 0.0))
             self.carried += begun < since
-            self.judged += 1
-            if now > begun + lease.ttl_ms / 1000 + LATE_S:
+            self.checks += 1
+            if now > begun + lease.ttl_ms / 1000 + EXPIRY_SLACK_S:
                 raise Violation(
                     f"lease {lease.id} of {lease.ttl_ms} ms is alive {now - begun:.3f} s after its last sign of life, "
                     f"though {leader.name} leads and has a majority since {since:.3f}"
@@ -293,12 +293,12 @@ class Lateness:
 
     def _expect_carryover(self, term: int, now: float) -> None:
         """Continue the previous leader's count if it has just handed over, and had itself finished taking over."""
-        (_, _, previous_term), previous_since = self._led
+        (_, _, previous_term), previous_since = self._leadership
         transfer = next((one for one in self._transfers.get(term - 1, []) if one.at > now - TRANSFER_S), None)
         self._predecessor, self._carried_over = transfer, {}
         if transfer is not None and previous_term == term - 1 and previous_since < transfer.at - TRANSFER_S:
             for lease, begun in self._counted_from.items():
-                heard = self._heard.get((transfer.leader.name, lease), 0.0)
+                heard = self._renewed_at.get((transfer.leader.name, lease), 0.0)
                 self._carried_over[lease] = min(now, max(begun, heard) + now - transfer.at)
 
     def restarted(self, lease: int) -> None:
@@ -309,22 +309,22 @@ class Lateness:
         transfer = self._predecessor
         if transfer is None:
             return False
-        link_since = network.steady_since(leader.name, transfer.leader.name)
-        majority_since = self._carried_since(leader, nodes, network)
+        link_since = network.connected_since(leader.name, transfer.leader.name)
+        majority_since = self._quorum_since(leader, nodes, network)
         return (
-            max(network.fine_since, link_since, majority_since, transfer.leader.well_since) > transfer.at - TRANSFER_S
+            max(network.normal_since, link_since, majority_since, transfer.leader.healthy_since) > transfer.at - TRANSFER_S
         )
 
-    def _begin_reign(self, leader: SimNode, now: float) -> None:
+    def _on_new_leader(self, leader: SimNode, now: float) -> None:
         """Another leader, or the same one in another term."""
 
-    def _carried_since(self, leader: SimNode, nodes: list[SimNode], network: Network) -> float:
+    def _quorum_since(self, leader: SimNode, nodes: list[SimNode], network: Network) -> float:
         """Since when the leader and as many others as it needs are well and connected with it."""
         others = sorted(
-            max(node.well_since, network.steady_since(leader.name, node.name)) for node in nodes if node is not leader
+            max(node.healthy_since, network.connected_since(leader.name, node.name)) for node in nodes if node is not leader
         )
-        return max([leader.well_since, *others[: self._majority - 1]])
+        return max([leader.healthy_since, *others[: self._majority - 1]])
 
 
-def _leads(node: SimNode) -> bool:
+def _is_ready_leader(node: SimNode) -> bool:
     return node.running and node.engine.status().ready

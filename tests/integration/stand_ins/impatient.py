@@ -8,6 +8,6 @@ from discovery import cli, limits
 from discovery.supervisor import watchdog
 
 limits.CHILD_SILENT_S_MAX = 4.0  # type: ignore[misc]
-watchdog.LOOK_S = 0.5  # type: ignore[misc]
+watchdog.POLL_INTERVAL_S = 0.5  # type: ignore[misc]
 sys.argv = sys.argv[1:]
 cli.main()

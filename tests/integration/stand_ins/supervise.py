@@ -10,7 +10,7 @@ from discovery.config import loader
 from discovery.supervisor import launch, main
 
 
-class StandIns(launch.Launch):
+class StandIns(launch.Launcher):
     def node(self, control_fd: int) -> tuple[list[str], list[int]]:
         return ["stand_in_node", str(control_fd)], [control_fd]
 
@@ -21,8 +21,8 @@ class StandIns(launch.Launch):
         return {"watcher": (["stand_in_worker", "watcher"], [])} if os.environ["MODE"] == "helper" else {}
 
 
-launch.Launch = StandIns  # type: ignore[misc]
-main.REPORT_EVERY_S = 0.05  # type: ignore[misc]
+launch.Launcher = StandIns  # type: ignore[misc]
+main.REPORT_INTERVAL_S = 0.05  # type: ignore[misc]
 if os.environ["MODE"] == "orphans":
     ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER: orphans come to us, as to PID 1
 flags = {"http": (sys.argv[1],), "dns": ("127.0.0.1:0",), "raft": "127.0.0.1:0", "dns_workers": 2}

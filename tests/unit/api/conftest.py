@@ -20,14 +20,14 @@ import uvloop
 from discovery import errors, limits
 from discovery.api import Settings, make_app, serve
 from discovery.api.http.server import Server
-from discovery.command import Command, Failure, Found, Idempotency, Meta, TxnDone, Written, encode
+from discovery.command import Command, Failure, StartHistory, Idempotency, Meta, TxnDone, Written, encode
 from discovery.core import feature_levels
 from discovery.errors import FieldError
 from discovery.feed.frames import Sample
 from discovery.lease.heartbeats import Beat, Records
 from discovery.model import Lease, Token
 from discovery.raft.protocol.types import CertificateStatus, DiskStatus
-from discovery.registry.waiters import Waiting
+from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
 
 START_MS = 1_700_000_000_000
@@ -76,7 +76,7 @@ class StandIn:
 
     def __init__(self) -> None:
         self.store = Store()
-        self.waiting = Waiting(lambda: self.store)
+        self.waiting = ChangeNotifier(lambda: self.store)
         self.node_id = "n1"
         self.samples: list[Any] = []
         self.evictions = SimpleNamespace(evicted=0)
@@ -99,7 +99,7 @@ class StandIn:
         self.barriers = 0
         self.clusters: list[bool] = []
         self.actors: list[str] = []
-        self._apply(encode(Found("h1")))
+        self._apply(encode(StartHistory("h1")))
 
     def _apply(self, data: bytes) -> Any:
         self.index += 1

@@ -37,7 +37,7 @@ def table() -> set[Row]:
 
 def test_the_table_of_the_page_is_that_of_the_routes() -> None:
     served = {
-        (route.pattern, method, one.right, "—" if one.right == "open" else one.over)
+        (route.pattern, method, one.permission, "—" if one.permission == "open" else one.scope)
         for route, method, one in endpoints()
     }
     lines = [f"| `{path}` | {method} | {right} | {over} |" for path, method, right, over in sorted(served - table())]
@@ -74,7 +74,7 @@ async def test_every_route_lets_in_whom_the_page_says_and_nobody_else(
     who: str, registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]
 ) -> None:
     """Both APIs, without a body: who is let through is answered, or found wanting later."""
-    text, token = tokens.mint("one", WHO[who] or ("read",))
+    text, token = tokens.generate("one", WHO[who] or ("read",))
     await registry.write(PutToken(token))
     shown = {"nobody": {}, "wrong": {"Authorization": f"Bearer {text}x"}}.get(who, {"Authorization": f"Bearer {text}"})
     wrong = []

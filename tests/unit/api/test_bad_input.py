@@ -331,7 +331,7 @@ async def test_a_chunked_body_is_refused_while_it_streams_in(client: Any) -> Non
     url = f"http://127.0.0.1:{client.port}{FIRST}"
     async with client.session.put(url, data=endless()) as answer:
         assert (answer.status, answer.content_type) == (413, PROBLEM)
-    assert client.server.pages.bodies.bytes == 0
+    assert client.server.errors.bodies.bytes == 0
 
 
 async def test_the_limit_itself_is_accepted(client: Any) -> None:

@@ -36,7 +36,7 @@ async def peer(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[socket.socket]:
 async def connect(peer: socket.socket, client: Any, head: bytes = b"") -> None:
     peer.connect(("127.0.0.1", client.port))
     peer.sendall(head)
-    await until(lambda: client.server.receiving if head else client.server.opening)
+    await until(lambda: client.server.receiving if head else client.server.awaiting_head)
 
 
 async def response(peer: socket.socket) -> bytes:

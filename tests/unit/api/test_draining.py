@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from discovery.config import loader
-from discovery.node.frontend import Front
+from discovery.node.frontend import Frontend
 from discovery.supervisor.launch import NodeSettings, dns_settings
 
 
@@ -20,7 +20,7 @@ async def test_the_last_answer_on_a_connection_says_so(registry: Any, request_: 
     listener = socket.create_server(("127.0.0.1", 0))
     port, plain = listener.getsockname()[1], loader.load(None, {}, {})
     fds = (listener.detach(),)
-    front = Front(NodeSettings(plain, "http://127.0.0.1", "", "", fds, -1, -1, "", dns_settings(plain, ())), registry)
+    front = Frontend(NodeSettings(plain, "http://127.0.0.1", "", "", fds, -1, -1, "", dns_settings(plain, ())), registry)
     await front.start()
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     answered = asyncio.Event()
@@ -39,8 +39,8 @@ async def test_the_last_answer_on_a_connection_says_so(registry: Any, request_: 
         async with asyncio.timeout(10):
             await answered.wait()
             assert not asking.done()
-            await front.refuse()
+            await front.stop_accepting()
             assert await asking == b""
     finally:
         writer.close()
-        await front.finish()
+        await front.finish_requests()

@@ -22,7 +22,7 @@ PATHS = [
 async def test_hidden_service_has_the_index_of_an_absent_one(registry, node, path):
     for namespace, service in (("default", "web"), ("default", "hidden"), ("hidden", "web")):
         await registry.write(Register(Instance(namespace, service, "a", ("10.0.0.7",)), True, None, True, 0, 0, 0))
-    secret, token = tokens.mint("reader@n1", ("read:default/web",))
+    secret, token = tokens.generate("reader@n1", ("read:default/web",))
     header = "X-Consul-Index" if path.startswith("/v1/") else "X-Registry-Index"
     async with node(registry, "none", token) as client:
         client.session.headers["Authorization"] = f"Bearer {secret}"

@@ -348,7 +348,7 @@ async def test_who_looks_through_all_instances_lets_others_have_their_turn(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And is told of what changed meanwhile if he goes on from what his answer bears."""
-    monkeypatch.setattr(instance, "LOOKED_AT", 10)
+    monkeypatch.setattr(instance, "SCAN_STEP", 10)
     for number in range(100):
         await client.ask("PUT", f"{WEB}-{number // 10}/instances/w{number:02}", {**BODY, "hostname": None})
     steps = []

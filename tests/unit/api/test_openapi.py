@@ -11,7 +11,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from discovery import model
-from discovery.api.openapi import KIND_QUERY, document
+from discovery.api.openapi import QUERY_BY_KIND, document
 from discovery.api.routes import ROUTES
 from discovery.api.schema import requests
 from discovery.api.schema.parameters import PATH, QUERY
@@ -41,7 +41,7 @@ def test_every_route_is_described_with_an_answer_of_its_own() -> None:
 
 def test_every_parameter_has_a_line_and_every_line_a_parameter() -> None:
     queries = {
-        name for route in ROUTES for one in route.methods.values() for name in (*one.query, *KIND_QUERY[one.kind])
+        name for route in ROUTES for one in route.methods.values() for name in (*one.query, *QUERY_BY_KIND[one.kind])
     }
     paths = {part.strip("{*}") for route in ROUTES for part in route.pattern.split("/") if part.startswith("{")}
     assert queries | {"client"} == QUERY.keys() | {"client"}

@@ -22,7 +22,7 @@ from discovery.security import tokens
 NATIVE = "/api/v1/namespaces/default/services/web/instances"
 HEALTH = "/v1/health/service/web"
 ENVOY = "/v3/discovery:endpoints"
-OPERATOR, OWN = tokens.mint("operator@n1", ("operate",))
+OPERATOR, OWN = tokens.generate("operator@n1", ("operate",))
 INSTANCES = 250
 FORMATTERS = {  # the function that each read calls once per instance
     f"{NATIVE}?limit=1{{:03}}": "view.instance",
@@ -199,7 +199,7 @@ async def test_woken_blocking_queries_stay_within_the_budget(
     readers = await connect(client, 30)
     for number, reader in enumerate(readers):
         reader.send(f"{path.format(number)}&index=1")
-    await until(lambda: client.server.pages.waiting_count == 30)
+    await until(lambda: client.server.errors.waiting_count == 30)
     with calls_per_turn(*FORMATTERS.values()) as calls:
         await register(registry, 1)
         assert {status for status, _ in await responses(readers)} == {200}
@@ -234,13 +234,13 @@ async def test_read_never_shares_a_response_that_started_before_it(
     with saturated():
         for reader in early:
             reader.send(NATIVE)
-        await until(lambda: client.server.pages.reads.queued == 3)
+        await until(lambda: client.server.errors.reads.queued == 3)
     await until(lambda: builds)
     remaining_ms = 9_000
     await register(registry, *([1] if write == "registration" else []))
     with saturated():
         late.send(NATIVE)
-        await until(lambda: client.server.pages.reads.queued == 3)
+        await until(lambda: client.server.errors.reads.queued == 3)
     release.set()
     found = json.loads((await late.response())[1])["instances"]
     assert [one["lease"]["remaining"] for one in found] == [9] * (2 if write == "registration" else 1)
@@ -253,7 +253,7 @@ async def test_shared_consistent_reads_each_pass_a_barrier(client: Any, registry
         reader.send(path)
     await responses(readers)
     assert registry.barriers == 5
-    assert client.server.pages.reads.shared
+    assert client.server.errors.reads.shared
 
 
 @pytest.fixture
@@ -273,7 +273,7 @@ async def test_queued_reads_are_not_shared_across_tokens(closed: Any, connect: A
     with saturated():
         for reader, header in zip(readers, headers, strict=True):
             reader.send(path, header)
-        await until(lambda: client.server.pages.reads.queued == 2)
+        await until(lambda: client.server.errors.reads.queued == 2)
     assert [b"10.0.0.7" in body for _, body in await responses(readers)] == [True, False]
 
 
@@ -285,7 +285,7 @@ async def test_blocking_queries_are_not_shared_across_tokens(
     readers = await connect(client, 2)
     for reader, header in zip(readers, headers, strict=True):
         reader.send(f"{path}?index={registry.store.revision}", header)
-    await until(lambda: client.server.pages.waiting_count == 2)
+    await until(lambda: client.server.errors.waiting_count == 2)
     await register(registry, 2)
     assert [b"web" in body for _, body in await responses(readers)] == [True, False]
 
@@ -295,7 +295,7 @@ async def test_writes_and_heartbeats_do_not_wait_for_reads(client: Any, web: Non
     service = {"Name": "api", "Address": "10.0.0.8", "Check": {"TTL": "10s"}}
     with saturated():
         reader.send(HEALTH)
-        await until(lambda: client.server.pages.reads.queued)
+        await until(lambda: client.server.errors.reads.queued)
         assert (await client.ask("PUT", f"{NATIVE}/web-0/heartbeat")).status == 200
         assert (await client.ask("PUT", f"{NATIVE}/new", {"address": "10.0.0.8"})).status == 201
         assert (await client.ask("PUT", "/v1/agent/service/register", service)).status == 200
@@ -313,7 +313,7 @@ async def test_queued_read_gives_up_its_connection_to_a_heartbeat(
     with saturated():
         for reader in reversed(readers):
             reader.send(HEALTH)
-        await until(lambda: client.server.pages.reads.queued == 3)
+        await until(lambda: client.server.errors.reads.queued == 3)
         assert (await client.ask("PUT", f"{NATIVE}/web-0/heartbeat")).status == 200
     assert [status for status, _ in await responses(readers)] == [200, 200, 503]
 
@@ -327,7 +327,7 @@ async def test_read_queued_too_long_gets_503_with_retry_after(
     with saturated():
         for reader in readers:
             reader.send(path)
-        await until(lambda: client.server.pages.reads.queued == 2)
+        await until(lambda: client.server.errors.reads.queued == 2)
     assert [status for status, _ in await responses(readers)] == [503, 503]
     assert [reader.headers["Retry-After"] for reader in readers] == ["1", "1"]
     assert b"discovery_http_reads_rejected_total 2" in (await client.ask("GET", "/metrics")).body
@@ -358,9 +358,9 @@ async def test_shared_response_is_correct_after_its_first_client_disconnects(cli
         first, second = [Reader(*await asyncio.open_connection(*listener.sockets[0].getsockname())) for _ in range(2)]
         with saturated():
             first.send("/v1/catalog/nodes")
-            await until(lambda: client.server.pages.reads.queued == 1)
+            await until(lambda: client.server.errors.reads.queued == 1)
             second.send("/v1/catalog/nodes")
-            await until(lambda: client.server.pages.reads.queued == 2)
+            await until(lambda: client.server.errors.reads.queued == 2)
             first.writer.transport.abort()
             await until(lambda: client.server.connection_count == 1)
         _, body = await second.response()
@@ -372,11 +372,11 @@ async def test_client_that_disconnects_while_queued_does_not_start_blocking(clie
     [reader] = await connect(client, 1)
     with saturated():
         reader.send("/v1/event/list?index=1")
-        await until(client.server.busy)
+        await until(client.server.is_busy)
         reader.writer.transport.abort()
         await until(lambda: not client.server.connection_count)
     assert (await client.ask("GET", "/v1/event/list")).status == 200  # runs after it in the same lane
-    assert client.server.pages.waiting_count == 0
+    assert client.server.errors.waiting_count == 0
 
 
 @pytest.mark.parametrize("path", ["/v1/catalog/nodes", "/v1/health/state/any?node-meta=a:b"])
@@ -425,11 +425,11 @@ async def test_large_shared_response_reaches_every_reader(
     readers = await connect(client, 12)
     for reader in readers:
         reader.send(f"{LARGE}&index=4")
-    await until(lambda: client.server.pages.waiting_count == 12)
+    await until(lambda: client.server.errors.waiting_count == 12)
     await registry.write(Put("new", b""))
     [(status, body)] = set(await responses(readers))
     assert (status, len(json.loads(body)["items"])) == (200, 5)
-    await until(lambda: client.server.pages.transfers.size == 0)
+    await until(lambda: client.server.errors.transfers.size == 0)
     readers[0].send("/healthz")
     assert (await readers[0].response())[0] == 200
 
@@ -477,5 +477,5 @@ async def test_agent_health_by_id_waits_for_the_budget(client: Any, connect: Any
     [reader] = await connect(client, 1)
     with saturated():
         reader.send("/v1/agent/health/service/id/web")
-        await until(lambda: client.server.pages.reads.queued)
+        await until(lambda: client.server.errors.reads.queued)
     assert (await reader.response())[0] == 404

@@ -42,7 +42,7 @@ async def slow(client: Any) -> AsyncIterator[Callable[[], Awaitable[Reader]]]:
 @pytest.fixture
 def hub(client: Any) -> Any:
     """All who watch."""
-    return client.server.pages.watching
+    return client.server.errors.watching
 
 
 async def fill(registry: Any, hub: Any, full: int = 1) -> int:
@@ -100,7 +100,7 @@ async def test_all_together_keep_no_more_than_they_may(
     async with asyncio.timeout(30):
         while hub._busy:
             await asyncio.sleep(0.005)
-    assert hub._kept == sum(channel.bytes for channel in hub._channels.values()) <= 300_000
+    assert hub._kept == sum(channel.bytes for channel in hub._groups.values()) <= 300_000
     assert [one["revision"] for one in await rest(reader, count + 1)] == list(range(count + 1))
 
 
@@ -121,9 +121,9 @@ async def test_who_does_not_read_for_long_is_cut_off_and_told_why(
     reader = await slow()
     await fill(registry, hub)
     async with asyncio.timeout(30):
-        while not hub.cuts:
+        while not hub.ended:
             await asyncio.sleep(0.005)
-    assert hub.cuts == {"slow_reader": 1}
+    assert hub.ended == {"slow_reader": 1}
     found = await rest(reader)
     assert (found[-1]["kind"], found[-1]["reason"]) == ("end", "slow_reader")
     assert found[-1]["revision"] == found[-2]["revision"], "he resumes after what he has"
@@ -142,7 +142,7 @@ async def test_who_falls_behind_what_the_log_remembers_is_cut_off(
     found = await rest(reader)
     assert (found[-1]["kind"], found[-1]["reason"]) == ("end", "slow_reader")
     assert found[-1]["revision"] < count
-    assert hub.cuts == {"slow_reader": 1}
+    assert hub.ended == {"slow_reader": 1}
 
 
 async def _stuck(registry: Any, hub: Any, slow: Any) -> Reader:
@@ -172,7 +172,7 @@ async def test_who_does_not_read_his_initial_state_gives_his_place_to_others(
     monkeypatch.setattr(manager, "TICK_S", 0.01)
     reader = await _stuck(registry, hub, slow)
     await asyncio.sleep(0.1)
-    assert not hub.cuts, "while nobody waits he has his time"
+    assert not hub.ended, "while nobody waits he has his time"
     async with client.watch("") as other:
         await other.next()
         async with client.watch("?key_prefix=k") as quick:
@@ -185,5 +185,5 @@ async def test_thousands_of_slow_ones_cost_bounded_memory(registry: Any, hub: An
     for _ in range(20):
         await slow()
     await fill(registry, hub, 20)
-    (channel,) = hub._channels.values()
+    (channel,) = hub._groups.values()
     assert channel.bytes <= limits.WATCH_BACKLOG_BYTES_MAX

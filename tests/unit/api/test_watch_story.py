@@ -16,19 +16,19 @@ import pytest
 from discovery import limits
 from discovery.api.http import read_budget
 from discovery.api.watch import encoding, initial_state, manager, watcher
-from discovery.api.watch.encoding import Style
-from discovery.api.watch.manager import Watching
-from discovery.command import Command, Delete, Deregister, Found, Meta, Put, Register, Txn, encode
+from discovery.api.watch.encoding import Format
+from discovery.api.watch.manager import WatchManager
+from discovery.command import Command, Delete, Deregister, StartHistory, Meta, Put, Register, Txn, encode
 from discovery.model import Instance
 from discovery.registry import topics
 from discovery.registry.topics import Topic
-from discovery.registry.waiters import Waiting
+from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
-from harness.checkers.watches import Judge, Thing, name_of
+from harness.checkers.watches import WatchChecker, ResourceId, resource_id
 
 FULL = 500
 KEYS = ["a", "a/1", "a/2", "b", "b/1"]
-STYLE = Style(sse=False, chunked=False)
+STYLE = Format(sse=False, chunked=False)
 TOPICS: list[Topic] = [
     topics.prefix(""),
     topics.prefix("a"),
@@ -45,15 +45,15 @@ def _small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "WATCH_BACKLOGS_BYTES_MAX", 4_000)
     monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.01)
     monkeypatch.setattr(limits, "WATCH_STATES_MAX", 2)
-    monkeypatch.setattr(encoding, "PIECE_BYTES", 300)
+    monkeypatch.setattr(encoding, "CHUNK_BYTES", 300)
     monkeypatch.setattr(encoding, "STEP", 4)
-    monkeypatch.setattr(encoding, "LOOKED_AT", 5)
-    monkeypatch.setattr(encoding, "SORTED", 3)
-    monkeypatch.setattr(watcher, "GROUPS", 5)
-    monkeypatch.setattr(manager, "STEPS", 1)
+    monkeypatch.setattr(encoding, "SCAN_STEP", 5)
+    monkeypatch.setattr(encoding, "SORT_STEP", 3)
+    monkeypatch.setattr(watcher, "CATCH_UP_GROUPS", 5)
+    monkeypatch.setattr(manager, "STEPS_PER_SLICE", 1)
     monkeypatch.setattr(manager, "TICK_S", 3_600)  # Node.tick replaces the timer
-    monkeypatch.setattr(initial_state, "LARGE", 2)
-    monkeypatch.setattr(initial_state, "SHARED", 6)
+    monkeypatch.setattr(initial_state, "LARGE_ENTRIES", 2)
+    monkeypatch.setattr(initial_state, "SHARED_ENTRIES_MAX", 6)
 
 
 class Node:
@@ -63,9 +63,9 @@ class Node:
         self.log = log
         self.at = 0
         self.store = Store()
-        self.waiting = Waiting(lambda: self.store)
+        self.waiting = ChangeNotifier(lambda: self.store)
         self.now = 0.0
-        self.watching = Watching(self, "cluster.local", lambda: self.now)
+        self.watching = WatchManager(self, "cluster.local", lambda: self.now)
         self.advance()
 
     def tick(self) -> None:
@@ -103,7 +103,7 @@ class Pipe:
         self.data += data
         if len(self.data) > FULL and not self.writing_paused:
             self.writing_paused = True
-            self.stream.filled()
+            self.stream.on_paused()
 
     def take(self, most: int) -> bytes:
         taken = bytes(self.data[:most])
@@ -120,7 +120,7 @@ class Client:
 
     def __init__(self, topic: Topic, chance: random.Random) -> None:
         self.topic = topic
-        self.judge = Judge(" ".join(topic))
+        self.judge = WatchChecker(" ".join(topic))
         self.chance = chance
         self.pipe = Pipe()
         self.unread = b""
@@ -144,7 +144,7 @@ class Client:
     def read(self, most: int) -> None:
         *whole, self.unread = (self.unread + self.pipe.take(most)).split(b"\n")
         for line in whole:
-            self.judge.told(json.loads(line))
+            self.judge.receive(json.loads(line))
 
     async def leave(self) -> None:
         if self.task is not None:
@@ -188,18 +188,18 @@ def command(chance: random.Random) -> Command:
     )
 
 
-def present(store: Store, topic: Topic) -> dict[Thing, int]:
+def present(store: Store, topic: Topic) -> dict[ResourceId, int]:
     """What there is of a topic."""
-    shown = encoding.Shown("cluster.local", store.brief_lease)
-    marked = encoding.of_state(topic, initial_state.State(store, topic, STYLE, shown).things)
-    return {name_of(json.loads(shown.line(*one))): one[0] for one in marked if one is not None}
+    shown = encoding.ChangeEncoder("cluster.local", store.brief_lease)
+    marked = encoding.changes_of_state(topic, initial_state.InitialState(store, topic, STYLE, shown).entries)
+    return {resource_id(json.loads(shown.line(*one))): one[0] for one in marked if one is not None}
 
 
 async def story(seed: int) -> tuple[list[Client], list[Node]]:
     chance = random.Random(seed)
     ticks = itertools.count()  # the read budget must run out after a fixed number of steps on any machine
     read_budget.current().now = lambda: next(ticks) * limits.READ_TURN_S_MAX / 2.5
-    log: list[bytes] = [encode(Found("h"))]
+    log: list[bytes] = [encode(StartHistory("h"))]
     nodes = [Node(log), Node(log)]
     clients = [Client(topic, chance) for topic in TOPICS * 3]
     for _ in range(400):
@@ -225,7 +225,7 @@ async def settle(clients: list[Client], nodes: list[Node], log: list[bytes]) -> 
             node.advance()
     revision = nodes[0].store.revision
     async with asyncio.timeout(30):
-        while not all(client.judge.since == revision and client.judge.whole for client in clients):
+        while not all(client.judge.since == revision and client.judge.synced for client in clients):
             for node in nodes:
                 node.tick()
             for client in clients:
@@ -241,12 +241,12 @@ async def settle(clients: list[Client], nodes: list[Node], log: list[bytes]) -> 
 async def test_everybody_is_told_what_happened_whatever_happens_to_him(seed: int) -> None:
     clients, nodes = await story(seed)
     for client in clients:
-        client.judge.same_as(present(nodes[0].store, client.topic))
+        client.judge.assert_matches(present(nodes[0].store, client.topic))
         await client.leave()
     for node in nodes:
-        assert not node.watching._channels
-        assert not node.watching.full
-        assert node.watching._kept == 0
+        assert not node.watching._groups
+        assert not node.watching.blocked
+        assert node.watching._backlog_bytes == 0
 
 
 async def test_the_stories_hold_what_they_are_about() -> None:
@@ -259,7 +259,7 @@ async def test_the_stories_hold_what_they_are_about() -> None:
         anew += sum(client.judge.restarts for client in clients)
         for client in clients:
             await client.leave()
-        for reason, count in (pair for node in nodes for pair in node.watching.cuts.items()):
+        for reason, count in (pair for node in nodes for pair in node.watching.ended.items()):
             ends[reason] = ends.get(reason, 0) + count
     assert resumed > 200
     assert anew > 10

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.checks.allowlist import Allowed
+from discovery.checks.allowlist import Allowlist
 
 EVERYWHERE = ("0.0.0.0/0", "::/0")
 
 
 @pytest.mark.parametrize("address", ["10.0.0.7", "172.31.0.1", "192.168.1.1", "fd12::7"])
 def test_private_networks_are_allowed_by_default(address):
-    assert Allowed().rule(address) is None
+    assert Allowlist().violation(address) is None
 
 
 @pytest.mark.parametrize("address", ["8.8.8.8", "172.32.0.1", "100.64.0.1", "2001:db8::1"])
 def test_others_must_be_named(address):
-    assert "checks.allow" in Allowed().rule(address)
-    assert Allowed(EVERYWHERE).rule(address) is None
+    assert "checks.allow" in Allowlist().violation(address)
+    assert Allowlist(EVERYWHERE).violation(address) is None
 
 
 @pytest.mark.parametrize(
@@ -30,11 +30,11 @@ def test_others_must_be_named(address):
 )  # fmt: skip
 @pytest.mark.parametrize("loopback", [False, True])
 def test_nobody_can_allow_where_secrets_are_given_to_whoever_asks(address, loopback):
-    assert "must not be checked" in Allowed((*EVERYWHERE, "169.254.0.0/16"), loopback=loopback).rule(address)
+    assert "must not be checked" in Allowlist((*EVERYWHERE, "169.254.0.0/16"), loopback=loopback).violation(address)
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "127.8.8.8", "::1"])
 def test_loopback_is_for_nodes_that_are_on_loopback_themselves(address):
-    assert "loopback" in Allowed(EVERYWHERE).rule(address)
-    assert Allowed(loopback=True).rule(address) is None
-    assert "checks.allow" in Allowed(("10.0.0.0/8",), loopback=True).rule(address)
+    assert "loopback" in Allowlist(EVERYWHERE).violation(address)
+    assert Allowlist(loopback=True).violation(address) is None
+    assert "checks.allow" in Allowlist(("10.0.0.0/8",), loopback=True).violation(address)

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from discovery.checks.live_nodes import BELIEVED_S, KIND, SILENT_S, Living
+from discovery.checks.live_nodes import LIST_TTL_S, KIND, CONTACT_TIMEOUT_S, LiveNodes
 
 
 def member(id, alive=True, contact_ms=10):
@@ -16,7 +16,7 @@ def member(id, alive=True, contact_ms=10):
 
 
 class Node:
-    """A registry as :class:`Living` sees it: its Raft carries messages to the other nodes at once."""
+    """A registry as :class:`LiveNodes` sees it: its Raft carries messages to the other nodes at once."""
 
     def __init__(self, node_id, net):
         self.node_id, self.net, self.now = node_id, net, 100.0
@@ -24,7 +24,7 @@ class Node:
         self.members = [member("n1", contact_ms=None), member("n2"), member("n3")]
         self.changes = 0
         net[node_id] = self
-        self.living = Living(self, lambda: True, self.changed, lambda: self.now)
+        self.living = LiveNodes(self, lambda: True, self.changed, lambda: self.now)
 
     def changed(self):
         self.changes += 1
@@ -64,13 +64,13 @@ async def test_all_believe_what_the_leader_tells_and_nothing_before(nodes):
 
 
 async def test_who_is_gone_or_silent_does_not_live(nodes):
-    nodes[0].members = [member("n1"), member("n2", alive=False), member("n3", contact_ms=SILENT_S * 1000 + 1)]
+    nodes[0].members = [member("n1"), member("n2", alive=False), member("n3", contact_ms=CONTACT_TIMEOUT_S * 1000 + 1)]
     nodes[0].living._tell()
     assert nodes[0].living.nodes() == {"n1"}
 
 
 async def test_who_hears_nothing_believes_in_nobody_for_itself_too(nodes):
-    nodes[2].now += BELIEVED_S + 0.1
+    nodes[2].now += LIST_TTL_S + 0.1
     assert nodes[2].living.nodes() == frozenset()
 
 

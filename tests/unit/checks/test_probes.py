@@ -16,7 +16,7 @@ from h2.events import DataReceived, RequestReceived, StreamEnded
 from discovery import limits
 from discovery.checks import grpc_health
 from discovery.checks.probes import Prober
-from discovery.command import Judge, encode
+from discovery.command import ReportChecks, encode
 from discovery.model import Check, Verdict
 
 HTTP = Check("http", 0, path="/health?a=%20b", timeout_ms=500)
@@ -151,7 +151,7 @@ async def test_a_whole_command_of_the_longest_verdicts_can_be_written(prober):
     assert fault.endswith("…: answered 302, and redirects are not followed")
     names = ("n" * limits.LABEL_CHARS_MAX, "s" * limits.LABEL_CHARS_MAX, "i" * limits.INSTANCE_ID_CHARS_MAX)
     verdict = Verdict(*names, 2**63 - 1, "not_ready", fault + "f" * 64, overdue=True)
-    command = Judge((verdict,) * limits.VERDICTS_PER_COMMAND_MAX)
+    command = ReportChecks((verdict,) * limits.VERDICTS_PER_COMMAND_MAX)
     assert len(encode(command, None, "n1")) <= limits.COMMAND_BYTES_MAX
 
 
@@ -282,8 +282,8 @@ async def test_the_bound_on_an_answer_of_grpc(prober, frames):
 
 
 def test_messages_of_the_health_service_are_those_of_protobuf():
-    assert grpc_health.request("") == b""
-    assert grpc_health.request("ab") == b"\x0a\x02ab"
-    assert grpc_health.request("a" * 255)[:3] == b"\x0a\xff\x01"
+    assert grpc_health.encode_request("") == b""
+    assert grpc_health.encode_request("ab") == b"\x0a\x02ab"
+    assert grpc_health.encode_request("a" * 255)[:3] == b"\x0a\xff\x01"
     with pytest.raises(ValueError, match="no HealthCheckResponse"):
-        grpc_health.response(b"\x12\x01a")
+        grpc_health.decode_response(b"\x12\x01a")

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from discovery import limits
 from discovery.checks.health import Health
-from discovery.checks.scheduler import Rota
+from discovery.checks.scheduler import Scheduler
 from discovery.model import Check, Checks, Instance, InstanceRecord
 
 CHECK = Check("tcp", 80, interval_ms=10_000, failures=3, successes=2)
@@ -27,7 +27,7 @@ class World:
     """Nodes with their rotas, one state, and what everybody would see of it."""
 
     def __init__(self, nodes, records, ttl_ms=15_000):
-        self.now, self.rotas, self.down, self.ttl_ms = 0.0, {node: Rota(node) for node in nodes}, set(), ttl_ms
+        self.now, self.rotas, self.down, self.ttl_ms = 0.0, {node: Scheduler(node) for node in nodes}, set(), ttl_ms
         self.records = {}
         self.tries, self.renewed, self.history = defaultdict(list), {}, []
         for one in records:
@@ -42,23 +42,23 @@ class World:
 
     def live(self, nodes):
         for rota in self.rotas.values():
-            if rota.live(nodes):
-                rota.settle(list(rota.charges.values()), self.now)
+            if rota.set_live_nodes(nodes):
+                rota.reassign(list(rota.instances.values()), self.now)
 
     def step(self, dead=()):
         """A moment; instances in ``dead`` do not answer."""
         self.now += STEP_S
         for node, rota in self.rotas.items():
             for probe in rota.due(self.now, 1000):
-                id = probe.charge.record.spec.id
+                id = probe.instance.record.spec.id
                 self.tries[id].append((self.now, node))
-                rota.result(probe, "refused" if id in dead else "", self.now)
+                rota.record_result(probe, "refused" if id in dead else "", self.now)
             for *_, id, _lease in rota.renewals(self.now, 1000):
                 self.renewed[id] = self.now
-            verdicts = rota.verdicts(self.now, 1000, lambda *_: 300.0)
+            verdicts = rota.take_verdicts(self.now, 1000, lambda *_: 300.0)
             for verdict in verdicts:
                 self.apply(verdict)
-            rota.written(verdicts, done=True)
+            rota.verdicts_written(verdicts, done=True)
 
     def apply(self, verdict):
         old = self.records[verdict.id]
@@ -142,8 +142,8 @@ def test_a_node_that_takes_over_renews_at_once_and_goes_on_from_what_the_state_s
     world.live(["n2"])
     world.step()
     assert set(world.renewed.values()) == {world.now}
-    assert world.rotas["n2"].ours.keys() == world.rotas["n1"].charges.keys()
-    assert world.rotas["n1"].ours == {}
+    assert world.rotas["n2"].assigned.keys() == world.rotas["n1"].instances.keys()
+    assert world.rotas["n1"].assigned == {}
 
 
 def test_one_that_begins_out_of_the_answers_comes_into_them_with_its_first_passes_and_is_not_given_up_before():
@@ -170,21 +170,21 @@ def test_all_checks_of_an_instance_must_pass():
     for _ in range(400):
         world.now += STEP_S
         for probe in rota.due(world.now, 10):
-            rota.result(probe, "refused" if probe.check.port == 81 else "", world.now)
-    assert [verdict.to for verdict in rota.verdicts(world.now, 10, lambda *_: 300.0)] == ["not_ready"]
+            rota.record_result(probe, "refused" if probe.check.port == 81 else "", world.now)
+    assert [verdict.to for verdict in rota.take_verdicts(world.now, 10, lambda *_: 300.0)] == ["not_ready"]
 
 
 def test_what_was_found_out_counts_on_when_the_instance_changes_otherwise_and_not_when_the_check_does():
     world = World(["n1"], [record()])
     rota = world.rotas["n1"]
     world.run(25, dead="a")
-    counted = rota.ours["default", "web", "a"].health[0].failures
+    counted = rota.assigned["default", "web", "a"].health[0].failures
     assert counted >= 2
     old = world.records["a"]
     world.put(InstanceRecord(msgspec.structs.replace(old.spec, tags=("v2",)), 7, 1, 5, 2))
-    assert rota.ours["default", "web", "a"].health[0].failures == counted
+    assert rota.assigned["default", "web", "a"].health[0].failures == counted
     world.put(record("a", "n1", msgspec.structs.replace(CHECK, port=81), revision=6))
-    assert rota.ours["default", "web", "a"].health[0].failures == 0
+    assert rota.assigned["default", "web", "a"].health[0].failures == 0
 
 
 def test_a_result_that_comes_after_another_node_took_over_says_nothing():
@@ -192,37 +192,37 @@ def test_a_result_that_comes_after_another_node_took_over_says_nothing():
     rota = world.rotas["n1"]
     (probe,) = rota.due(100.0, 10)
     world.live(["n2"])
-    rota.result(probe, "refused", 101.0)
-    assert not rota.said
+    rota.record_result(probe, "refused", 101.0)
+    assert not rota.has_verdicts
     assert rota.due(1000.0, 10) == []
 
 
 def test_what_could_not_be_written_is_said_again_until_the_state_says_it():
-    rota = Rota("n1")
-    rota.live(["n1"])
+    rota = Scheduler("n1")
+    rota.set_live_nodes(["n1"])
     rota.put(record("a", "n1", msgspec.structs.replace(CHECK, failures=1)), 0, 0.0)
     (probe,) = rota.due(100.0, 10)
-    rota.result(probe, "refused", 100.0)
-    verdicts = rota.verdicts(100.0, 10, lambda *_: 300.0)
-    assert not rota.said
-    rota.written(verdicts, done=False)
-    assert rota.verdicts(100.0, 10, lambda *_: 300.0) == verdicts
-    rota.written(verdicts, done=True)  # held back by a brake: not at once again
-    assert not rota.said
+    rota.record_result(probe, "refused", 100.0)
+    verdicts = rota.take_verdicts(100.0, 10, lambda *_: 300.0)
+    assert not rota.has_verdicts
+    rota.verdicts_written(verdicts, done=False)
+    assert rota.take_verdicts(100.0, 10, lambda *_: 300.0) == verdicts
+    rota.verdicts_written(verdicts, done=True)  # held back by a brake: not at once again
+    assert not rota.has_verdicts
     rota.put(record("a", "n1", msgspec.structs.replace(CHECK, failures=1), revision=9), 0, 101.0)
-    rota.written(verdicts, done=True)  # it was changed meanwhile
-    assert [verdict.revision for verdict in rota.verdicts(101.0, 10, lambda *_: 0.5)] == [9]
+    rota.verdicts_written(verdicts, done=True)  # it was changed meanwhile
+    assert [verdict.revision for verdict in rota.take_verdicts(101.0, 10, lambda *_: 0.5)] == [9]
 
 
 def test_many_that_come_and_go_leave_nothing_behind():
-    rota = Rota("n1")
-    rota.live(["n1"])
+    rota = Scheduler("n1")
+    rota.set_live_nodes(["n1"])
     slow = msgspec.structs.replace(CHECK, interval_ms=limits.CHECK_INTERVAL_MS_MAX)
     for number in range(5000):
         rota.put(record(f"i{number}", "n1", slow), 0, 0.0)
         rota.drop(("default", "web", f"i{number}"))
-    assert len(rota._planned) < 2000
-    assert Counter(rota.charges) == Counter()
+    assert len(rota._queue) < 2000
+    assert Counter(rota.instances) == Counter()
 
 
 def of(namespace, service, id):
@@ -235,20 +235,20 @@ def of(namespace, service, id):
 )
 def test_thousands_that_hang_do_not_hold_up_the_checks_of_others(namespace, services):
     """Nobody ended a dead instance whose checks were never tried: its lease was renewed all the same."""
-    rota, now, hanging, tried, most = Rota("n1"), 0.0, deque(), Counter(), 0
-    rota.live(["n1"])
+    rota, now, hanging, tried, most = Scheduler("n1"), 0.0, deque(), Counter(), 0
+    rota.set_live_nodes(["n1"])
     for number in range(2_000):
         rota.put(of(namespace, f"hangs-{number % services}", f"i{number}"), 0, now)
     rota.put(of("default", "works", "a"), 0, now)
     while now < 600:
         now += STEP_S
         while hanging and hanging[0][0] <= now:
-            rota.result(hanging.popleft()[1], "no answer", now)
+            rota.record_result(hanging.popleft()[1], "no answer", now)
         for probe in rota.due(now, limits.CHECKS_OPEN_MAX - len(hanging)):
-            spec = probe.charge.record.spec
+            spec = probe.instance.record.spec
             tried[spec.service if spec.id == "a" else spec.id] += 1
             if spec.id == "a":
-                rota.result(probe, "", now)
+                rota.record_result(probe, "", now)
             else:
                 hanging.append((now + 60, probe))
         most = max(most, len(hanging))
@@ -259,20 +259,20 @@ def test_thousands_that_hang_do_not_hold_up_the_checks_of_others(namespace, serv
 
 
 def test_who_waited_is_forgotten_when_he_goes():
-    rota = Rota("n1")
-    rota.live(["n1"])
+    rota = Scheduler("n1")
+    rota.set_live_nodes(["n1"])
     for number in range(5_000):
         rota.put(of("default", "web", f"i{number}"), 0, 0.0)
         rota.due(100.0, 10)
         rota.drop(("default", "web", f"i{number}"))
-    assert len(rota._planned) + rota._room.waiting < 1_100
+    assert len(rota._queue) + rota._limiter.waiting < 1_100
 
 
 @pytest.mark.parametrize(("namespace", "services"), [("default", 1), ("elsewhere", 300)])
 def test_thousands_of_quick_checks_do_not_hold_up_those_of_others(namespace, services):
     """A node begins so many a second; who had more than that due had all of them."""
-    rota, now, tried = Rota("n1"), 0.0, Counter()
-    rota.live(["n1"])
+    rota, now, tried = Scheduler("n1"), 0.0, Counter()
+    rota.set_live_nodes(["n1"])
     for number in range(1_200):
         rota.put(of(namespace, f"many-{number % services}", f"i{number}"), 0, now)
     for number in range(5):
@@ -280,8 +280,8 @@ def test_thousands_of_quick_checks_do_not_hold_up_those_of_others(namespace, ser
     while now < 200:
         now += 0.4
         for probe in rota.due(now, 16):  # 40 a second of 120
-            tried[probe.charge.record.spec.id] += 1
-            rota.result(probe, "", now)
+            tried[probe.instance.record.spec.id] += 1
+            rota.record_result(probe, "", now)
     assert all(18 <= tried[f"a{number}"] <= 21 for number in range(5)), "each 10 s"
     others = [tried[f"i{number}"] for number in range(1_200)]
     assert sum(others) > 0.95 * 40 * 200 - 5 * 21, "nothing is given away"

@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from discovery.cli.attend import Attendant
-from discovery.containers.hooks.records import Folder, Record
-from discovery.containers.hooks.tracked_container import FOREVER_S, Attended, Clients
+from discovery.cli.attend import HookAgent
+from discovery.containers.hooks.records import RecordDirectory, Record
+from discovery.containers.hooks.tracked_container import IDLE_S, TrackedContainer, ClientPool
 from discovery.containers.linux import liveness
 from harness.cluster.nodes import eventually
 from harness.fakes import http_server
@@ -25,14 +25,14 @@ PATIENCE_S = 30
 
 
 @pytest.fixture
-def folder() -> Iterator[Folder]:
+def folder() -> Iterator[RecordDirectory]:
     with tempfile.TemporaryDirectory() as path:  # short: a socket is bound in it
-        yield Folder(path)
+        yield RecordDirectory(path)
 
 
 @pytest.fixture
-def attendant(folder: Folder) -> Iterator[Attendant]:
-    made = Attendant(folder, lambda text: None)
+def attendant(folder: RecordDirectory) -> Iterator[HookAgent]:
+    made = HookAgent(folder, lambda text: None)
     told, stop = socket.socketpair()
     thread = threading.Thread(target=made.run, args=(told,))
     thread.start()
@@ -40,45 +40,45 @@ def attendant(folder: Folder) -> Iterator[Attendant]:
     stop.close()
     thread.join()
     told.close()
-    made._pokes.close()
+    made._notifications.close()
     made._selector.close()
 
 
 def record(name: str, **more: Any) -> Record:
     """Of a container that lives as long as this process."""
     alive = Record(name, {"discovery.service": "web"}, ["http://127.0.0.1:1"], pid=os.getpid())
-    return alive._replace(**{"began": liveness.began(os.getpid())} | more)
+    return alive._replace(**{"began": liveness.start_time(os.getpid())} | more)
 
 
 def test_servers_that_are_away_hold_up_only_those_who_name_them(
-    folder: Folder, attendant: Attendant, monkeypatch: pytest.MonkeyPatch
+    folder: RecordDirectory, attendant: HookAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun: queue.SimpleQueue[str] = queue.SimpleQueue()
     over = threading.Event()
 
-    def turn(one: Attended) -> float:
+    def turn(one: TrackedContainer) -> float:
         begun.put(one.key)
         if one.key == "oci-away":
             over.wait()
-        return FOREVER_S
+        return IDLE_S
 
-    monkeypatch.setattr(Attended, "step", turn)
-    monkeypatch.setattr(Attended, "leave", turn)
+    monkeypatch.setattr(TrackedContainer, "step", turn)
+    monkeypatch.setattr(TrackedContainer, "deregister", turn)
     for key in ("oci-away", "oci-web"):
         folder.write(key, record(key, servers=[f"http://{key}"]))
-        assert folder.poke(key)
+        assert folder.notify(key)
         assert begun.get(timeout=PATIENCE_S) == key
     for key in ("oci-away", "oci-web"):
-        assert folder.part(key)
-        assert folder.poke(key)
+        assert folder.mark_gone(key)
+        assert folder.notify(key)
         assert begun.get(timeout=PATIENCE_S) == key
     over.set()
 
 
 def test_who_cannot_be_watched_for_want_of_descriptors_is_registered_all_the_same_and_watched_later(
-    folder: Folder, attendant: Attendant, monkeypatch: pytest.MonkeyPatch
+    folder: RecordDirectory, attendant: HookAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    watch, tried = liveness.watch, threading.Event()
+    watch, tried = liveness.open_pidfd, threading.Event()
 
     def scarce(pid: int, began: int | None) -> int | None:
         if not tried.is_set():
@@ -87,51 +87,51 @@ def test_who_cannot_be_watched_for_want_of_descriptors_is_registered_all_the_sam
         return watch(pid, began)
 
     begun = threading.Event()
-    monkeypatch.setattr(liveness, "watch", scarce)
-    monkeypatch.setattr(Attended, "step", lambda one: begun.set() or FOREVER_S)
+    monkeypatch.setattr(liveness, "open_pidfd", scarce)
+    monkeypatch.setattr(TrackedContainer, "step", lambda one: begun.set() or IDLE_S)
     folder.write("oci-web", record("web"))
-    assert folder.poke("oci-web")
+    assert folder.notify("oci-web")
     assert begun.wait(PATIENCE_S)
-    eventually(lambda: "oci-web" in attendant._watched, PATIENCE_S)
+    eventually(lambda: "oci-web" in attendant._pidfds, PATIENCE_S)
     assert list(folder.keys()) == ["oci-web"]
 
 
 def test_a_farewell_under_way_leaves_alone_who_is_told_anew_under_the_same_name(
-    folder: Folder, attendant: Attendant, server: http_server.Server
+    folder: RecordDirectory, attendant: HookAgent, server: http_server.Server
 ) -> None:
-    space = liveness.network("/proc/self/ns/net")
+    space = liveness.netns_id("/proc/self/ns/net")
     assert space is not None
     web = record("web", servers=[server.url], addresses=("10.0.0.7",), pid=0, netns="/proc/self/ns/net", space=space)
     for began, lease in ((1, "00aa"), (2, "00bb")):
-        server.will_answer((200, {"lease": {"id": lease, "ttl": 30.0}}))  # whoever says farewell may go, too
+        server.respond_with((200, {"lease": {"id": lease, "ttl": 30.0}}))  # whoever says farewell may go, too
         folder.write("cni-web", web._replace(began=began))
-        assert folder.poke("cni-web")
-        eventually(lambda began=began: folder.leases("cni-web", began), PATIENCE_S)
-        assert list(folder.leases("cni-web", began).values()) == [lease]
+        assert folder.notify("cni-web")
+        eventually(lambda began=began: folder.read_leases("cni-web", began), PATIENCE_S)
+        assert list(folder.read_leases("cni-web", began).values()) == [lease]
         if began == 1:
-            server.will_answer((503, {"detail": "no leader"}))
-            assert folder.part("cni-web")
-            assert folder.poke("cni-web")
-            eventually(lambda: "DELETE" in [one.method for one in server.asked], PATIENCE_S)
-    assert {one.path.rpartition("=")[2] for one in server.asked if one.method == "DELETE"} == {"00aa"}
+            server.respond_with((503, {"detail": "no leader"}))
+            assert folder.mark_gone("cni-web")
+            assert folder.notify("cni-web")
+            eventually(lambda: "DELETE" in [one.method for one in server.requests], PATIENCE_S)
+    assert {one.path.rpartition("=")[2] for one in server.requests if one.method == "DELETE"} == {"00aa"}
     assert list(folder.keys()) == ["cni-web"]
 
 
 def test_who_lives_after_all_is_left_in_peace_by_a_farewell_that_no_server_took(
-    folder: Folder, server: http_server.Server
+    folder: RecordDirectory, server: http_server.Server
 ) -> None:
     web = record("web", servers=[server.url], addresses=("10.0.0.7",))
-    clients = Clients()
-    one = Attended("cni-web", web, folder, clients, lambda text: None, {})
-    server.will_answer((200, {"lease": {"id": "00aa", "ttl": 30.0}}))
+    clients = ClientPool()
+    one = TrackedContainer("cni-web", web, folder, clients, lambda text: None, {})
+    server.respond_with((200, {"lease": {"id": "00aa", "ttl": 30.0}}))
     one.step()
-    one.away = True
-    server.will_answer((503, {"detail": "no leader"}))
-    assert one.leave() is not None
-    one.back()
-    before = len(server.asked)
-    assert one.leave() is None
-    assert (one.away, len(server.asked)) == (False, before)
+    one.inactive = True
+    server.respond_with((503, {"detail": "no leader"}))
+    assert one.deregister() is not None
+    one.reactivate()
+    before = len(server.requests)
+    assert one.deregister() is None
+    assert (one.inactive, len(server.requests)) == (False, before)
     clients.client((server.url,), "").close()
 
 
@@ -140,8 +140,8 @@ def test_the_next_token_of_a_container_is_read_as_soon_as_its_file_has_it(
 ) -> None:
     file = tmp_path / "token"
     file.write_text("first\n")
-    with Clients().client((server.url,), str(file)) as client:
+    with ClientPool().client((server.url,), str(file)) as client:
         client.get("/")
         file.write_text("next\n")
         client.get("/")
-    assert [asked.headers["Authorization"] for asked in server.asked] == ["Bearer first", "Bearer next"]
+    assert [asked.headers["Authorization"] for asked in server.requests] == ["Bearer first", "Bearer next"]

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from discovery.cli import attend
-from discovery.containers.hooks.records import Folder, Record
+from discovery.containers.hooks.records import RecordDirectory, Record
 from discovery.containers.linux import liveness
 
 NETNS = "/proc/self/ns/net"
@@ -17,14 +17,14 @@ NETNS = "/proc/self/ns/net"
 @pytest.fixture
 def folder():
     with tempfile.TemporaryDirectory() as path:  # short enough for a socket address
-        yield Folder(path)
+        yield RecordDirectory(path)
 
 
 @pytest.mark.parametrize("removed", [False, True])
 def test_container_forgotten_during_a_scan_is_not_registered_again(folder, monkeypatch, removed):
     crew, read = Mock(), folder.read
-    monkeypatch.setattr(attend, "Crew", lambda: crew)
-    folder.write("c", Record("c", {"discovery.service": "web"}, [], netns=NETNS, space=liveness.network(NETNS)))
+    monkeypatch.setattr(attend, "Workers", lambda: crew)
+    folder.write("c", Record("c", {"discovery.service": "web"}, [], netns=NETNS, space=liveness.netns_id(NETNS)))
 
     def read_then_forget(key):
         record = read(key)
@@ -34,10 +34,10 @@ def test_container_forgotten_during_a_scan_is_not_registered_again(folder, monke
     if removed:
         folder.part("c")
         monkeypatch.setattr(folder, "read", read_then_forget)
-    attendant = attend.Attendant(folder, print)
-    with attendant._selector, contextlib.closing(attendant._pokes):
-        attendant._look_at_all()
-    assert crew.beats.add.call_count == (0 if removed else 1)
+    attendant = attend.HookAgent(folder, print)
+    with attendant._selector, contextlib.closing(attendant._notifications):
+        attendant._load_all_records()
+    assert crew.heartbeats.add.call_count == (0 if removed else 1)
 
 
 def test_removed_container_never_looks_alive_while_it_is_forgotten(folder, monkeypatch):
@@ -47,7 +47,7 @@ def test_removed_container_never_looks_alive_while_it_is_forgotten(folder, monke
 
     def unlink_and_look(path):
         unlink(path)
-        alive.append(folder.read("c") is not None and not folder.parted("c"))
+        alive.append(folder.read("c") is not None and not folder.is_gone("c"))
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "unlink", unlink_and_look)

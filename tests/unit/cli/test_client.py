@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.client.http import BadServer, Client, Unreachable, path, with_query
+from discovery.client.http import InvalidServer, Client, Unreachable, path, with_query
 from harness.cluster.certificates import Authority
 from harness.fakes import http_server
 
@@ -44,7 +44,7 @@ def test_parameters_that_are_not_given_are_left_out() -> None:
 
 @pytest.mark.parametrize("url", ["ftp://x", "http://", "http://x:99999", "http://[::1", "//"])
 def test_a_url_that_is_no_server_is_refused(url: str) -> None:
-    with pytest.raises(BadServer, match="HOST:PORT"):
+    with pytest.raises(InvalidServer, match="HOST:PORT"):
         Client([url])
 
 
@@ -60,7 +60,7 @@ def test_one_connection_serves_many_requests(client_of, server) -> None:
 
 
 def test_an_edge_names_the_node_that_takes_a_write(client_of, server, second_server) -> None:
-    second_server.will_answer((307, {}, {"Location": f"{server.url}/x?y=%2F"}))
+    second_server.respond_with((307, {}, {"Location": f"{server.url}/x?y=%2F"}))
     client = client_of(second_server.url, token="t.secret")
     for _ in range(2):
         assert client.write("PUT", "/x?y=%2F", {"a": 1}).server == server.url
@@ -70,7 +70,7 @@ def test_an_edge_names_the_node_that_takes_a_write(client_of, server, second_ser
 
 
 def test_a_connection_the_server_closed_is_opened_again(client_of, server) -> None:
-    server.will_answer((200, {}, {"Connection": "close"}), (200, {}))
+    server.respond_with((200, {}, {"Connection": "close"}), (200, {}))
     client = client_of(server.url)
     assert client.get("/a").ok
     assert client.get("/b").ok
@@ -85,13 +85,13 @@ def test_a_server_that_is_not_there_is_passed_over_and_asked_last_from_then_on(c
 
 @pytest.mark.parametrize("status", [502, 503, 504])
 def test_a_server_that_cannot_now_is_passed_over(client_of, server, second_server, status: int) -> None:
-    server.will_answer((status, {}))
+    server.respond_with((status, {}))
     answer = client_of(server.url, second_server.url).write("PUT", "/x", {"a": 1})
     assert answer.server == second_server.url
 
 
 def test_a_repeated_write_carries_the_same_idempotency_key(client_of, server, second_server) -> None:
-    server.will_answer((504, {}))
+    server.respond_with((504, {}))
     client_of(server.url, second_server.url).write("PUT", "/x", b"1")
     assert server.asked[0].headers["Idempotency-Key"] == second_server.asked[0].headers["Idempotency-Key"]
 
@@ -104,12 +104,12 @@ def test_two_writes_carry_different_idempotency_keys(client_of, server) -> None:
 
 
 def test_the_last_refusal_is_the_answer_when_every_server_refuses(client_of, server) -> None:
-    server.will_answer((503, {"detail": "no leader"}))
+    server.respond_with((503, {"detail": "no leader"}))
     assert client_of(closed_port(), server.url).get("/x").status == 503
 
 
 def test_a_refusal_of_the_request_itself_is_final(client_of, server, second_server) -> None:
-    server.will_answer((400, {}))
+    server.respond_with((400, {}))
     assert client_of(server.url, second_server.url).get("/x").status == 400
     assert second_server.asked == []
 

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from discovery.cli.cni import answer
+from discovery.cli.cni import dispatch
 from discovery.containers.hooks import cni_config, notify
-from discovery.containers.hooks.records import Folder, Record
+from discovery.containers.hooks.records import RecordDirectory, Record
 
 PREVIOUS = {
     "cniVersion": "1.0.0",
@@ -28,26 +28,26 @@ ENVIRONMENT = {"CNI_CONTAINERID": "c1", "CNI_IFNAME": "eth0", "CNI_NETNS": "/pro
 class Plugin:
     """The plugin with a folder of its own."""
 
-    def __init__(self, folder: Folder) -> None:
+    def __init__(self, folder: RecordDirectory) -> None:
         self.folder = folder
 
     def __call__(self, command: str, environment: dict[str, str] | None = None, **config: Any) -> tuple[int, Any]:
         whole = {"cniVersion": "1.0.0", "name": "pods", "type": "discovery-cni", "service": "web", "wait": 0}
         whole |= {"directory": self.folder.path, "prevResult": PREVIOUS} | config
-        return answer(command, ENVIRONMENT | (environment or {}), json.dumps(whole).encode())
+        return dispatch(command, ENVIRONMENT | (environment or {}), json.dumps(whole).encode())
 
 
 @pytest.fixture
 def plugin(monkeypatch: pytest.MonkeyPatch) -> Iterator[Plugin]:
     monkeypatch.setattr("discovery.cli.cni.DEL_WAIT_S", 0)
     with tempfile.TemporaryDirectory() as path:
-        folder = Folder(path)
+        folder = RecordDirectory(path)
         with folder.listen():
             yield Plugin(folder)
 
 
 def test_version_needs_nothing() -> None:
-    assert answer("VERSION", {}, b"") == (0, {"cniVersion": "1.0.0", "supportedVersions": ["0.4.0", "1.0.0"]})
+    assert dispatch("VERSION", {}, b"") == (0, {"cniVersion": "1.0.0", "supportedVersions": ["0.4.0", "1.0.0"]})
 
 
 @pytest.mark.parametrize("version", ["0.4.0", "1.0.0"])
@@ -66,17 +66,17 @@ def test_without_a_service_or_an_address_it_hands_on_and_tells_nothing(plugin: P
     empty = PREVIOUS | {"ips": []}
     assert plugin("ADD", prevResult=empty) == (0, empty)
     config = {"cniVersion": "1.0.0", "name": "pods", "type": "discovery-cni", "prevResult": PREVIOUS}
-    assert answer("ADD", ENVIRONMENT, json.dumps(config).encode()) == (0, PREVIOUS)
+    assert dispatch("ADD", ENVIRONMENT, json.dumps(config).encode()) == (0, PREVIOUS)
     assert list(plugin.folder.keys()) == []
 
 
 @pytest.mark.parametrize(
     ("config", "code"),
     [
-        ({"cniVersion": "0.2.0"}, cni_config.INCOMPATIBLE),
-        ({"prevResult": None}, cni_config.INVALID),
-        ({"service": "not a name"}, cni_config.INVALID),
-        ({"required": 1}, cni_config.INVALID),
+        ({"cniVersion": "0.2.0"}, cni_config.ERR_INCOMPATIBLE_VERSION),
+        ({"prevResult": None}, cni_config.ERR_INVALID_CONFIG),
+        ({"service": "not a name"}, cni_config.ERR_INVALID_CONFIG),
+        ({"required": 1}, cni_config.ERR_INVALID_CONFIG),
     ],
 )
 @pytest.mark.parametrize("command", ["ADD", "CHECK"])
@@ -91,34 +91,34 @@ def test_mistakes_are_errors_of_the_protocol(plugin: Plugin, command: str, confi
 @pytest.mark.parametrize(
     ("command", "environment", "data", "code"),
     [
-        ("ADD", {}, b"{", cni_config.UNDECODABLE),
-        ("ADD", {}, b"[]", cni_config.UNDECODABLE),
-        ("ADD", {}, b" " * (2**20 + 1), cni_config.UNDECODABLE),
-        ("ADD", {"CNI_CONTAINERID": ""}, b'{"cniVersion": "1.0.0"}', cni_config.ENVIRONMENT),
-        ("GC", {}, b"{}", cni_config.ENVIRONMENT),
-        ("", {}, b"{}", cni_config.ENVIRONMENT),
+        ("ADD", {}, b"{", cni_config.ERR_DECODING_FAILURE),
+        ("ADD", {}, b"[]", cni_config.ERR_DECODING_FAILURE),
+        ("ADD", {}, b" " * (2**20 + 1), cni_config.ERR_DECODING_FAILURE),
+        ("ADD", {"CNI_CONTAINERID": ""}, b'{"cniVersion": "1.0.0"}', cni_config.ERR_INVALID_ENVIRONMENT),
+        ("GC", {}, b"{}", cni_config.ERR_INVALID_ENVIRONMENT),
+        ("", {}, b"{}", cni_config.ERR_INVALID_ENVIRONMENT),
     ],
 )
 def test_neither_is_anything_else_a_crash(command: str, environment: dict[str, str], data: bytes, code: int) -> None:
-    exit_code, result = answer(command, ENVIRONMENT | environment, data)
+    exit_code, result = dispatch(command, ENVIRONMENT | environment, data)
     assert (exit_code, result["code"]) == (1, code)
 
 
 def test_a_namespace_that_is_none_is_refused(plugin: Plugin) -> None:
-    assert plugin("ADD", {"CNI_NETNS": "/nonexistent"})[1]["code"] == cni_config.ENVIRONMENT
+    assert plugin("ADD", {"CNI_NETNS": "/nonexistent"})[1]["code"] == cni_config.ERR_INVALID_ENVIRONMENT
 
 
 def test_who_requires_a_registration_gets_an_error_when_there_is_none_in_time(plugin: Plugin) -> None:
     exit_code, result = plugin("ADD", required=True, wait="10ms")
-    assert (exit_code, result["code"]) == (1, cni_config.LATER)
-    assert plugin.folder.parted("cni-c1-eth0")
+    assert (exit_code, result["code"]) == (1, cni_config.ERR_TRY_AGAIN_LATER)
+    assert plugin.folder.is_gone("cni-c1-eth0")
 
 
 def test_add_waits_no_longer_than_for_the_registration(plugin: Plugin, monkeypatch: pytest.MonkeyPatch) -> None:
-    def registered(folder: Folder, key: str, record: Record) -> None:
-        folder.note_leases(key, {"/p": "00aa"}, record.began)
+    def registered(folder: RecordDirectory, key: str, record: Record) -> None:
+        folder.write_leases(key, {"/p": "00aa"}, record.began)
 
-    monkeypatch.setattr("discovery.cli.cni.tell", registered)
+    monkeypatch.setattr("discovery.cli.cni.report_started", registered)
     assert plugin("ADD", required=True, wait="10s") == (0, PREVIOUS)
 
 
@@ -131,29 +131,29 @@ def test_an_add_after_a_del_tells_of_another_container_and_a_repeated_one_of_the
 
     first = told()
     assert told() == first
-    plugin.folder.note_leases("cni-c1-eth0", {"/p": "00aa"}, first.began)
+    plugin.folder.write_leases("cni-c1-eth0", {"/p": "00aa"}, first.began)
     plugin("DEL")
     assert told() != first
-    assert plugin("ADD", required=True, wait="10ms")[1]["code"] == cni_config.LATER  # the lease is the former one's
+    assert plugin("ADD", required=True, wait="10ms")[1]["code"] == cni_config.ERR_TRY_AGAIN_LATER  # the lease is the former one's
 
 
 def test_del_has_it_deregistered_and_succeeds_also_for_the_unknown(plugin: Plugin) -> None:
     plugin("ADD")
-    plugin.folder.forget("cni-c1-eth1")
+    plugin.folder.remove("cni-c1-eth1")
     assert plugin("DEL", {"CNI_IFNAME": "eth1"}) == (0, None)
-    assert not plugin.folder.parted("cni-c1-eth0")
+    assert not plugin.folder.is_gone("cni-c1-eth0")
     assert plugin("DEL", {"CNI_NETNS": ""}, prevResult=None) == (0, None)
-    assert plugin.folder.parted("cni-c1-eth0")
+    assert plugin.folder.is_gone("cni-c1-eth0")
 
 
 @pytest.mark.parametrize("data", [b"", b"{", b"[]", b'{"directory": "/proc/1"}', b'{"directory": 3}', b"\xff" * 10])
 def test_del_never_fails(data: bytes) -> None:
-    assert answer("DEL", ENVIRONMENT, data) == (0, None)
-    assert answer("DEL", {}, data) == (0, None)
+    assert dispatch("DEL", ENVIRONMENT, data) == (0, None)
+    assert dispatch("DEL", {}, data) == (0, None)
 
 
 def test_check_knows_whether_it_was_told_and_under_which_addresses(plugin: Plugin) -> None:
-    assert plugin("CHECK")[1]["code"] == cni_config.OURS
+    assert plugin("CHECK")[1]["code"] == cni_config.ERR_PLUGIN
     plugin("ADD")
     assert plugin("CHECK") == (0, None)
     other = PREVIOUS | {"ips": [{"address": "10.0.0.8/24"}]}
@@ -166,9 +166,9 @@ def test_check_knows_whether_it_was_told_and_under_which_addresses(plugin: Plugi
 
 def test_check_starts_an_attendant_that_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[str] = []
-    monkeypatch.setattr(notify, "start", lambda folder: started.append(folder.path))
+    monkeypatch.setattr(notify, "start_agent", lambda folder: started.append(folder.path))
     with tempfile.TemporaryDirectory() as path:
-        plugin = Plugin(Folder(path))
+        plugin = Plugin(RecordDirectory(path))
         plugin("ADD")
         assert plugin("CHECK") == (0, None)
     assert started == [path, path]
@@ -178,7 +178,7 @@ def test_an_add_after_del_tells_again_and_a_spoiled_record_is_written_anew(plugi
     plugin("ADD")
     plugin("DEL")
     plugin("ADD")
-    assert not plugin.folder.parted("cni-c1-eth0")
+    assert not plugin.folder.is_gone("cni-c1-eth0")
     Path(plugin.folder.file("cni-c1-eth0.json")).write_text("{")
     assert plugin("ADD") == (0, PREVIOUS)
     assert plugin.folder.read("cni-c1-eth0") is not None
@@ -186,4 +186,4 @@ def test_an_add_after_del_tells_again_and_a_spoiled_record_is_written_anew(plugi
 
 def test_a_folder_that_cannot_be_written_keeps_no_container_from_starting_unless_required(plugin: Plugin) -> None:
     assert plugin("ADD", directory="/proc/1/nothere") == (0, PREVIOUS)
-    assert plugin("ADD", directory="/proc/1/nothere", required=True)[1]["code"] == cni_config.OURS
+    assert plugin("ADD", directory="/proc/1/nothere", required=True)[1]["code"] == cni_config.ERR_PLUGIN

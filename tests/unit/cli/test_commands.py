@@ -91,7 +91,7 @@ ROWS: list[tuple[str, str, object, str]] = [
 
 @pytest.mark.parametrize(("line", "request_line", "answer", "printed"), ROWS, ids=[row[0] for row in ROWS])
 def test_a_command_asks_and_prints(cli, server, line: str, request_line: str, answer: object, printed: str) -> None:
-    server.will_answer((200, answer))
+    server.respond_with((200, answer))
     result = cli(*line.split())
     assert result.exit_code == 0, result.output
     assert f"{server.asked[-1].method} {server.asked[-1].path}" == request_line
@@ -107,10 +107,10 @@ def test_an_option_of_the_list_of_members_is_not_lost_on_what_changes_them(cli, 
 
 def test_bytes_of_the_line_that_are_no_text_are_sent_as_they_were_typed(cli, server) -> None:
     """The value of a key may be anything; of a name the server says what is wrong with it."""
-    server.will_answer((200, {"revision": 9}))
+    server.respond_with((200, {"revision": 9}))
     assert cli("kv", "put", "a\udcff", "b\udcff").exit_code == 0
     assert (server.asked[-1].path, server.asked[-1].body) == ("/api/v1/kv/a%FF", b"b\xff")
-    server.will_answer((400, {"detail": "must be UTF-8"}))
+    server.respond_with((400, {"detail": "must be UTF-8"}))
     assert cli("instances", "web", "--tag", "\udcff").exit_code == 1
     assert server.asked[-1].path.endswith("?tag=%FF")
     assert cli("register", "web", "-a", "10.0.0.7", "--tag", "\udcff").exit_code == 1
@@ -118,7 +118,7 @@ def test_bytes_of_the_line_that_are_no_text_are_sent_as_they_were_typed(cli, ser
 
 
 def test_a_terminal_that_cannot_show_a_sign_gets_it_escaped(server, monkeypatch: pytest.MonkeyPatch) -> None:
-    server.will_answer((200, {"items": [KEY | {"value_base64": "eHh4" * 30}], "revision": 9}))
+    server.respond_with((200, {"items": [KEY | {"value_base64": "eHh4" * 30}], "revision": 9}))
     screen = io.TextIOWrapper(io.BytesIO(), "latin-1")
     monkeypatch.setattr(sys, "stdout", screen)
     monkeypatch.setattr(sys, "argv", ["discovery", "kv", "list", "--server", server.url])
@@ -130,7 +130,7 @@ def test_a_terminal_that_cannot_show_a_sign_gets_it_escaped(server, monkeypatch:
 
 
 def test_very_many_keys_are_deleted_in_steps(cli, server) -> None:
-    server.will_answer(
+    server.respond_with(
         (413, {"title": "Too large"}),
         (200, {"deleted": 10_000, "revision": 10, "more": True}),
         (200, {"deleted": 7, "revision": 11, "more": False}),
@@ -154,7 +154,7 @@ JSON_ROWS = [
 
 @pytest.mark.parametrize(("line", "answer"), JSON_ROWS, ids=[row[0] for row in JSON_ROWS])
 def test_json_is_the_servers_answer_on_one_line(cli, server, line: str, answer: object) -> None:
-    server.will_answer((200, answer))
+    server.respond_with((200, answer))
     result = cli(*line.split(), "--json")
     assert json.loads(result.stdout) == answer
     assert result.stdout.count("\n") == 1
@@ -162,18 +162,18 @@ def test_json_is_the_servers_answer_on_one_line(cli, server, line: str, answer: 
 
 def test_json_of_a_key_has_what_the_headers_say(cli, server) -> None:
     headers = {"X-Key-Revision": "9", "X-Key-Create-Revision": "3", "X-Key-Version": "2"}
-    server.will_answer((200, b"1", headers))
+    server.respond_with((200, b"1", headers))
     assert json.loads(cli("kv", "get", "config/a", "--json").stdout) == KEY
 
 
 def test_json_of_the_cluster(cli, server) -> None:
-    server.will_answer((200, CLUSTER))
+    server.respond_with((200, CLUSTER))
     assert json.loads(cli("members", "--json").stdout) == {"members": CLUSTER["members"]}
     assert json.loads(cli("leader", "--json").stdout) == {"leader": "n2", "term": 7}
 
 
 def test_a_registration_carries_all_that_was_given(cli, server) -> None:
-    server.will_answer((201, INSTANCE))
+    server.respond_with((201, INSTANCE))
     line = (
         "register web -a 10.0.0.7 -a fd00::7 -p http=8080 -p dns=53/udp -p 9 --ttl 1500ms --hostname h --weight 0 "
         "--priority 2 --dns-ttl 5 --tag v2 --tag blue --meta version=2.1 --meta x=a=b --status not_ready --id web-0"
@@ -192,7 +192,7 @@ def test_a_registration_carries_all_that_was_given(cli, server) -> None:
 
 
 def test_an_address_may_be_on_a_network(cli, server) -> None:
-    server.will_answer((201, INSTANCE | {"addresses": ["10.0.0.7", "fd00::7"], "networks": [None, "blue"]}))
+    server.respond_with((201, INSTANCE | {"addresses": ["10.0.0.7", "fd00::7"], "networks": [None, "blue"]}))
     shown = cli("register", "web", "-a", "10.0.0.7", "-a", "fd00::7@blue", "--id", "web-0")
     assert server.asked[0].json()["addresses"] == ["10.0.0.7", {"address": "fd00::7", "network": "blue"}]
     assert "10.0.0.7,fd00::7@blue" in shown.output
@@ -200,7 +200,7 @@ def test_an_address_may_be_on_a_network(cli, server) -> None:
 
 
 def test_a_permanent_registration_says_null_and_a_joining_one_names_the_lease(cli, server) -> None:
-    server.will_answer((201, INSTANCE))
+    server.respond_with((201, INSTANCE))
     cli("register", "web", "-a", "10.0.0.7", "--ttl", "none")
     cli("register", "web", "-a", "10.0.0.7", "--join", "00aa")
     assert server.asked[0].json()["ttl"] is None
@@ -216,19 +216,19 @@ def test_an_id_that_was_not_given_is_the_host_and_the_first_port() -> None:
 
 
 def test_a_value_may_come_from_stdin(cli, server) -> None:
-    server.will_answer((200, {"revision": 9}))
+    server.respond_with((200, {"revision": 9}))
     assert cli("kv", "put", "a", "--file", "-", input=b"\x00\xff").exit_code == 0
     assert server.asked[0].body == b"\x00\xff"
 
 
 def test_a_value_that_is_no_text_is_told_by_its_size(cli, server) -> None:
-    server.will_answer((200, {"items": [KEY | {"value_base64": "/w=="}], "revision": 9}))
+    server.respond_with((200, {"items": [KEY | {"value_base64": "/w=="}], "revision": 9}))
     assert "(1 bytes)" in cli("kv", "list").stdout
 
 
 def test_a_refusal_names_the_fields_on_stderr_and_ends_with_1(cli, server) -> None:
     fault = {"field": "ports[0].port", "rule": "must be 1..65535", "value": 70000}
-    server.will_answer((400, {"detail": "a field breaks a rule", "errors": [fault]}))
+    server.respond_with((400, {"detail": "a field breaks a rule", "errors": [fault]}))
     result = cli("register", "web", "-a", "10.0.0.7", "-p", "http=70000")
     assert result.exit_code == 1
     assert result.stdout == ""
@@ -242,7 +242,7 @@ def test_no_server_ends_with_1_and_names_it() -> None:
 
 
 def test_a_write_that_dns_does_not_show_yet_is_a_warning(cli, server) -> None:
-    server.will_answer((204, {}, {"X-Registry-Visible": "false", "X-Registry-Missing": "n3"}))
+    server.respond_with((204, {}, {"X-Registry-Visible": "false", "X-Registry-Missing": "n3"}))
     result = cli("deregister", "web", "web-0")
     assert result.exit_code == 0
     assert "a DNS worker does not show it yet" in result.stderr
@@ -251,14 +251,14 @@ def test_a_write_that_dns_does_not_show_yet_is_a_warning(cli, server) -> None:
 
 @pytest.mark.parametrize("rcode", ["NXDOMAIN", "NOERROR"])
 def test_a_name_without_an_answer_ends_with_1(cli, server, rcode: str) -> None:
-    server.will_answer((200, {"rcode": rcode, "answers": [], "stale": False}))
+    server.respond_with((200, {"rcode": rcode, "answers": [], "stale": False}))
     result = cli("resolve", "nothing")
     assert result.exit_code == 1
     assert rcode in result.stderr
 
 
 def test_no_leader_ends_with_1(cli, server) -> None:
-    server.will_answer((200, CLUSTER | {"leader": None}))
+    server.respond_with((200, CLUSTER | {"leader": None}))
     result = cli("leader")
     assert (result.exit_code, result.stdout) == (1, "")
 
@@ -290,7 +290,7 @@ def test_a_mistake_on_the_line_ends_with_2_and_is_explained(cli, server, line: s
 
 
 def test_several_servers_come_by_flag_or_by_comma(server) -> None:
-    server.will_answer((200, CLUSTER))
+    server.respond_with((200, CLUSTER))
     by_flag = CliRunner().invoke(group, ["leader", "--server", "http://127.0.0.1:1", "--server", server.url])
     by_comma = CliRunner().invoke(group, ["leader"], env={"DISCOVERY_SERVER": f"http://127.0.0.1:1,{server.url}"})
     assert (by_flag.stdout, by_comma.stdout) == ("n2\n", "n2\n")
@@ -298,7 +298,7 @@ def test_several_servers_come_by_flag_or_by_comma(server) -> None:
 
 def test_the_token_file_is_read(cli, server, tmp_path) -> None:
     (tmp_path / "token").write_text("secret\n")
-    server.will_answer((200, CLUSTER))
+    server.respond_with((200, CLUSTER))
     cli("leader", "--token-file", str(tmp_path / "token"))
     assert server.asked[0].headers["Authorization"] == "Bearer secret"
 

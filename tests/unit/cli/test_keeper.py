@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from discovery.client.http import Answer, Unreachable
-from discovery.client.registration import Keeper, Registration
+from discovery.client.http import Response, Unreachable
+from discovery.client.registration import KeepAlive, Registration
 
 PATH = "/api/v1/namespaces/default/services/web/instances/web-0"
 TTL_S = 9.0
@@ -26,14 +26,14 @@ class Cluster:
         self.timeouts: list[float | None] = []
 
     def send(self, method: str, path: str, body: bytes | None = None, headers: Any = None, *,
-             timeout_s: float | None = None) -> Answer:  # fmt: skip
+             timeout_s: float | None = None) -> Response:  # fmt: skip
         self.asked.append((method, path.removeprefix(PATH)))
         self.bodies.append(body)
         self.timeouts.append(timeout_s)
         answer = self.answers.popleft() if len(self.answers) > 1 else self.answers[0]
         if answer is None:
             raise Unreachable("no server answered")
-        return Answer(answer[0], {}, json.dumps(answer[1]).encode(), "http://n1")
+        return Response(answer[0], {}, json.dumps(answer[1]).encode(), "http://n1")
 
 
 CREATED = (201, {"lease": {"id": "00aa", "ttl": TTL_S, "remaining": TTL_S}})
@@ -157,11 +157,11 @@ def test_the_keeper_steps_until_it_is_told_to_leave() -> None:
     registered = threading.Event()
     cluster = Cluster(CREATED, RENEWED)
     ours = Registration(cluster, PATH, {}, TTL_S, lambda _: registered.set())
-    keeper = Keeper(ours)
+    keeper = KeepAlive(ours)
     keeper.start()
     assert registered.wait(5)
     keeper.leave()
-    assert keeper.left.wait(5)
+    assert keeper.finished.wait(5)
     assert cluster.asked == [("PUT", ""), ("PUT", "/status?lease=00aa"), ("DELETE", "?lease=00aa")]
 
 
@@ -171,13 +171,13 @@ def test_a_draining_instance_stays_registered_for_the_pause() -> None:
     ours = registration(cluster)
     ours.step()
     ours.drain = drained.set  # type: ignore[method-assign]
-    keeper = Keeper(ours, drain_s=60)
+    keeper = KeepAlive(ours, drain_s=60)
     keeper.start()
     keeper.leave()
     assert drained.wait(5)
-    assert not keeper.left.is_set()
-    keeper.leave(hurry=True)
-    assert keeper.left.wait(5)
+    assert not keeper.finished.is_set()
+    keeper.leave(skip_drain=True)
+    assert keeper.finished.wait(5)
     assert cluster.asked[-1] == ("DELETE", "?lease=00aa")
 
 
@@ -192,11 +192,11 @@ MAINTENANCE = (200, {"status": "maintenance"})
 def test_a_wanted_status_is_registered_and_a_new_one_told_before_the_next_heartbeat() -> None:
     cluster = Cluster(CREATED, RENEWED, NOT_READY, READY, RENEWED)
     ours = registration(cluster)
-    ours.want("not_ready")
+    ours.set_status("not_ready")
     ours.step()
     assert json.loads(cluster.bodies[0] or b"")["status"] == "not_ready"
     ours.step()
-    ours.want("ready")
+    ours.set_status("ready")
     assert ours.step() == 0
     assert ours.step() == TTL_S / 3
     assert cluster.asked[1:] == [
@@ -213,7 +213,7 @@ def test_a_status_that_somebody_else_set_is_left_until_he_takes_it_back() -> Non
     cluster = Cluster(CREATED, MAINTENANCE, RENEWED, MAINTENANCE, RENEWED, READY, NOT_READY, RENEWED)
     ours = registration(cluster, said)
     ours.step()
-    ours.want("not_ready")
+    ours.set_status("not_ready")
     delays = [ours.step() for _ in range(4)]
     assert delays == [TTL_S / 3, TTL_S / 3, 0, TTL_S / 3]
     assert [method + path for method, path in cluster.asked].count("PUT/status?lease=00aa") == 1
@@ -224,7 +224,7 @@ def test_check_that_passes_and_fails_again_during_a_drain_is_reported_afterwards
     cluster = Cluster(CREATED, MAINTENANCE, RENEWED, READY, NOT_READY)
     ours = registration(cluster)
     for status in ("not_ready", "ready", "not_ready"):
-        ours.want(status)
+        ours.set_status(status)
         ours.step()
     assert (cluster.asked[-1], cluster.bodies[-1]) == (("PUT", "/status?lease=00aa"), b'{"status": "not_ready"}')
 
@@ -234,7 +234,7 @@ def test_whoever_lost_the_registration_comes_back_with_the_status_wanted_now(los
     cluster = Cluster(CREATED, *lost, CREATED)
     ours = registration(cluster)
     ours.step()
-    ours.want("not_ready")
+    ours.set_status("not_ready")
     assert ours.step() == 0
     ours.step()
     assert cluster.asked[-1] == ("PUT", "?lease=00aa")
@@ -245,7 +245,7 @@ def test_a_status_that_no_server_takes_is_tried_again() -> None:
     cluster = Cluster(CREATED, None, NO_LEADER, READY, None, READY, NOT_READY, RENEWED)
     ours = registration(cluster)
     ours.step()
-    ours.want("not_ready")
+    ours.set_status("not_ready")
     assert [ours.step() for _ in range(5)] == [0.1, 0.2, 0.4, 0, TTL_S / 3]
     assert cluster.asked[-1] == ("PUT", "/heartbeat?lease=00aa")
 
@@ -263,16 +263,16 @@ def test_what_was_lost_while_it_drained_is_not_registered_again() -> None:
 def test_news_of_a_check_wake_the_keeper_and_none_come_after_leaving() -> None:
     cluster = Cluster(CREATED, READY)
     registered = threading.Event()
-    keeper = Keeper(Registration(cluster, PATH, {}, 3000, lambda _: registered.set()))
-    keeper.ready(False)
+    keeper = KeepAlive(Registration(cluster, PATH, {}, 3000, lambda _: registered.set()))
+    keeper.set_ready(False)
     keeper.start()
     assert registered.wait(30)
-    keeper.ready(True)
+    keeper.set_ready(True)
     while ("PUT", "/status?lease=00aa") not in cluster.asked:
-        assert not keeper.left.wait(0.005)
-    keeper.leave(hurry=True)
-    assert keeper.left.wait(30)
-    keeper.ready(False)
+        assert not keeper.finished.wait(0.005)
+    keeper.leave(skip_drain=True)
+    assert keeper.finished.wait(30)
+    keeper.set_ready(False)
     assert cluster.asked[-1] == ("DELETE", "?lease=00aa")
 
 

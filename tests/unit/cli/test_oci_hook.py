@@ -15,7 +15,7 @@ import pytest
 
 from discovery.cli import oci_hook
 from discovery.cli.oci_hook import Options, handle
-from discovery.containers.hooks.records import Folder
+from discovery.containers.hooks.records import RecordDirectory
 from discovery.containers.linux import liveness
 
 STATE: dict[str, Any] = {
@@ -28,24 +28,24 @@ STATE: dict[str, Any] = {
 
 
 @pytest.fixture
-def folder() -> Iterator[Folder]:
+def folder() -> Iterator[RecordDirectory]:
     """Somebody attends to it, so that none is started."""
     with tempfile.TemporaryDirectory() as path:
-        folder = Folder(path)
+        folder = RecordDirectory(path)
         with folder.listen():
             yield folder
 
 
-def told(folder: Folder, **state: Any) -> str:
+def told(folder: RecordDirectory, **state: Any) -> str:
     return handle(STATE | state, Options(["--server", "http://n1,http://n2", "--dir", folder.path]))
 
 
 @pytest.mark.parametrize("status", ["created", "running"])  # at poststart: runc says the one, crun the other
-def test_a_container_that_runs_is_told_with_its_annotations(folder: Folder, status: str) -> None:
+def test_a_container_that_runs_is_told_with_its_annotations(folder: RecordDirectory, status: str) -> None:
     assert told(folder, status=status) == "c1 is told"
     record = folder.read("oci-c1")
     assert record is not None
-    assert (record.id, record.pid, record.began) == ("c1", os.getpid(), liveness.began(os.getpid()))
+    assert (record.id, record.pid, record.began) == ("c1", os.getpid(), liveness.start_time(os.getpid()))
     assert record.labels == {"discovery.service": "web", "discovery.port.http": "80"}
     assert record.servers == ["http://n1", "http://n2"]
 
@@ -60,18 +60,18 @@ def test_a_container_that_runs_is_told_with_its_annotations(folder: Folder, stat
         ({"status": "stopped", "pid": 0}, "is not known"),
     ],
 )
-def test_of_others_nothing_is_told(folder: Folder, state: dict[str, Any], said: str) -> None:
+def test_of_others_nothing_is_told(folder: RecordDirectory, state: dict[str, Any], said: str) -> None:
     assert said in told(folder, **state)
     assert list(folder.keys()) == []
 
 
-def test_one_that_is_stopped_is_gone(folder: Folder) -> None:
+def test_one_that_is_stopped_is_gone(folder: RecordDirectory) -> None:
     told(folder)
     assert told(folder, status="stopped", pid=0, annotations={}) == "c1 is gone"
-    assert folder.parted("oci-c1")
+    assert folder.is_gone("oci-c1")
 
 
-def test_the_long_id_of_an_engine_is_shown_as_engines_do(folder: Folder) -> None:
+def test_the_long_id_of_an_engine_is_shown_as_engines_do(folder: RecordDirectory) -> None:
     told(folder, id="0123456789ab" + "0" * 52)
     assert folder.read(next(iter(folder.keys()))).id == "0123456789ab"  # type: ignore[union-attr]
 
@@ -120,7 +120,7 @@ def test_a_stdin_that_never_ends_costs_a_second_and_no_more() -> None:
     assert seconds < 10
 
 
-def test_it_loads_little(folder: Folder) -> None:
+def test_it_loads_little(folder: RecordDirectory) -> None:
     """A container waits for it; what the attendant needs is not needed here."""
     code = f"import sys; from discovery.cli import oci_hook; sys.argv = ['x', 'oci-hook', '--dir', {folder.path!r}]\n"
     code += "from discovery.cli import main\ntry: main()\nexcept SystemExit: print(*sys.modules)"

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from discovery.config import loader, validation
 from discovery.errors import ConfigError
-from discovery.security.server_tls import Files
+from discovery.security.server_tls import TlsFiles
 from harness.cluster.certificates import Authority
 
 SECRET = "0123456789abcdef"
@@ -183,8 +183,8 @@ TEXTS = st.lists(st.sampled_from([*PIECES, "\0", "\udcff", "é", " ", "?", "#"])
 @given(st.sampled_from([option for option in loader.OPTIONS if option.kind != "integer"]), TEXTS)
 def test_whatever_is_written_is_taken_or_refused_by_its_name(option: loader.Option, text: str) -> None:
     value = text if option.kind in ("text", "boolean") else (text,)
-    _, settings = loader.examine(None, {}, {option.name: value})
-    assert {error.field for fault in settings.faults for error in fault.errors} <= set(loader.BY_KEY)
+    _, settings = loader.load_with_errors(None, {}, {option.name: value})
+    assert {error.field for fault in settings.errors for error in fault.errors} <= set(loader.BY_KEY)
 
 
 def test_toml_that_python_cannot_read_is_refused_too(tmp_path: Path) -> None:
@@ -323,7 +323,7 @@ def test_alone_a_wildcard_needs_none() -> None:
 def test_certificates_are_judged_before_the_start_but_not_by_the_time(tmp_path: Path) -> None:
     made = Authority(tmp_path)
 
-    def flags(files: Files) -> dict[str, str]:
+    def flags(files: TlsFiles) -> dict[str, str]:
         return {"tls_cert": files.cert, "tls_key": files.key, "tls_ca": files.ca}
 
     assert load(id="n1", raft="10.0.0.1:8300", **flags(made.files("n1"))).tls.ca == str(made.ca)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from discovery.config import loader
-from discovery.config.reload import LIVE, compare
+from discovery.config.reload import RELOADABLE, compare
 from discovery.config.schema import BY_KEY
 
 BEFORE = loader.load(None, {}, {"id": "n1"})
@@ -39,4 +39,4 @@ def test_what_waits_stays_as_it_was_and_is_named_again_the_next_time() -> None:
 
 
 def test_every_key_that_changes_while_running_is_one() -> None:
-    assert set(BY_KEY) >= LIVE
+    assert set(BY_KEY) >= RELOADABLE

@@ -151,7 +151,7 @@ class Bench:
     def change(self, number: int) -> None:
         """One instance comes, moves or goes, in every catalogue."""
         for server in self.all:
-            zone = server.catalogue
+            zone = server.catalog
             assert isinstance(zone, Zone)
             zone.serial += 1
             if number % 3 == 2:
@@ -164,7 +164,7 @@ class Bench:
 
     def ask(self, packet: bytes) -> tuple[bytes | None, Kind]:
         """The answer, the same from all, and of which kind it is."""
-        before = (self.fast.composed, self.fast._quick.denied, self.fast._quick.answered)
+        before = (self.fast.general_queries, self.fast._fast_path.nxdomain_count, self.fast._fast_path.noerror_count)
         fast, slow, cached = (asked(server, packet, quick=server is not self.slow) for server in self.all_in_turn())
         assert fast == slow, f"the fast ways say {fast!r}, the general way {slow!r}"
         assert (cached is None) == (fast is None)
@@ -172,7 +172,7 @@ class Bench:
             return None, (None, len(packet) < 12)
         same = 8 if is_whole(fast) else 4  # up to the number of answers, or to the flags
         assert cached[:same] == fast[:same], f"kept is {cached!r}, made now {fast!r}"
-        after = (self.fast.composed, self.fast._quick.denied, self.fast._quick.answered)
+        after = (self.fast.general_queries, self.fast._fast_path.nxdomain_count, self.fast._fast_path.noerror_count)
         way = tuple(a - b for a, b in zip(after, before, strict=True))
         return fast, (fast[2:4], fast[4:12], len(fast) // 100, way)
 
@@ -202,8 +202,8 @@ def asked(server: Responder, packet: bytes, *, quick: bool) -> bytes | None:
     if quick:
         return next((reply for reply, _ in server.serve([(packet, CLIENT)])), None)
     server.serve([])  # whose cookies: the same client's
-    server._place = CLIENT
-    return server._guarded(packet)
+    server._sender = CLIENT
+    return server._general_path_guarded(packet)
 
 
 def judge(packet: bytes, reply: bytes | None) -> None:

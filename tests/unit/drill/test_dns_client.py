@@ -18,7 +18,7 @@ async def test_answers_that_come_together_are_read_together() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
         server.bind(("127.0.0.1", 0))
         async with dns_client(*server.getsockname()) as client:
-            asking = [asyncio.create_task(client.ask(NAME, "A", 60)) for _ in range(QUESTIONS)]
+            asking = [asyncio.create_task(client.query(NAME, "A", 60)) for _ in range(QUESTIONS)]
             await asyncio.sleep(0)
             for _ in range(QUESTIONS):
                 server.sendto(*server.recvfrom(512))
@@ -35,5 +35,5 @@ async def test_a_closed_port_is_no_answer_and_does_not_end_the_client() -> None:
         server.bind(("127.0.0.1", 0))
         address = server.getsockname()
     async with dns_client(*address) as client:
-        replies = [await client.ask(NAME, "A", 0.05) for _ in range(3)]
+        replies = [await client.query(NAME, "A", 0.05) for _ in range(3)]
     assert [reply.rcode for reply in replies] == [NO_ANSWER] * 3

@@ -31,7 +31,7 @@ def test_fault_needs_confirmation_from_every_witness(act: str, views: tuple[Any,
     for node, view in zip(NODES, views, strict=True):
         assert not fault.confirmed
         fault.observe(node, view)
-    assert (fault.confirmed, fault.doubts) == (not doubts, doubts)
+    assert (fault.confirmed, fault.unconfirmed_reasons) == (not doubts, doubts)
 
 
 def test_fault_stays_confirmed_after_an_automatic_restart() -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.drill.fault_injector import CannotAct
-from discovery.drill.local_injector import LocalActor, Processes, is_node, is_runner
+from discovery.drill.fault_injector import InjectionError
+from discovery.drill.local_injector import LocalInjector, ProcessTable, is_node, is_runner
 
 RUNNER = ("python3", "-m", "harness.dev.playground", "Procfile")
 NODE = ("/venv/bin/python", "/venv/bin/discovery", "serve", "--id", "n1", "--http", "127.0.0.1:8500")
@@ -60,11 +60,11 @@ def test_a_node_that_everything_proves_is_found_with_its_children(proc: Proc) ->
     proc.process(11, 10, NODE, 76, 77)
     proc.process(12, 11, ("python", "-m", "discovery.node"))
     proc.process(13, 11, ("python", "-m", "discovery.dns.worker"), state="Z")
-    processes = Processes(proc.root)
+    processes = ProcessTable(proc.root)
     found = processes.supervisor("n1", URL)
     assert found.pid == 11
-    assert [process.pid for process in processes.family(found)] == [11, 12]
-    assert LocalActor({"n1": URL}, processes).processes == {"n1": 11}
+    assert [process.pid for process in processes.with_children(found)] == [11, 12]
+    assert LocalInjector({"n1": URL}, processes).processes == {"n1": 11}
 
 
 @pytest.mark.parametrize(
@@ -84,29 +84,29 @@ def test_one_missing_proof_and_it_is_none(
     proc: Proc, arguments: tuple[str, ...], inode: int, parent: int, url: str, said: str
 ) -> None:
     proc.process(11, parent, arguments, inode)
-    with pytest.raises(CannotAct, match=said):
-        Processes(proc.root).supervisor("n1", url)
+    with pytest.raises(InjectionError, match=said):
+        ProcessTable(proc.root).supervisor("n1", url)
 
 
 def test_a_client_of_the_node_is_not_the_node(proc: Proc) -> None:
     proc.sockets.clear()
     proc.socket("0100007F:2134", 77, ESTABLISHED)
     proc.process(11, 10, NODE, 77)
-    with pytest.raises(CannotAct):
-        Processes(proc.root).supervisor("n1", URL)
+    with pytest.raises(InjectionError):
+        ProcessTable(proc.root).supervisor("n1", URL)
 
 
 def test_processes_of_another_user_are_none_of_ours(proc: Proc) -> None:
     proc.process(11, 10, NODE, 77)
-    with pytest.raises(CannotAct):
-        Processes(proc.root, user=os.getuid() + 1).supervisor("n1", URL)
+    with pytest.raises(InjectionError):
+        ProcessTable(proc.root, user=os.getuid() + 1).supervisor("n1", URL)
 
 
 def test_a_runner_that_the_signal_would_kill_is_none(proc: Proc) -> None:
     (proc.root / "10/status").write_text("SigCgt:\t0000000000000000\n")
     proc.process(11, 10, NODE, 77)
-    with pytest.raises(CannotAct, match="cannot start its processes again"):
-        LocalActor({"n1": URL}, Processes(proc.root))
+    with pytest.raises(InjectionError, match="cannot start its processes again"):
+        LocalInjector({"n1": URL}, ProcessTable(proc.root))
 
 
 def test_nodes_of_two_runners_are_no_cluster(proc: Proc) -> None:
@@ -114,8 +114,8 @@ def test_nodes_of_two_runners_are_no_cluster(proc: Proc) -> None:
     proc.process(11, 10, NODE, 77)
     proc.socket("0100007F:2135", 78)
     proc.process(12, 20, (*NODE[:4], "n2"), 78)
-    with pytest.raises(CannotAct, match="several runners"):
-        LocalActor({"n1": URL, "n2": "http://127.0.0.1:8501"}, Processes(proc.root))
+    with pytest.raises(InjectionError, match="several runners"):
+        LocalInjector({"n1": URL, "n2": "http://127.0.0.1:8501"}, ProcessTable(proc.root))
 
 
 @pytest.mark.parametrize(
@@ -139,7 +139,7 @@ def test_what_a_runner_is_by_its_command_line() -> None:
 
 
 def test_the_real_proc_knows_this_process() -> None:
-    found = Processes().find(os.getpid())
+    found = ProcessTable().find(os.getpid())
     assert found is not None
     assert found.parent == os.getppid()
-    assert Processes().find(1 << 30) is None
+    assert ProcessTable().find(1 << 30) is None

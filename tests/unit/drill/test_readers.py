@@ -8,7 +8,7 @@ from collections import Counter
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from discovery.drill.readers import reading
+from discovery.drill.readers import run_readers
 from discovery.drill.report.observations import ReadCounts
 
 
@@ -34,7 +34,7 @@ async def test_readers_count_each_outcome_and_honor_retry_after() -> None:
     app.router.add_get("/{kind}", handle)
     async with TestServer(app) as server:
         urls = [str(server.make_url(f"/{kind}")) for kind in ("ok", "busy", "error", "truncated")]
-        async with reading(urls, 8, "secret") as counts:
+        async with run_readers(urls, 8, "secret") as counts:
             await asyncio.wait_for(enough.wait(), 30)
     ok, busy, error, truncated = (counts[url] for url in urls)
     assert (ok.answered > 0, ok.deferred, ok.failed) == (True, 0, 0)

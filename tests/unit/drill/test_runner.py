@@ -11,29 +11,29 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
 
-from discovery.cli.admin.drill import NAMES, drill
-from discovery.drill.cluster import Place, Target
-from discovery.drill.plan import BadPlan, Plan, parse
-from discovery.drill.report.evaluation import GAP_S_GOALS
-from discovery.drill.runner import Order, _remove_writes, choose
-from discovery.drill.scenarios import ALL
+from discovery.cli.admin.drill import SCENARIO_NAMES, drill
+from discovery.drill.cluster import NodeAddress, TargetCluster
+from discovery.drill.plan import InvalidPlan, Plan, parse
+from discovery.drill.report.evaluation import WRITE_GAP_S_GOALS
+from discovery.drill.runner import DrillOptions, _remove_writes, select_scenarios
+from discovery.drill.scenarios import SCENARIOS
 
 KILL_ONLY = parse("[commands]\nkill = 'true'\nstart = 'true'\n")
 
 
-def target(nodes: int = 3) -> Target:
-    places = [Place(f"n{n}", f"http://10.0.0.{n}:8500", (f"10.0.0.{n}", 53)) for n in range(1, nodes + 1)]
-    return Target(cast(Any, None), places)
+def target(nodes: int = 3) -> TargetCluster:
+    places = [NodeAddress(f"n{n}", f"http://10.0.0.{n}:8500", (f"10.0.0.{n}", 53)) for n in range(1, nodes + 1)]
+    return TargetCluster(cast(Any, None), places)
 
 
 def chosen(*names: str, plan: Plan | None = KILL_ONLY, nodes: int = 3) -> tuple[list[str], dict[str, str]]:
-    found = choose(Order(names, [], plan=plan), target(nodes))
+    found = select_scenarios(DrillOptions(names, [], plan=plan), target(nodes))
     return [scenario.name for scenario in found.scenarios], {one.name: one.skipped for one in found.skipped}
 
 
 def test_every_scenario_has_a_goal_and_a_name_on_the_command_line() -> None:
-    assert set(ALL) == set(GAP_S_GOALS)
-    assert {*ALL, "all"} == set(NAMES)
+    assert set(SCENARIOS) == set(WRITE_GAP_S_GOALS)
+    assert {*SCENARIOS, "all"} == set(SCENARIO_NAMES)
 
 
 def test_all_is_what_the_commands_allow() -> None:
@@ -47,7 +47,7 @@ def test_all_is_what_the_commands_allow() -> None:
 
 
 def test_a_scenario_that_was_named_and_cannot_be_played_is_refused() -> None:
-    with pytest.raises(BadPlan, match="partition: there is no command"):
+    with pytest.raises(InvalidPlan, match="partition: there is no command"):
         chosen("leader-kill", "partition")
 
 
@@ -58,7 +58,7 @@ def test_two_nodes_are_too_few_to_kill_one() -> None:
 
 
 def test_without_a_file_only_the_cluster_of_make_run_can_be_killed() -> None:
-    with pytest.raises(BadPlan, match=r"not the cluster of `make run`.*--config"):
+    with pytest.raises(InvalidPlan, match=r"not the cluster of `make run`.*--config"):
         chosen("all", plan=None)
     assert chosen("heartbeat-stop", plan=None) == (["heartbeat-stop"], {})
 
@@ -119,7 +119,7 @@ async def test_what_was_written_is_removed_in_steps_or_it_is_said_that_it_is_not
     app.router.add_delete("/api/v1/kv/{key:.+}", delete)
     lines: list[str] = []
     async with TestServer(app) as server, aiohttp.ClientSession() as http:
-        place = Place("n1", str(server.make_url("")).rstrip("/"), ("127.0.0.1", 53))
-        await _remove_writes(Target(http, [place]), lines.append)
+        place = NodeAddress("n1", str(server.make_url("")).rstrip("/"), ("127.0.0.1", 53))
+        await _remove_writes(TargetCluster(http, [place]), lines.append)
     assert seen == asked
     assert [line.rpartition(": ")[2] for line in lines] == said

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from discovery.command import Found, Meta, Put, encode
+from discovery.command import StartHistory, Meta, Put, encode
 from discovery.config.loader import load
-from discovery.config.schema import Config, replaced
-from discovery.edge.main import FILE, METADATA_FILE, Kept
+from discovery.config.schema import Config, with_value
+from discovery.edge.main import STATE_FILE, METADATA_FILE, StateFile
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError
-from discovery.feed.server import Hub
+from discovery.feed.server import FeedHub
 
 
 @pytest.fixture
@@ -23,16 +23,16 @@ def config(tmp_path: Path) -> Config:
 
 
 def replica() -> Replica:
-    return Replica("e1", Hub())
+    return Replica("e1", FeedHub())
 
 
 async def saved(config: Config, age_s: float = 0.0) -> Replica:
     """An edge that has saved what it knows, the latest ``age_s`` ago."""
     edge = replica()
-    for index, command in enumerate((Found("h1"), Put("a", b"1")), 1):
+    for index, command in enumerate((StartHistory("h1"), Put("a", b"1")), 1):
         edge.store.apply(encode(command), Meta(index, 1, 1_700_000_000_000))
     edge.install(edge.store, age_s)
-    kept = Kept(config)
+    kept = StateFile(config)
     await kept.save(edge)
     kept.close()
     return edge
@@ -40,7 +40,7 @@ async def saved(config: Config, age_s: float = 0.0) -> Replica:
 
 async def test_it_begins_with_what_it_knew_and_says_how_old_that_is(config: Config) -> None:
     before, after = await saved(config, 90.0), replica()
-    Kept(config).load(after)
+    StateFile(config).load(after)
     assert after.store.key("a") == before.store.key("a")
     assert (after.store.history, after.store.revision) == ("h1", before.store.revision)
     assert 90_000 <= after.staleness_ms() < 150_000
@@ -49,7 +49,7 @@ async def test_it_begins_with_what_it_knew_and_says_how_old_that_is(config: Conf
 
 async def test_what_has_not_changed_is_not_written_again_but_is_younger(config: Config) -> None:
     edge = await saved(config)
-    kept, file = Kept(config), Path(config.data_dir) / FILE
+    kept, file = StateFile(config), Path(config.data_dir) / STATE_FILE
     kept.load(edge)
     before = file.stat().st_ino
     os.utime(file, (1, 1))
@@ -61,16 +61,16 @@ async def test_what_has_not_changed_is_not_written_again_but_is_younger(config: 
 
 async def test_only_its_owner_may_read_what_is_saved(config: Config) -> None:
     """Whatever the directory and the umask allow, and whoever left a file there that was not finished."""
-    (Path(config.data_dir) / FILE).with_suffix(".new").touch(0o644)
+    (Path(config.data_dir) / STATE_FILE).with_suffix(".new").touch(0o644)
     before = os.umask(0o022)
     try:
         edge = await saved(config)
     finally:
         os.umask(before)
-    file = Path(config.data_dir) / FILE
+    file = Path(config.data_dir) / STATE_FILE
     assert file.stat().st_mode & 0o777 == 0o600
     file.chmod(0o644)
-    kept = Kept(config)
+    kept = StateFile(config)
     kept.load(edge)
     await kept.save(edge)
     assert file.stat().st_mode & 0o777 == 0o600, "one of a former version, though nothing has changed"
@@ -79,10 +79,10 @@ async def test_only_its_owner_may_read_what_is_saved(config: Config) -> None:
 @pytest.mark.parametrize("damage", [b"", b"no state", None])
 async def test_a_damaged_file_is_passed_over(config: Config, damage: bytes | None) -> None:
     await saved(config)
-    file = Path(config.data_dir) / FILE
+    file = Path(config.data_dir) / STATE_FILE
     file.write_bytes(file.read_bytes()[:-9] if damage is None else damage)
     edge = replica()
-    Kept(config).load(edge)
+    StateFile(config).load(edge)
     assert edge.store.history == ""
 
 
@@ -91,7 +91,7 @@ async def test_a_damaged_file_is_passed_over(config: Config, damage: bytes | Non
 async def test_access_after_a_restart(config: Config, record: str, has_token: bool) -> None:
     before, after = await saved(config), replica()
     before.token_required = record == "closed"
-    kept = Kept(replaced(config, "edge.token_file", "edge.token" if has_token else ""))
+    kept = StateFile(with_value(config, "edge.token_file", "edge.token" if has_token else ""))
     await kept.save(before)
     file = Path(config.data_dir) / METADATA_FILE
     if record == "damaged":
@@ -104,7 +104,7 @@ async def test_access_after_a_restart(config: Config, record: str, has_token: bo
 
 def test_edge_with_a_token_is_closed_before_its_first_sync(config: Config) -> None:
     edge = replica()
-    Kept(replaced(config, "edge.token_file", "edge.token")).load(edge)
+    StateFile(with_value(config, "edge.token_file", "edge.token")).load(edge)
     assert edge.token_required
 
 
@@ -127,10 +127,10 @@ def test_node_cannot_inherit_access() -> None:
 
 
 def test_two_edges_do_not_share_a_directory_nor_an_edge_that_of_a_node(config: Config) -> None:
-    kept = Kept(config)
+    kept = StateFile(config)
     with pytest.raises(ConfigError, match="in use by another process"):
-        Kept(config)
+        StateFile(config)
     kept.close()
     (Path(config.data_dir) / "identity.json").write_text("{}")
     with pytest.raises(ConfigError, match="belongs to a node"):
-        Kept(config)
+        StateFile(config)

@@ -161,7 +161,7 @@ def test_a_whole_view_holds_everything_once_in_small_frames():
     records = [instance(number) for number in range(2 * feed.ITEMS_PER_FRAME + 1)]
     frames = [
         feed.decode_from_node(part)
-        for encoded in feed.whole_view(feed.Begin("h", 5, 2), records, [service()])
+        for encoded in feed.full_view(feed.Begin("h", 5, 2), records, [service()])
         for part in feed.Splitter().push(encoded)
     ]
     assert frames[0] == feed.Begin("h", 5, 2)

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery import model
-from discovery.kubernetes.convert import ANSWERS, Answer, Wanted, held, instance_id, wanted
+from discovery.kubernetes.convert import ANSWER_MODES, AnswerMode, DesiredState, registered_body, instance_id, desired_state
 from discovery.kubernetes.objects import Endpoint, EndpointSlice, Service
 from harness.fakes.kubernetes import pod
 
@@ -26,8 +26,8 @@ def slice_of(*endpoints: dict[str, Any], **more: Any) -> EndpointSlice:
     return msgspec.convert({**base, **more}, EndpointSlice)
 
 
-def want(one: Service, *slices: EndpointSlice, answer: Answer = "endpoints") -> Wanted:
-    return wanted("blue", answer, one, slices)
+def want(one: Service, *slices: EndpointSlice, answer: AnswerMode = "endpoints") -> DesiredState:
+    return desired_state("blue", answer, one, slices)
 
 
 def test_a_pod_becomes_an_instance_with_the_host_name_that_kubernetes_gives_it() -> None:
@@ -87,7 +87,7 @@ BALANCED = {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}
     ],
 )  # fmt: skip
 def test_the_option_says_where_the_name_leads(
-    answer: Answer, spec: dict[str, Any], status: Any, settings: list[str] | None, count: int
+    answer: AnswerMode, spec: dict[str, Any], status: Any, settings: list[str] | None, count: int
 ) -> None:
     found = want(service(status, **spec), slice_of(pod("web-0", "10.0.0.7")), answer=answer)
     assert (found.settings or {}).get("virtual_ips") == settings
@@ -101,9 +101,9 @@ def test_a_load_balancer_with_a_name_is_that_name() -> None:
 
 
 def test_an_external_name_is_one_in_every_mode() -> None:
-    for answer in ANSWERS:
+    for answer in ANSWER_MODES:
         found = want(service(type="ExternalName", externalName="db.example.com"), answer=answer)
-        assert found == Wanted({"type": "external", "external_name": "db.example.com"})
+        assert found == DesiredState({"type": "external", "external_name": "db.example.com"})
 
 
 def test_addresses_that_are_not_ready_are_published_when_the_service_wants_it() -> None:
@@ -118,7 +118,7 @@ def test_what_cannot_be_said_is_told_and_stops_nothing() -> None:
         slice_of({"addresses": ["web.example.com"]}, metadata={"name": "web-9"}, addressType="FQDN"),
     )
     assert found.instances["blue:web-0"]["ports"] == [{"port": 8080, "protocol": "tcp"}]
-    assert [text.split()[0] for text in found.oddities] == ["port", "EndpointSlice"]
+    assert [text.split()[0] for text in found.warnings] == ["port", "EndpointSlice"]
 
 
 names = st.text("abcdefghijklmnopqrstuvwxyz0123456789-.", min_size=1, max_size=253)
@@ -146,4 +146,4 @@ def test_what_the_api_shows_of_an_instance_is_what_was_wanted() -> None:
     [(id, body)] = want(service(), slice_of(pod("web-0", "10.0.0.7"))).instances.items()
     shown = {**body, "id": id, "namespace": "default", "service": "web", "tags": [], "weight": 1, "revision": 7}
     shown["ports"] = [{"name": "http", "port": 8080, "protocol": "tcp"}]
-    assert held(shown) == body
+    assert registered_body(shown) == body

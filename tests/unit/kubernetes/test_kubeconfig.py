@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from discovery.kubernetes import kubeconfig as access
-from discovery.kubernetes.kubeconfig import NoAccess
+from discovery.kubernetes.kubeconfig import KubeconfigError
 from discovery.security import ca as authority
 
 
@@ -47,7 +47,7 @@ def test_a_pod_shows_its_service_account(tmp_path: Path, certificate: tuple[byte
 
 
 def test_outside_a_pod_the_way_out_is_told(tmp_path: Path) -> None:
-    with pytest.raises(NoAccess, match="kubectl config view --raw --minify --flatten -o json"):
+    with pytest.raises(KubeconfigError, match="kubectl config view --raw --minify --flatten -o json"):
         access.find(None, None, None, None, {}, tmp_path)
 
 
@@ -76,12 +76,12 @@ def test_a_kubeconfig_names_server_ca_and_certificate(tmp_path: Path, certificat
 def test_what_a_kubeconfig_lacks_is_named(
     tmp_path: Path, cluster: dict[str, Any], user: dict[str, Any], text: str
 ) -> None:
-    with pytest.raises(NoAccess, match=text):
+    with pytest.raises(KubeconfigError, match=text):
         access.from_kubeconfig(kubeconfig(tmp_path, cluster, user))
 
 
 def test_a_context_that_is_not_there_is_named(tmp_path: Path) -> None:
     file = tmp_path / "config.json"
     file.write_text('{"current-context": "c", "contexts": []}')
-    with pytest.raises(NoAccess, match="nothing is named 'c'"):
+    with pytest.raises(KubeconfigError, match="nothing is named 'c'"):
         access.from_kubeconfig(file)

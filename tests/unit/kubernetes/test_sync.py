@@ -11,8 +11,8 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import msgspec
 import pytest
 
-from discovery.kubernetes.cache import Store
-from discovery.kubernetes.objects import SERVICE_OF, EndpointSlice, Service
+from discovery.kubernetes.cache import ObjectCache
+from discovery.kubernetes.objects import SERVICE_NAME_LABEL, EndpointSlice, Service
 from discovery.kubernetes.sync import Sync
 from harness.fakes.kubernetes import pod
 
@@ -136,24 +136,24 @@ def registry() -> Registry:
     return Registry()
 
 
-def cluster(*pods: str) -> Store:
+def cluster(*pods: str) -> ObjectCache:
     """What one process knows of a cluster with a Service of these pods."""
-    store = Store()
+    store = ObjectCache()
     meta = {"name": "web", "namespace": "default"}
     store.replace("services", "", [msgspec.convert({"metadata": meta, "spec": {"clusterIP": "None"}}, Service)])
     change(store, *pods)
     return store
 
 
-def change(store: Store, *pods: str) -> None:
+def change(store: ObjectCache, *pods: str) -> None:
     """Its pods are others now."""
-    meta = {"name": "web-1", "namespace": "default", "labels": {SERVICE_OF: "web"}}
+    meta = {"name": "web-1", "namespace": "default", "labels": {SERVICE_NAME_LABEL: "web"}}
     endpoints = [pod(name, f"10.1.0.{number}") for number, name in enumerate(pods, 1)]
     found = {"metadata": meta, "addressType": "IPv4", "endpoints": endpoints, "ports": []}
     store.replace("endpointslices", "", [msgspec.convert(found, EndpointSlice)])
 
 
-def process(registry: Registry, store: Store, ttl_s: float = TTL_S) -> Sync:
+def process(registry: Registry, store: ObjectCache, ttl_s: float = TTL_S) -> Sync:
     return Sync(
         registry, store, "kubernetes", "endpoints", ttl_s, lambda text: None,
         unreachable=ConnectionError, clock=registry.clock,
@@ -175,8 +175,8 @@ def work(registry: Registry, *running: Sync, until: float) -> list[list[str]]:
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody waits: neither for Services that changed nor after failures."""
-    take = Store.take
-    monkeypatch.setattr(Store, "take", lambda self, timeout_s: take(self, 0))
+    take = ObjectCache.pop_dirty
+    monkeypatch.setattr(ObjectCache, "pop_dirty", lambda self, timeout_s: take(self, 0))
     monkeypatch.setattr("discovery.kubernetes.sync.RETRY_S_MAX", 0.0)
 
 
@@ -201,7 +201,7 @@ def test_while_the_api_server_cannot_tell_what_lives_leases_are_renewed_also_aft
     assert work(registry, process(registry, Unlisted()), until=200) == [["a"]] * 190
 
 
-class Unlisted(Store):
+class Unlisted(ObjectCache):
     """Of an API server that does not answer."""
 
     def synced(self, timeout_s: float) -> bool:

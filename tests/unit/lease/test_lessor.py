@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from discovery import limits
-from discovery.lease.lessor import CHECKPOINT_STEP_S, SLOT_LEASES, SLOT_S, Due, LeaseClock, Lessor
+from discovery.lease.lessor import CHECKPOINT_STEP_S, SLOT_LEASES, SLOT_S, ExpiredLease, LeaseClock, Lessor
 from discovery.model import Lease
 
 EPSILON_S = 1e-6
@@ -26,7 +26,7 @@ def lessor(*leases: Lease, now: float = 0.0) -> Lessor:
     return made
 
 
-def ids(found: list[Due]) -> list[int]:
+def ids(found: list[ExpiredLease]) -> list[int]:
     return sorted(due.id for due in found)
 
 
@@ -228,7 +228,7 @@ def test_the_last_heartbeat_is_known_only_since_the_election():
     clocks.heartbeat(1, 6.0)
     assert clocks.last_heartbeat(1) == 6.0
     assert clocks.last_heartbeat(2) is None
-    assert sorted(clocks.due(9.0), key=lambda due: due.id) == [Due(1, 1, 6.0), Due(2, 1, None)]
+    assert sorted(clocks.due(9.0), key=lambda due: due.id) == [ExpiredLease(1, 1, 6.0), ExpiredLease(2, 1, None)]
 
 
 def test_slots_that_became_empty_do_not_pile_up():
@@ -243,11 +243,11 @@ def test_slots_that_became_empty_do_not_pile_up():
 
 def test_a_long_lease_that_fell_silent_is_checkpointed_and_the_next_leader_goes_on_from_there():
     clocks = lessor(Lease(1, 60_000))
-    assert clocks.checkpoints(29.0, 10) == []
-    assert clocks.checkpoints(31.0, 10) == [(1, 1, 29_000)]
+    assert clocks.take_checkpoints(29.0, 10) == []
+    assert clocks.take_checkpoints(31.0, 10) == [(1, 1, 29_000)]
     assert clocks.checkpointed == {1}
-    assert clocks.checkpoints(32.0, 10) == []
-    assert clocks.checkpoints(31.0 + CHECKPOINT_STEP_S + 1, 10) == [(1, 1, 13_000)]
+    assert clocks.take_checkpoints(32.0, 10) == []
+    assert clocks.take_checkpoints(31.0 + CHECKPOINT_STEP_S + 1, 10) == [(1, 1, 13_000)]
     clocks.promote(100.0, by_id([Lease(1, 60_000, 1, 13_000)]))
     assert clocks.due(112.9) == []
     assert ids(clocks.due(113.1)) == [1]
@@ -259,7 +259,7 @@ def test_elections_more_often_than_the_ttl_cannot_keep_the_dead_alive():
         clocks.promote(now, by_id([lease]))
         for _ in range(600):
             now += 1.0
-            for _, _, remaining_ms in clocks.checkpoints(now, 10):
+            for _, _, remaining_ms in clocks.take_checkpoints(now, 10):
                 lease.remaining_ms = remaining_ms
             if clocks.due(now):
                 assert 3_600 <= now <= 3_600 + 10 * (CHECKPOINT_STEP_S + 300)
@@ -272,21 +272,21 @@ def test_a_holder_that_renews_every_third_of_its_ttl_is_never_checkpointed():
     for second in range(1_000):
         if second % 30 == 0:
             clocks.heartbeat(1, float(second))
-        assert clocks.checkpoints(float(second), 10) == []
+        assert clocks.take_checkpoints(float(second), 10) == []
 
 
 def test_a_short_lease_is_never_checkpointed_and_ignores_a_checkpoint():
     clocks = lessor(Lease(1, 59_000, 1, 5_000))
-    assert clocks.checkpoints(58.0, 10) == []
+    assert clocks.take_checkpoints(58.0, 10) == []
     assert clocks.remaining_ms(1, 0.0) == 59_000
 
 
 def test_a_checkpoint_is_outstanding_until_cleared_for_the_same_version():
     clocks = lessor(Lease(1, 60_000, 4, 5_000))
     assert clocks.checkpointed == {1}
-    clocks.cleared(1, 3)
+    clocks.mark_checkpoint_cleared(1, 3)
     assert clocks.checkpointed == {1}
-    clocks.cleared(1, 4)
+    clocks.mark_checkpoint_cleared(1, 4)
     assert not clocks.checkpointed
 
 
@@ -299,7 +299,7 @@ def test_a_registration_voids_the_checkpoint():
 
 def test_checkpoints_come_in_batches():
     clocks = lessor(*(Lease(number, 60_000) for number in range(25)))
-    assert [len(clocks.checkpoints(40.0, 10)) for _ in range(4)] == [10, 10, 5, 0]
+    assert [len(clocks.take_checkpoints(40.0, 10)) for _ in range(4)] == [10, 10, 5, 0]
 
 
 def test_a_look_at_many_long_leases_that_are_well_is_made_in_slices():
@@ -309,12 +309,12 @@ def test_a_look_at_many_long_leases_that_are_well_is_made_in_slices():
     for id in range(1, 1_001):
         clocks.heartbeat(id, 25.0)
     looks = 0
-    while clocks.checks_due(40.0):
-        assert clocks.checkpoints(40.0, 10, work_max=100) == []
+    while clocks.has_due_checkpoints(40.0):
+        assert clocks.take_checkpoints(40.0, 10, work_max=100) == []
         looks += 1
     assert looks == 10
-    assert not clocks.checks_due(54.9)
-    assert clocks.checks_due(55.0)
+    assert not clocks.has_due_checkpoints(54.9)
+    assert clocks.has_due_checkpoints(55.0)
 
 
 def test_after_an_election_the_dead_are_found_together_without_a_walk_over_all_the_living():

@@ -10,7 +10,7 @@ import pytest
 
 from discovery.command import Deregister, Meta, Register, encode
 from discovery.errors import NotApplied
-from discovery.lease.heartbeats import Heartbeats
+from discovery.lease.heartbeats import HeartbeatResult
 from discovery.model import Port
 from discovery.node import self_registration
 from discovery.store import Store
@@ -41,11 +41,11 @@ class StandInRegistry:
     async def barrier(self) -> None:
         self.barriers += 1
 
-    async def heartbeat(self, items: list[Any]) -> Heartbeats:
+    async def heartbeat(self, items: list[Any]) -> HeartbeatResult:
         self.beats.put_nowait(items)
         known = self.store.instance(*items[0][:3]) is not None
         conflict, self.conflict = self.conflict, False
-        return Heartbeats(1, [] if known else items, items if conflict else [], [])
+        return HeartbeatResult(1, [] if known else items, items if conflict else [], [])
 
 
 @pytest.fixture(autouse=True)
@@ -54,13 +54,13 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(self_registration, "RETRY_S", 0.01)
 
 
-def made(registry: StandInRegistry) -> self_registration.Presence:
+def made(registry: StandInRegistry) -> self_registration.SelfRegistration:
     instance = self_registration.own_instance("n1", "http://10.0.0.1:8500", "10.0.0.1:53", "10.0.0.1:8300")
     assert instance is not None
-    return self_registration.Presence(registry, instance)  # type: ignore[arg-type]
+    return self_registration.SelfRegistration(registry, instance)  # type: ignore[arg-type]
 
 
-async def run_until(keeper: self_registration.Presence, registry: StandInRegistry, beats: int) -> None:
+async def run_until(keeper: self_registration.SelfRegistration, registry: StandInRegistry, beats: int) -> None:
     task = asyncio.create_task(keeper.run())
     for _ in range(beats):
         await asyncio.wait_for(registry.beats.get(), 5)

@@ -12,7 +12,7 @@ from pysyncobj import SyncObj, SyncObjConf, replicated
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from discovery.raft.core.syncobj_patch import instant
+from discovery.raft.core.syncobj_patch import frozen
 
 
 class Table(Transport):
@@ -55,7 +55,7 @@ class Shipped(SyncObj):
         return [answer for _, answer in self.table.sent]
 
     def campaign(self) -> None:
-        self._SyncObj__raftElectionDeadline = instant.now - 1
+        self._SyncObj__raftElectionDeadline = frozen.now - 1
         self.tick()
 
     def log(self) -> list[tuple[bytes, int, int]]:
@@ -71,7 +71,7 @@ class Shop:
     """Makes shipped nodes and moves their messages."""
 
     def __init__(self) -> None:
-        instant.now = 5000.0
+        frozen.now = 5000.0
         self.made: list[Shipped] = []
 
     def node(self, name: str, others: str, **options: Any) -> Shipped:
@@ -89,7 +89,7 @@ class Shop:
     def exchange(self, nodes: dict[str, Shipped], rounds: int = 5) -> None:
         """Deliver what was sent, tick, a few times; time goes by."""
         for _ in range(rounds):
-            instant.now += 0.11
+            frozen.now += 0.11
             for node in nodes.values():
                 node.tick()
             for name, node in nodes.items():

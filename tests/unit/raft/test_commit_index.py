@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from harness.fakes.raft_network import Rig
+from harness.fakes.raft_network import FakeNetwork
 
 
-def after_one_write() -> Rig:
-    rig = Rig(3)
+def after_one_write() -> FakeNetwork:
+    rig = FakeNetwork(3)
     rig.elect("a")
     rig.propose("a", b"last")
     rig.settle()

@@ -8,11 +8,11 @@ import pytest
 from discovery.errors import ConfigError, CorruptData
 from discovery.raft.core import syncobj_patch
 from discovery.raft.protocol import messages
-from harness.fakes.raft_network import SMALL, Rig
+from harness.fakes.raft_network import SMALL, FakeNetwork
 
 
-def led_by_a(count: int = 3, **options) -> Rig:
-    rig = Rig(count, **options)
+def led_by_a(count: int = 3, **options) -> FakeNetwork:
+    rig = FakeNetwork(count, **options)
     rig.elect("a")
     assert rig.leaders() == ["a"]
     return rig
@@ -56,7 +56,7 @@ def test_a_transfer_goes_on_where_the_connection_broke():
         rig.settle()
     rig.join("c", "a")
     rig.settle(30)
-    had = rig["c"].engine._incoming._offset
+    had = rig["c"].engine._installer._offset
     assert had > 0
     rig.isolate("c", "a")
     rig.join("c", "a")
@@ -96,11 +96,11 @@ def test_a_leader_that_contradicts_what_is_committed_stops_the_node():
     rig.run(0.2)
     core = rig["b"].core
     with pytest.raises(CorruptData, match="committed"):
-        core.cut(core.commit)
+        core.truncate(core.commit)
 
 
 def test_a_pass_before_the_sync_of_the_last_is_a_defect():
-    rig = Rig(3)
+    rig = FakeNetwork(3)
     rig["a"].engine.step()
     with pytest.raises(RuntimeError, match="before the sync"):
         rig["a"].engine.step()

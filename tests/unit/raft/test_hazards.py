@@ -18,7 +18,7 @@ from discovery.raft.protocol import entries, messages
 from discovery.raft.protocol.types import InstallSnapshot
 from discovery.raft.storage import wal_format
 from discovery.raft.storage.wal import Wal
-from harness.fakes.raft_network import SMALL, Rig
+from harness.fakes.raft_network import SMALL, FakeNetwork
 from harness.sim.disk import SimDisk
 from harness.sim.node import SimNode
 from harness.sim.runner import Plan, Simulation
@@ -27,23 +27,23 @@ from harness.sim.runner import Plan, Simulation
 class NeverAdopts(Core):
     """Follows a higher term only where the Raft paper's three RPCs say so, as the first prototype did."""
 
-    def adopt(self, term: int) -> None:
+    def adopt_term(self, term: int) -> None:
         """Not for answers and questions."""
 
     def on_append(self, peer, message):
         if message.term >= self.term:
-            Core.adopt(self, message.term)
+            Core.adopt_term(self, message.term)
             super().on_append(peer, message)
 
 
-def one_node_is_ahead_in_term_the_other_in_log(core_class: type[Core]) -> Rig:
-    rig = Rig(3, core_class=core_class)
+def one_node_is_ahead_in_term_the_other_in_log(core_class: type[Core]) -> FakeNetwork:
+    rig = FakeNetwork(3, core_class=core_class)
     rig.elect("a")
     rig.stopped.add("c")
     rig.isolate("c")
     rig.propose("a", b"only a has it")
     rig["a"].step()
-    rig["b"].engine._prevoting.campaign()
+    rig["b"].engine._prevote.campaign()
     rig["b"].step()
     assert rig["b"].status.term == 2
     rig.isolate("a")  # term 2 is durable at b, and nobody heard of it
@@ -57,11 +57,11 @@ def test_hazard_16_who_is_ahead_in_term_does_not_block_who_is_ahead_in_log():
     assert one_node_is_ahead_in_term_the_other_in_log(Core).leaders() == ["a"]
 
 
-def the_leader_decides_and_is_deposed() -> Rig:
-    rig = Rig(3)
+def the_leader_decides_and_is_deposed() -> FakeNetwork:
+    rig = FakeNetwork(3)
     rig.elect("a")
     rig.stopped.add("a")
-    rig["b"].engine._prevoting.campaign()
+    rig["b"].engine._prevote.campaign()
     rig["b"].step()
     rig.settle()
     assert rig.leaders() == ["b"]
@@ -74,14 +74,14 @@ def the_leader_decides_and_is_deposed() -> Rig:
 
 def test_hazard_17_what_a_deposed_leader_decided_is_dropped(monkeypatch):
     rig = the_leader_decides_and_is_deposed()
-    assert isinstance(rig["a"].answers[b"evict"], NotApplied)
+    assert isinstance(rig["a"].results[b"evict"], NotApplied)
     assert rig["c"].machine.applied == []
 
     monkeypatch.setattr(Proposals, "drop_bound", lambda self, term: None)
     assert the_leader_decides_and_is_deposed()["c"].machine.applied == [b"evict"], "forwarded to the new leader"
 
 
-def chunk_of_an_old_snapshot(rig: Rig) -> messages.SnapshotChunk:
+def chunk_of_an_old_snapshot(rig: FakeNetwork) -> messages.SnapshotChunk:
     store = rig["a"].snapshots
     writer = store.writer(3, 1)
     writer.append(msgspec.msgpack.encode((0, [b"1"])))
@@ -89,8 +89,8 @@ def chunk_of_an_old_snapshot(rig: Rig) -> messages.SnapshotChunk:
     return messages.SnapshotChunk(1, 3, 1, 0, file.size, file.digest, file.read(0, 10_000))
 
 
-def a_late_snapshot_arrives() -> Rig:
-    rig = Rig(3)
+def a_late_snapshot_arrives() -> FakeNetwork:
+    rig = FakeNetwork(3)
     rig.elect("a")
     for command in (b"1", b"2", b"3"):
         rig.propose("a", command)
@@ -105,14 +105,14 @@ def a_late_snapshot_arrives() -> Rig:
 def test_hazard_18_a_snapshot_never_travels_back(monkeypatch):
     assert [meta.index for meta in a_late_snapshot_arrives()["b"].machine.metas] == [3, 4, 5]
 
-    monkeypatch.setattr(install_snapshot.Incoming, "on_chunk", lambda self, peer, message: self._take(message))
-    monkeypatch.setattr(install_snapshot.Incoming, "finished", lambda self, job, result: True)
+    monkeypatch.setattr(install_snapshot.SnapshotInstaller, "on_chunk", lambda self, peer, message: self._take(message))
+    monkeypatch.setattr(install_snapshot.SnapshotInstaller, "on_job_done", lambda self, job, result: True)
     again = [meta.index for meta in a_late_snapshot_arrives()["b"].machine.metas]
     assert again == [3, 4, 5, 4, 5], "the state went back, and commands were applied again"
 
 
 def test_hazard_18_a_snapshot_that_lost_its_race_is_not_installed():
-    rig = Rig(3)
+    rig = FakeNetwork(3)
     rig.elect("a")
     rig.isolate("b")
     for command in (b"1", b"2", b"3"):
@@ -139,7 +139,7 @@ class BelievesResets(Core):
 
 @pytest.mark.parametrize(("core_class", "lowest"), [(Core, 4), (BelievesResets, 2)])
 def test_hazard_18_a_late_reset_does_not_undo_an_acknowledgement(core_class, lowest):
-    rig = Rig(3, core_class=core_class)
+    rig = FakeNetwork(3, core_class=core_class)
     rig.elect("a")
     rig.propose("a", b"x")
     rig.settle()
@@ -148,8 +148,8 @@ def test_hazard_18_a_late_reset_does_not_undo_an_acknowledgement(core_class, low
     assert rig["a"].core.next[rig["a"].core.nodes["b"]] == lowest
 
 
-def restarted_behind_a_snapshot() -> Rig:
-    rig = Rig(3)
+def restarted_behind_a_snapshot() -> FakeNetwork:
+    rig = FakeNetwork(3)
     rig.elect("a")
     for command in (b"1", b"2", b"3"):
         rig.propose("a", command)
@@ -165,14 +165,14 @@ def restarted_behind_a_snapshot() -> Rig:
 def test_hazard_19_entries_behind_a_snapshot_survive_a_restart(monkeypatch):
     assert restarted_behind_a_snapshot()["b"].status.last_index == 5
 
-    monkeypatch.setattr(install_snapshot, "holds", lambda wal, index, term: False)
+    monkeypatch.setattr(install_snapshot, "has_entry", lambda wal, index, term: False)
     assert restarted_behind_a_snapshot()["b"].status.last_index == 3, "acknowledged copies are gone"
 
 
 class Trusting(SimNode):
     """Takes everybody by name."""
 
-    def knows(self, other) -> bool:
+    def accepts(self, other) -> bool:
         return True
 
 
@@ -185,7 +185,7 @@ def acknowledged_on_a_node_that_is_wiped(simulation: Simulation) -> bool:
     world, (n1, n2, n3) = simulation.world, simulation.nodes
     for node in (n1, n2, n3):
         node.start()
-    n1.engine._prevoting.campaign()
+    n1.engine._prevote.campaign()
     world.run_until(world.now + 1)
     leader = next(node for node in (n1, n2, n3) if node.engine.status().ready)
     other, third = (node for node in (n1, n2, n3) if node is not leader)
@@ -215,14 +215,14 @@ def test_hazard_20_a_wiped_node_does_not_vote_with_a_forgotten_past():
 class ActsOnItsWholeLog(Core):
     """Guards 9 and 12 alone: it strips what it holds, and takes its own end for verified."""
 
-    def _verify(self, message):
-        matches, index = super()._verify(message)
+    def _match_log(self, message):
+        matches, index = super()._match_log(message)
         return matches, max(index, self.last_index) if matches else index
 
 
 @pytest.mark.parametrize(("core_class", "committed"), [(Core, 3), (ActsOnItsWholeLog, 5)])
 def test_hazard_21_only_what_this_leader_verified_is_committed(core_class, committed):
-    rig = Rig(5, core_class=core_class)
+    rig = FakeNetwork(5, core_class=core_class)
     old = tuple((entries.pack(1, [(bytes(16), b"%d" % index)]), index, 1) for index in range(2, 6))
     rig.inject("b", "a", messages.AppendEntries(1, 1, 0, 1, 0, old))
     # The leader of term 2 shares entries up to 3 with us; what it has committed at 4 and 5 is something else.
@@ -271,8 +271,8 @@ def test_hazard_23_a_torn_batch_is_wholly_there_or_wholly_gone(monkeypatch):
     assert wrong
 
 
-def aimed_at_a_former_term() -> Rig:
-    rig = Rig(3)
+def aimed_at_a_former_term() -> FakeNetwork:
+    rig = FakeNetwork(3)
     rig.elect("a")
     rig.elect("b")
     rig.elect("a")
@@ -295,7 +295,7 @@ def test_hazard_24_a_command_enters_the_log_in_the_term_it_was_aimed_at(monkeypa
 
 
 def a_round_during_a_transfer() -> object:
-    rig = Rig(3, settings=msgspec.structs.replace(SMALL, snapshot_bytes=4096), retained_bytes=0)
+    rig = FakeNetwork(3, settings=msgspec.structs.replace(SMALL, snapshot_bytes=4096), retained_bytes=0)
     rig.elect("a")
     rig.isolate("c")
     for number in range(60):
@@ -305,28 +305,28 @@ def a_round_during_a_transfer() -> object:
     rig.hold_jobs = True
     rig.join("c")
     rig.settle()
-    assert rig["c"].engine._incoming.installing
+    assert rig["c"].engine._installer.installing
     rig.isolate("b")
     rig["a"].engine.confirm("round")
     rig.run(0.3)
-    return rig["a"].answers.get("round")
+    return rig["a"].results.get("round")
 
 
 def test_hazard_25_rounds_go_on_while_a_snapshot_is_installed(monkeypatch):
     assert a_round_during_a_transfer() == 1
 
-    silent = replication.Replication._append
+    silent = replication.Replication._send_append
 
     def only_entries(self, node, flow, message):
         if self._core.next[node] > self._core.first_index:
             silent(self, node, flow, message)
 
-    monkeypatch.setattr(replication.Replication, "_append", only_entries)
+    monkeypatch.setattr(replication.Replication, "_send_append", only_entries)
     assert a_round_during_a_transfer() is None
 
 
 def test_hazard_25_no_peer_frame_exceeds_its_limit():
-    rig = Rig(3, settings=msgspec.structs.replace(SMALL, batch_bytes=1 << 20, window_bytes=4 << 20))
+    rig = FakeNetwork(3, settings=msgspec.structs.replace(SMALL, batch_bytes=1 << 20, window_bytes=4 << 20))
     rig.elect("a")
     rig.isolate("c")
     for number in range(6):

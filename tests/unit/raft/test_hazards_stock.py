@@ -17,7 +17,7 @@ from discovery.raft.storage.disk import RealDisk
 from discovery.raft.storage.snapshots import SnapshotStore
 from discovery.raft.storage.wal import Wal
 from discovery.store import Store
-from harness.fakes.raft_network import Rig
+from harness.fakes.raft_network import FakeNetwork
 from harness.sim.disk import SimDisk
 
 # The shipped journal leaves files to the collector.
@@ -34,7 +34,7 @@ def test_hazard_01_term_and_vote_are_stored(shop, tmp_path):
     assert shop.node("a", "bc", journalFile=journal).hear("b", **GRANT_B)
     assert shop.node("a", "bc", journalFile=journal).hear("c", **GRANT_B), "stock votes twice in term 7"
 
-    rig = Rig(3)
+    rig = FakeNetwork(3)
     rig.inject("b", "a", messages.RequestVote(7, 1, 0))
     assert ("a", "b", messages.ResponseVote(7, granted=True)) in rig.queue
     rig["a"].restart(power=True)
@@ -66,7 +66,7 @@ def test_hazard_02_a_full_restart_loses_no_acknowledged_write(shop, tmp_path):
     votes = two["b"].hear("c", type="request_vote", term=9, last_log_index=2, last_log_term=5)
     assert votes, "stock elects c, whose log lacks the acknowledged write, and erases it"
 
-    rig = Rig(3)
+    rig = FakeNetwork(3)
     rig.elect("a")
     rig.isolate("c")
     for name in "abc":
@@ -75,7 +75,7 @@ def test_hazard_02_a_full_restart_loses_no_acknowledged_write(shop, tmp_path):
     rig.elect("a")
     rig.propose("a", b"kept")
     rig.settle()
-    assert rig["a"].answers[b"kept"] == 1
+    assert rig["a"].results[b"kept"] == 1
     rig.join("c", "b")
     rig.inject("c", "b", messages.RequestVote(9, rig["c"].status.last_index, rig["c"].log[-1][1]))
     assert ("b", "c", messages.ResponseVote(9, granted=False)) in rig.queue
@@ -96,7 +96,7 @@ def test_hazard_03_an_index_and_term_name_one_entry(shop, tmp_path):
     assert mine[1:] == other[1:], "stock: the same index and term"
     assert mine[0] != other[0], "… and another content, which no check will ever find"
 
-    rig = Rig(3)
+    rig = FakeNetwork(3)
     rig.elect("a")
     rig.isolate("a")
     rig.propose("a", b"unacknowledged")
@@ -162,7 +162,7 @@ def test_hazard_06_the_commit_index_stays_within_the_log(shop, tmp_path):
     again = shop.node("a", "bc", journalFile=journal)
     assert again.raftCommitIndex == 50 > again.log()[-1][1], "stock believes the file"
 
-    rig = Rig(1)
+    rig = FakeNetwork(1)
     rig["a"].wal.setRaftCommitIndex(50)
     rig["a"].wal.add(packing.NO_OP, 2, 0)
     rig["a"].wal.write(rig["a"].wal.take())
@@ -224,13 +224,13 @@ def test_hazard_08_a_bad_snapshot_stops_the_node(shop, tmp_path):
     assert again._isLeader(), "stock leads …"
     assert again.values == [], "… an empty state"
 
-    rig = Rig(1)
+    rig = FakeNetwork(1)
     disk = rig["a"].disk
     writer = SnapshotStore(disk).writer(9, 3)
     writer.append(b"state")
     writer.commit_sync()
     (name,) = [name for name in disk.list() if name.startswith("snapshot")]
-    disk._seen[name].seen[30] ^= 16
+    disk._visible[name].visible[30] ^= 16
     with pytest.raises(CorruptData, match="snapshot"):
         rig["a"].start()
 
@@ -248,7 +248,7 @@ def test_hazard_09_a_repeated_message_cuts_nothing(shop):
     node.hear("b", **older, entries=entries[:4])
     assert len(node.log()) == 5, "stock gave up entries 6 to 8, which it had acknowledged"
 
-    rig = Rig(3)
+    rig = FakeNetwork(3)
     rig.inject("b", "a", append(1, entries, commit=8))
     rig.inject("b", "a", append(1, entries[:4], commit=8))
     rig.inject("b", "a", append(1, [], commit=8))
@@ -266,8 +266,8 @@ def test_hazard_10_an_acknowledgement_counts_in_its_own_term_only(shop):
     node.tick()
     assert node.values == ["nobody else has it"], "stock committed what one node has"
 
-    rig = Rig(3)
-    rig["a"].core.adopt(1)
+    rig = FakeNetwork(3)
+    rig["a"].core.adopt_term(1)
     rig.elect("a")
     rig.isolate("c")
     rig.queue.clear()
@@ -287,8 +287,8 @@ def test_hazard_11_a_doubled_vote_counts_once(shop):
     node.hear("b", type="response_vote", term=1)
     assert node._isLeader(), "stock: elected by two of five"
 
-    rig = Rig(5)
-    rig["a"].engine._prevoting.campaign()
+    rig = FakeNetwork(5)
+    rig["a"].engine._prevote.campaign()
     rig["a"].step()
     rig.inject("b", "a", messages.ResponseVote(1, granted=True))
     rig.inject("b", "a", messages.ResponseVote(1, granted=True))
@@ -309,7 +309,7 @@ def test_hazard_12_a_long_wrong_tail_is_replaced(shop):
     shop.exchange({"a": leader, "b": follower}, rounds=300)
     assert follower.log() != leader.log(), "stock: both answers arrive together and the last one wins, for ever"
 
-    rig = Rig(3)
+    rig = FakeNetwork(3)
     rig.elect("a")
     rig.isolate("a")
     for number in range(40):
@@ -335,12 +335,12 @@ def test_hazard_13_an_exception_in_apply_is_passed_by(shop):
             node.tick()
     assert node.values == ["boom"] * 3, "stock tries it again at every tick, on every node, for ever"
 
-    rig = Rig(3)
+    rig = FakeNetwork(3)
     rig.elect("a")
     rig.propose("a", b"boom")
     rig.propose("a", b"next")
     rig.settle()
-    assert isinstance(rig["a"].answers[b"boom"], ValueError)
+    assert isinstance(rig["a"].results[b"boom"], ValueError)
     assert [node.machine.applied for node in rig.nodes.values()] == [[b"next"]] * 3
 
 

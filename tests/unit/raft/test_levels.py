@@ -6,33 +6,33 @@ import msgspec
 import pytest
 
 from discovery.core import feature_levels
-from discovery.core.feature_levels import BASE, LEVEL, Beyond
+from discovery.core.feature_levels import BASE, LEVEL, UnsupportedFeatureLevel
 from discovery.errors import ConfigError, Conflict, NotApplied
 from discovery.raft.membership import Membership
-from discovery.raft.protocol.bootstrap import Announced, adopt, judge
-from discovery.raft.protocol.configuration import Add, Configuration, Electorate, Member, Remove, entry, founding
+from discovery.raft.protocol.bootstrap import Announcement, join_cluster, classify_peer
+from discovery.raft.protocol.configuration import Add, Configuration, ConfigurationHistory, Member, Remove, encode_entry, initial_configuration
 from discovery.raft.protocol.identity import Identity
 from discovery.raft.storage.data_dir import FORMAT, DataDirectory
-from harness.fakes.raft_network import Rig
+from harness.fakes.raft_network import FakeNetwork
 
 D = Add("d", "10.0.0.4:8300", "http://d")
 
 
-def levels_of(rig: Rig) -> set[int]:
+def levels_of(rig: FakeNetwork) -> set[int]:
     return {node.engine.members()[1].level for node in rig.nodes.values() if node.name not in rig.stopped}
 
 
-def led_by_a(known: dict[str, int], count: int = 3) -> Rig:
-    rig = Rig(count, voters=3, known=known, level=BASE)
+def led_by_a(known: dict[str, int], count: int = 3) -> FakeNetwork:
+    rig = FakeNetwork(count, voters=3, levels=known, level=BASE)
     rig.elect("a")
     rig.run(0.3)
     assert rig.leaders() == ["a"]
     return rig
 
 
-def upgraded(rig: Rig, name: str) -> None:
+def upgraded(rig: FakeNetwork, name: str) -> None:
     """Another version starts on the data directory."""
-    rig.known[name] = LEVEL
+    rig.levels[name] = LEVEL
     rig[name].restart()
     rig.join(name)
     rig.run(3.0)
@@ -62,7 +62,7 @@ def test_members_replaced_one_by_one_rise_only_with_the_last():
 
 
 def test_a_member_that_was_never_heard_holds_the_level():
-    rig = Rig(3, voters=3, level=BASE)
+    rig = FakeNetwork(3, voters=3, level=BASE)
     rig["c"].restart()
     for name in ("a", "b"):
         rig[name].restart()  # knows nothing of the others any more
@@ -77,7 +77,7 @@ def test_a_member_that_was_never_heard_holds_the_level():
 
 
 def test_a_member_that_is_down_does_not_hold_the_level_once_it_said_what_it_knows():
-    rig = Rig(3, voters=3, known={"b": BASE}, level=BASE)
+    rig = FakeNetwork(3, voters=3, levels={"b": BASE}, level=BASE)
     rig.elect("a")
     rig.run(0.3)
     rig.isolate("c")
@@ -94,7 +94,7 @@ def test_members_do_not_change_below_the_level_that_knows_of_it():
         assert "held by c, which runs a version that knows 1" in answer.detail
     assert sorted(rig["a"].engine.members()[0].members) == ["a", "b", "c"]
     upgraded(rig, "c")
-    rig["a"].answers.clear()
+    rig["a"].results.clear()
     rig.change("a", D)
     rig.run(0.3)
     assert "d" in rig["a"].engine.members()[0].voters()
@@ -102,8 +102,8 @@ def test_members_do_not_change_below_the_level_that_knows_of_it():
 
 def test_without_the_guard_a_member_of_an_older_version_misses_a_change(monkeypatch):
     """What the level is for: the older version takes the entry for nothing, and counts other majorities."""
-    monkeypatch.setattr("discovery.raft.core.conf_change.Changes._check_level", lambda *_: None)
-    monkeypatch.setattr(Electorate, "follow", follow_as_before(Electorate.follow))
+    monkeypatch.setattr("discovery.raft.core.conf_change.ConfChanges._check_level", lambda *_: None)
+    monkeypatch.setattr(ConfigurationHistory, "on_append", follow_as_before(ConfigurationHistory.on_append))
     rig = led_by_a({"c": BASE}, 4)
     rig.change("a", D)
     rig.run(0.3)
@@ -119,9 +119,9 @@ def follow_as_before(follow):
 
 
 def test_a_change_that_comes_with_the_rise_is_asked_again():
-    rig = Rig(4, voters=3, level=BASE)
+    rig = FakeNetwork(4, voters=3, level=BASE)
     rig.elect("a")
-    rig["a"].answers.clear()
+    rig["a"].results.clear()
     if rig["a"].engine.members()[0].level == BASE:
         assert isinstance(rig.change("a", D), NotApplied)
     rig.run(0.3)
@@ -139,7 +139,7 @@ def test_nobody_joins_who_does_not_know_what_is_in_force():
 
 
 def test_what_is_applied_knows_the_level_of_its_place_in_the_log():
-    rig = Rig(3, voters=3, known={"c": BASE}, level=BASE)
+    rig = FakeNetwork(3, voters=3, levels={"c": BASE}, level=BASE)
     rig.elect("a")
     rig.propose("a", b"before")
     rig.run(0.3)
@@ -153,16 +153,16 @@ def test_what_is_applied_knows_the_level_of_its_place_in_the_log():
 
 def test_a_version_that_is_too_old_does_not_start_on_log_or_snapshot():
     rig = led_by_a({})
-    rig.known["b"] = BASE
-    with pytest.raises(Beyond, match=rf"feature level {LEVEL}, this version knows up to 1.*Way out"):
+    rig.levels["b"] = BASE
+    with pytest.raises(UnsupportedFeatureLevel, match=rf"feature level {LEVEL}, this version knows up to 1.*Way out"):
         rig["b"].restart()
 
 
 def test_an_entry_beyond_what_a_node_knows_is_not_taken():
-    electorate = Electorate(founding({"a": Member("", "1")}, BASE), BASE)
-    with pytest.raises(Beyond):
-        electorate.follow(entry(Configuration({"a": Member("", "1")}, level=LEVEL)), 7)
-    with pytest.raises(Beyond):
+    electorate = ConfigurationHistory(initial_configuration({"a": Member("", "1")}, BASE), BASE)
+    with pytest.raises(UnsupportedFeatureLevel):
+        electorate.on_append(encode_entry(Configuration({"a": Member("", "1")}, level=LEVEL)), 7)
+    with pytest.raises(UnsupportedFeatureLevel):
         electorate.rebuild(Configuration({"a": Member("", "1")}, level=LEVEL), [], 7)
 
 
@@ -171,9 +171,9 @@ def identity(level: int, node: str = "n1", cluster: str = "c") -> Identity:
     return Identity(FORMAT, node, "cluster.local", node, cluster, members if cluster else {}, level=level)
 
 
-def announced(level: int, in_force: int, cluster: str = "c") -> Announced:
+def announced(level: int, in_force: int, cluster: str = "c") -> Announcement:
     members = (("n1", "n1", "10.0.0.1:1"), ("n2", "n2", "10.0.0.1:2"))
-    return Announced(
+    return Announcement(
         "n2", "n2", cluster, "cluster.local", ("n1", "n2"), members, "10.0.0.1:2", "", "0", 0, (), level, in_force
     )
 
@@ -182,21 +182,21 @@ def announced(level: int, in_force: int, cluster: str = "c") -> Announced:
     ("own", "known", "verdict"), [(BASE, BASE, "member"), (LEVEL, BASE, "stranger"), (LEVEL, LEVEL, "member")]
 )
 def test_who_knows_less_than_what_is_in_force_is_refused(own, known, verdict):
-    found, why = judge(identity(own), announced(known, BASE))
+    found, why = classify_peer(identity(own), announced(known, BASE))
     assert found == verdict
     assert not why or "install the version of the other members" in why
 
 
 def test_who_adopts_a_cluster_adopts_its_level():
-    adopted = adopt(identity(BASE, cluster=""), announced(LEVEL, LEVEL))
+    adopted = join_cluster(identity(BASE, cluster=""), announced(LEVEL, LEVEL))
     assert adopted is not None
     assert adopted.level == LEVEL
 
 
 def test_versions_without_levels_announce_the_first():
     fields = msgspec.msgpack.decode(msgspec.msgpack.encode(announced(LEVEL, LEVEL)))[:9]
-    told = msgspec.msgpack.decode(msgspec.msgpack.encode(fields), type=Announced)
-    assert (told.level, told.in_force) == (BASE, BASE)
+    told = msgspec.msgpack.decode(msgspec.msgpack.encode(fields), type=Announcement)
+    assert (told.level, told.cluster_level) == (BASE, BASE)
 
 
 def test_the_directory_refuses_older_versions_once_the_level_has_risen_and_not_before(tmp_path):
@@ -217,8 +217,8 @@ def test_a_start_after_the_rise_applies_what_lies_before_it_as_all_others_did(tm
     configured = {"n1": "10.0.0.1:1", "n2": "10.0.0.1:2"}
     seed = Membership(directory, identity(LEVEL), configured, http="", version="0", level=LEVEL).active
     directory.close()
-    electorate = Electorate(seed, LEVEL)
-    electorate.follow(entry(Configuration(seed.members, level=LEVEL)), 7)
+    electorate = ConfigurationHistory(seed, LEVEL)
+    electorate.on_append(encode_entry(Configuration(seed.members, level=LEVEL)), 7)
     assert [electorate.at(index).level for index in (1, 6, 7)] == [BASE, BASE, LEVEL]
 
 
@@ -228,11 +228,11 @@ def test_a_node_does_not_join_a_cluster_that_is_beyond_it(tmp_path):
         configured = {"n1": "10.0.0.1:1", "n2": "10.0.0.1:2"}
         members = Membership(directory, identity(BASE, cluster=cluster), configured, http="", version="0", level=BASE)
         members.check_levels()
-        members.hear("n2", announced(LEVEL, LEVEL, "another"))
+        members.on_announcement("n2", announced(LEVEL, LEVEL, "another"))
         if cluster:
             members.check_levels()  # that of another cluster does not matter
-        members.hear("n2", announced(LEVEL, LEVEL))
-        with pytest.raises(Beyond, match=f"n2 is a member of a cluster at feature level {LEVEL}"):
+        members.on_announcement("n2", announced(LEVEL, LEVEL))
+        with pytest.raises(UnsupportedFeatureLevel, match=f"n2 is a member of a cluster at feature level {LEVEL}"):
             members.check_levels()
     directory.close()
 

@@ -12,42 +12,42 @@ from hypothesis import strategies as st
 from discovery import limits
 from discovery.errors import Conflict, CorruptData, InvalidInput, NotApplied, NotFound, OutcomeUnknown
 from discovery.raft.core import member
-from discovery.raft.core.conf_change import Changes
+from discovery.raft.core.conf_change import ConfChanges
 from discovery.raft.core.syncobj import Core
 from discovery.raft.protocol import messages
 from discovery.raft.protocol.configuration import (
     Add,
     Configuration,
-    Electorate,
-    Former,
+    ConfigurationHistory,
+    FormerMember,
     Member,
     Remove,
-    before_state,
+    prepend_configuration,
     decode_change,
-    entry,
-    founding,
-    from_entry,
-    one_step,
-    split,
+    encode_entry,
+    initial_configuration,
+    decode_entry,
+    is_single_change,
+    split_snapshot,
 )
-from harness.fakes.raft_network import SMALL, Rig
+from harness.fakes.raft_network import SMALL, FakeNetwork
 
 D = Add("d", "10.0.0.4:8300", "http://d")
 
 
-def led_by_a(count: int = 4, voters: int = 3, **options) -> Rig:
-    rig = Rig(count, voters=voters, **options)
+def led_by_a(count: int = 4, voters: int = 3, **options) -> FakeNetwork:
+    rig = FakeNetwork(count, voters=voters, **options)
     rig.elect("a")
     assert rig.leaders() == ["a"]
     return rig
 
 
-def voters(rig: Rig, name: str) -> str:
+def voters(rig: FakeNetwork, name: str) -> str:
     return "".join(sorted(rig[name].engine.members()[0].voters()))
 
 
-def grown(rig: Rig, name: str = "d") -> Rig:
-    rig["a"].answers.clear()
+def grown(rig: FakeNetwork, name: str = "d") -> FakeNetwork:
+    rig["a"].results.clear()
     rig.change("a", msgspec.structs.replace(D, node=name))
     rig.run(0.3)
     assert name in voters(rig, "a")
@@ -76,10 +76,10 @@ def test_a_learner_does_not_confirm_who_leads():
     assert rig["d"].status.last_index == rig["a"].status.last_index
     rig["a"].engine.confirm("round")
     rig.run(0.2)
-    assert "round" not in rig["a"].answers
+    assert "round" not in rig["a"].results
     rig.join("a", "b")
     rig.run(0.05)
-    assert rig["a"].answers["round"] == rig["a"].status.term
+    assert rig["a"].results["round"] == rig["a"].status.term
 
 
 def test_nobody_is_removed_while_the_rest_would_wait_for_one_that_is_not_in_step():
@@ -95,7 +95,7 @@ def test_nobody_is_removed_while_the_rest_would_wait_for_one_that_is_not_in_step
     assert isinstance(rig.change("a", Remove("b")), Configuration)
 
 
-def two_halves_decide(rig: Rig) -> bool:
+def two_halves_decide(rig: FakeNetwork) -> bool:
     """An isolated leader takes members out one after the other, and the others do without it."""
     rig.isolate("a")
     rig.run(0.01)
@@ -106,19 +106,19 @@ def two_halves_decide(rig: Rig) -> bool:
     rig["a"].step()
     rig["a"].step()
     rig["a"].step()
-    return rig["a"].answers.get(b"alone") == 1
+    return rig["a"].results.get(b"alone") == 1
 
 
 def test_hazard_15_without_the_guard_an_isolated_leader_decides_alone(monkeypatch):
     assert not two_halves_decide(led_by_a())
-    monkeypatch.setattr(Changes, "_guard", lambda self: None)
-    monkeypatch.setattr(Changes, "_check_removal", lambda *_: None)
+    monkeypatch.setattr(ConfChanges, "_check_can_change", lambda self: None)
+    monkeypatch.setattr(ConfChanges, "_check_removal", lambda *_: None)
     assert two_halves_decide(led_by_a())
 
 
 def test_hazard_15_nothing_is_changed_before_the_no_op_of_the_term_is_applied():
     rig = led_by_a()
-    rig["b"].engine._prevoting.campaign()
+    rig["b"].engine._prevote.campaign()
     rig["b"].step()
     rig.deliver()
     rig["a"].step(), rig["c"].step()
@@ -128,7 +128,7 @@ def test_hazard_15_nothing_is_changed_before_the_no_op_of_the_term_is_applied():
     assert not rig["b"].status.ready
     rig["b"].engine.change("early", D)
     rig["b"].step()
-    assert isinstance(rig["b"].answers["early"], NotApplied)
+    assert isinstance(rig["b"].results["early"], NotApplied)
 
 
 def test_hazard_15_a_configuration_counts_from_when_it_is_in_the_log_and_no_longer_than_that():
@@ -145,7 +145,7 @@ def test_hazard_15_a_configuration_counts_from_when_it_is_in_the_log_and_no_long
     rig.join("a", "b", "c")
     rig.run(1.0)
     assert sorted(rig["a"].engine.members()[0].members) == ["a", "b", "c"]  # the entry was cut
-    assert isinstance(rig["a"].answers[D], OutcomeUnknown)
+    assert isinstance(rig["a"].results[D], OutcomeUnknown)
 
 
 @pytest.mark.parametrize("power", [False, True])
@@ -164,7 +164,7 @@ def test_hazard_15_the_members_are_rebuilt_from_the_log_before_the_first_pass(po
 
 def test_hazard_15_without_the_rebuild_a_restarted_node_counts_the_wrong_majority(monkeypatch):
     rig = grown(led_by_a())
-    monkeypatch.setattr(Electorate, "rebuild", lambda *_: None)
+    monkeypatch.setattr(ConfigurationHistory, "rebuild", lambda *_: None)
     rig["a"].restart()
     assert voters(rig, "a") == "abc"
 
@@ -220,7 +220,7 @@ class Believes(Core):
         return peer in self.links
 
 
-def after_a_removal(core_class: type[Core]) -> Rig:
+def after_a_removal(core_class: type[Core]) -> FakeNetwork:
     rig = led_by_a(3, 3, core_class=core_class)
     rig.change("a", Remove("c"))
     rig.settle()
@@ -247,7 +247,7 @@ def test_hazard_22_late_acks_of_a_removed_member_are_dropped(message):
 
 def test_hazard_22_without_the_guard_a_late_ack_ends_the_leader(monkeypatch):
     rig = after_a_removal(Core)
-    monkeypatch.setattr(member, "_OF_MEMBERS", ())
+    monkeypatch.setattr(member, "_MEMBER_ONLY_MESSAGES", ())
     monkeypatch.setattr(Core, "is_member", lambda self, peer: True)
     with pytest.raises(KeyError):
         rig.inject("c", "a", LATE[0])
@@ -263,7 +263,7 @@ def test_hazard_22_a_removed_member_is_no_part_of_a_round_under_way():
     rig["a"].step()
     rig.queue.clear()
     rig.inject("c", "a", messages.NextIndex(rig["a"].status.term, 2, reset=False, success=True, round=10**6))
-    assert "round" not in rig["a"].answers
+    assert "round" not in rig["a"].results
 
 
 def test_who_is_behind_is_led_by_a_member_that_it_does_not_know():
@@ -273,7 +273,7 @@ def test_who_is_behind_is_led_by_a_member_that_it_does_not_know():
     rig.isolate("a")
     rig.stopped.add("a")
     rig.join("c", "b", "d")
-    rig["d"].engine._prevoting.campaign()
+    rig["d"].engine._prevote.campaign()
     rig["d"].step()
     rig.run(0.5)
     assert rig.leaders() == ["d"]  # with c's vote, which knew it as nobody
@@ -291,19 +291,19 @@ def test_a_learner_costs_no_quorum_and_casts_no_vote():
     rig.isolate("c")
     rig.propose("a", b"two of three")
     rig.run(0.2)
-    assert rig["a"].answers[b"two of three"] == 1
+    assert rig["a"].results[b"two of three"] == 1
     assert voters(rig, "a") == "abc"
 
 
 def test_a_learner_is_not_counted_for_commit():
     rig = led_by_a()
-    rig["a"].engine._changes.lead = lambda: None
+    rig["a"].engine._changes.tick = lambda: None
     rig.change("a", D)
     rig.isolate("b"), rig.isolate("c")
     rig.propose("a", b"x")
     rig.run(0.3)
     assert rig["d"].core.last_index == rig["a"].core.last_index
-    assert b"x" not in rig["a"].answers
+    assert b"x" not in rig["a"].results
 
 
 def test_a_node_becomes_a_voter_only_when_it_has_caught_up():
@@ -325,17 +325,17 @@ def test_a_node_becomes_a_voter_only_when_it_has_caught_up():
 
 def test_a_learner_does_not_campaign_also_when_it_is_told_to():
     rig = led_by_a()
-    rig["a"].engine._changes.lead = lambda: None
+    rig["a"].engine._changes.tick = lambda: None
     rig.change("a", D)
     rig.run(0.2)
-    assert rig["d"].status.standing == "learner"
+    assert rig["d"].status.member_role == "learner"
     rig.inject("a", "d", messages.Campaign(rig["d"].status.term))
     rig.isolate("d")
     rig.run(5.0)
     assert (rig["d"].status.role, rig["d"].status.term) == ("follower", 1)
     rig["a"].engine.transfer("d")
     rig.settle()
-    assert not rig["a"].engine._handover.active
+    assert not rig["a"].engine._transfer.active
 
 
 def test_a_learner_that_is_not_there_yet_is_bound_to_the_directory_with_which_it_comes():
@@ -344,7 +344,7 @@ def test_a_learner_that_is_not_there_yet_is_bound_to_the_directory_with_which_it
     rig.settle()
     rig.change("a", D)
     assert rig["a"].engine.members()[0].members["d"].incarnation == ""
-    rig["a"].engine.met("d", "d-0")
+    rig["a"].engine.empty_node_connected("d", "d-0")
     rig.settle()
     assert rig["a"].engine.members()[1].members["d"] == Member("10.0.0.4:8300", "d-0", "http://d", "learner")
 
@@ -367,16 +367,16 @@ def test_a_removal_that_would_leave_no_living_majority_is_refused():
     assert isinstance(rig.change("a", Remove("c")), Configuration)
     rig.propose("a", b"on")
     rig.run(0.2)
-    assert rig["a"].answers[b"on"] == 1
+    assert rig["a"].results[b"on"] == 1
 
 
 def test_a_removed_node_that_was_told_campaigns_no_more():
     rig = led_by_a()
     index = rig.change("a", Remove("c")).index
-    rig["c"].engine.told(index)
+    rig["c"].engine.removal_reported(index)
     rig.isolate("a"), rig.isolate("b"), rig.isolate("c")
     rig.run(3.0)
-    assert rig["c"].status.standing == "removed"
+    assert rig["c"].status.member_role == "removed"
     assert rig["c"].status.elections == 0
 
 
@@ -391,11 +391,11 @@ def test_a_removed_node_disturbs_nobody_before_it_is_told():
 def test_a_removed_node_may_come_back_with_what_it_has():
     rig = led_by_a()
     index = rig.change("a", Remove("c")).index
-    rig["c"].engine.told(index)
+    rig["c"].engine.removal_reported(index)
     rig.run(0.2)
     rig.change("a", Add("c", "c:1", ""))
     rig.run(3.0)
-    assert rig["c"].status.standing == "voter"
+    assert rig["c"].status.member_role == "voter"
     assert voters(rig, "c") == "abc"
 
 
@@ -409,7 +409,7 @@ def test_who_takes_the_place_of_one_that_hangs_is_the_one_that_is_added():
         assert rig.change("a", Add("c", "c:1", "")).members["c"].incarnation == ""
     rig.run(0.3)
     rig["a"].engine.disconnected("c", False)
-    rig["a"].engine.met("c", "another")
+    rig["a"].engine.empty_node_connected("c", "another")
     rig.settle()
     assert rig["a"].engine.members()[1].members["c"] == Member("c:1", "another", role="learner")
 
@@ -432,12 +432,12 @@ def test_from_one_to_three_and_back():
 # -- a wiped node
 
 
-def a_write_that_b_forgets(rig: Rig) -> Rig:
+def a_write_that_b_forgets(rig: FakeNetwork) -> FakeNetwork:
     rig.isolate("c")
     rig.stopped.add("c")
     rig.propose("a", b"kept")
     rig.settle()
-    assert rig["a"].answers[b"kept"] == 1
+    assert rig["a"].results[b"kept"] == 1
     rig.isolate("a")
     rig.stopped.add("a")
     rig["b"].wipe()
@@ -480,10 +480,10 @@ def test_what_the_former_directory_acknowledged_does_not_count_for_the_new_one()
     rig = grown(led_by_a())
     match = rig["a"].core.match[rig["a"].core.nodes["d"]]
     assert match > 1
-    rig["a"].core.wal.add(entry(rig["a"].engine.members()[0].removed("d")), rig["a"].core.last_index + 1, 1)
-    rig["a"].core.electorate.follow(rig["a"].core.wal[-1][0], rig["a"].core.last_index)
-    again = rig["a"].engine.members()[0].added(D, "d-1")
-    rig["a"].core.electorate.follow(entry(again), rig["a"].core.last_index)
+    rig["a"].core.wal.add(encode_entry(rig["a"].engine.members()[0].remove_member("d")), rig["a"].core.last_index + 1, 1)
+    rig["a"].core.configurations.on_append(rig["a"].core.wal[-1][0], rig["a"].core.last_index)
+    again = rig["a"].engine.members()[0].add_learner(D, "d-1")
+    rig["a"].core.configurations.on_append(encode_entry(again), rig["a"].core.last_index)
     rig["a"].core.members_changed()
     assert rig["a"].core.match[rig["a"].core.nodes["d"]] == 0
 
@@ -497,7 +497,7 @@ def test_what_waits_for_a_change_is_answered_when_leadership_ends():
     rig.settle()
     rig["a"].engine.change("waiting", D)
     rig.run(2.0)
-    assert isinstance(rig["a"].answers["waiting"], OutcomeUnknown)
+    assert isinstance(rig["a"].results["waiting"], OutcomeUnknown)
 
 
 def test_leadership_goes_to_a_voter_without_an_election_timeout():
@@ -518,7 +518,7 @@ def test_a_hand_over_to_who_is_removed_meanwhile_is_given_up():
     rig.run(0.2)
     rig.propose("a", b"on")
     rig.run(0.2)
-    assert rig["a"].answers[b"on"] == 1
+    assert rig["a"].results[b"on"] == 1
 
 
 # -- the value
@@ -532,32 +532,32 @@ members = st.dictionaries(
     ),
     min_size=1,
 )
-configurations = st.builds(Configuration, members, st.lists(st.builds(Former, ids, ids, ids), max_size=9).map(tuple))
+configurations = st.builds(Configuration, members, st.lists(st.builds(FormerMember, ids, ids, ids), max_size=9).map(tuple))
 
 
 @given(configurations, st.integers(1, 2**60))
 def test_an_entry_and_a_snapshot_give_back_what_they_were_given(configuration, index):
-    read = from_entry(entry(configuration), index)
+    read = decode_entry(encode_entry(configuration), index)
     assert read == msgspec.structs.replace(configuration, index=index)
-    members, state = split(before_state(read, iter([b"\x01state", b"more"])))
+    members, state = split_snapshot(prepend_configuration(read, iter([b"\x01state", b"more"])))
     assert members == read
     assert list(state) == [b"\x01state", b"more"]
 
 
 @given(st.binary(max_size=60))
 def test_other_bytes_are_no_configuration_or_a_clear_error(data):
-    assert from_entry(b"\x00" + data, 1) is None
-    for read in (lambda: from_entry(b"\x02" + data, 1), lambda: split(iter([b"\xc1members" + data]))):
+    assert decode_entry(b"\x00" + data, 1) is None
+    for read in (lambda: decode_entry(b"\x02" + data, 1), lambda: split_snapshot(iter([b"\xc1members" + data]))):
         with contextlib.suppress(CorruptData):
             read()
 
 
 def test_a_snapshot_from_before_any_change_is_what_it_always_was():
-    configuration = founding({"a": Member("", "1")})
-    assert list(before_state(configuration, iter([b"x"]))) == [b"x"]
-    members, state = split(iter([b"x"]))
+    configuration = initial_configuration({"a": Member("", "1")})
+    assert list(prepend_configuration(configuration, iter([b"x"]))) == [b"x"]
+    members, state = split_snapshot(iter([b"x"]))
     assert (members, list(state)) == (None, [b"x"])
-    assert split(iter([]))[0] is None
+    assert split_snapshot(iter([]))[0] is None
 
 
 @given(configurations, st.lists(st.tuples(st.sampled_from(["add", "promote", "remove"]), ids), max_size=20))
@@ -565,7 +565,7 @@ def test_each_change_moves_one_voter_at_most(configuration, steps):
     for step, node in steps:
         try:
             if step == "add":
-                after = configuration.added(Add(node, "r", ""), "new")
+                after = configuration.add_learner(Add(node, "r", ""), "new")
             elif step == "remove":
                 after = configuration.removed(node)
             elif node in configuration.members:
@@ -574,32 +574,32 @@ def test_each_change_moves_one_voter_at_most(configuration, steps):
                 continue
         except (Conflict, NotFound):
             continue
-        assert one_step(configuration, after)
+        assert is_single_change(configuration, after)
         assert len(after.members) <= max(len(configuration.members), limits.PEERS_MAX)
         configuration = after
 
 
 @given(st.lists(st.sampled_from(["add", "other", "cut", "compact"]), max_size=30), st.data())
 def test_the_electorate_is_what_a_walk_through_snapshot_and_log_would_find(steps, data):
-    seed = founding({"a": Member("", "1")})
-    electorate, log, base, at = Electorate(seed), [(b"\x01", 1, 0)], None, 0
+    seed = initial_configuration({"a": Member("", "1")})
+    electorate, log, base, at = ConfigurationHistory(seed), [(b"\x01", 1, 0)], None, 0
     for number, step in enumerate(steps):
         last = log[-1][1] if log else at
         if step == "add":
-            command = entry(Configuration({"a": Member("", "1"), f"n{number}": Member("", "1")}))
+            command = encode_entry(Configuration({"a": Member("", "1"), f"n{number}": Member("", "1")}))
             log.append((command, last + 1, 1))
-            electorate.follow(command, last + 1)
+            electorate.on_append(command, last + 1)
         elif step == "other":
             log.append((b"\x00", last + 1, 1))
         elif step == "cut" and last > at + 1:
             index = data.draw(st.integers(at + 2, last))
             log = [one for one in log if one[1] < index]
-            electorate.cut(index)
+            electorate.truncate(index)
         elif step == "compact":
             at = data.draw(st.integers(at, last))
             base = electorate.at(at)
             electorate.compact(at)
-        walked = Electorate(seed)
+        walked = ConfigurationHistory(seed)
         walked.rebuild(base if base is not None and base.index else None, log, at)
         assert walked.active == electorate.active
 
@@ -612,8 +612,8 @@ def test_a_change_travels_as_bytes():
 
 
 def test_sole_voter_stops_leading_when_it_is_fenced_off():
-    rig = Rig(1)
+    rig = FakeNetwork(1)
     rig.elect("a")
-    rig["a"].engine.told(2**63 - 1)
+    rig["a"].engine.removal_reported(2**63 - 1)
     rig.run(3)
     assert rig.leaders() == []

@@ -8,7 +8,7 @@ import pytest
 
 from discovery.errors import NotApplied, OutcomeUnknown, Unavailable
 from discovery.raft import pending_calls
-from discovery.raft.pending_calls import Calls
+from discovery.raft.pending_calls import PendingCalls
 
 
 @pytest.fixture(autouse=True)
@@ -17,40 +17,40 @@ def no_grace(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_the_earliest_deadline_is_kept_whenever_it_comes() -> None:
-    waiting = Calls()
-    patient = waiting.open(3600, OutcomeUnknown, "an hour")
-    second = waiting.open(0.02, Unavailable, "later")
-    first = waiting.open(0.01, NotApplied, "at once")
+    waiting = PendingCalls()
+    patient = waiting.create(3600, OutcomeUnknown, "an hour")
+    second = waiting.create(0.02, Unavailable, "later")
+    first = waiting.create(0.01, NotApplied, "at once")
     async with asyncio.timeout(30):
         with pytest.raises(NotApplied, match="at once"):
-            await waiting.answer(first)
+            await waiting.wait(first)
         with pytest.raises(Unavailable, match="later"):
-            await waiting.answer(second)
+            await waiting.wait(second)
     assert not patient.done()
     patient.cancel()
 
 
 async def test_who_was_answered_is_not_answered_again() -> None:
-    waiting = Calls()
-    answered, last = waiting.open(0, NotApplied, "late"), waiting.open(0, NotApplied, "late")
+    waiting = PendingCalls()
+    answered, last = waiting.create(0, NotApplied, "late"), waiting.create(0, NotApplied, "late")
     answered.set_result(7)
     async with asyncio.timeout(30):
         with pytest.raises(NotApplied):
-            await waiting.answer(last)
-    assert await waiting.answer(answered) == 7
+            await waiting.wait(last)
+    assert await waiting.wait(answered) == 7
 
 
 async def test_at_the_end_the_outcome_is_unknown_to_all_who_still_wait() -> None:
-    waiting = Calls()
-    gone, there = waiting.open(3600, NotApplied, ""), waiting.open(3600, NotApplied, "")
-    leaving = asyncio.create_task(waiting.answer(gone))
+    waiting = PendingCalls()
+    gone, there = waiting.create(3600, NotApplied, ""), waiting.create(3600, NotApplied, "")
+    leaving = asyncio.create_task(waiting.wait(gone))
     await asyncio.sleep(0)
     leaving.cancel()
     with pytest.raises(asyncio.CancelledError):
         await leaving
-    waiting.end()
+    waiting.close()
     assert gone.cancelled()
     with pytest.raises(OutcomeUnknown, match="stopped before the answer"):
-        await waiting.answer(there)
+        await waiting.wait(there)
     with pytest.raises(OutcomeUnknown):
-        await waiting.answer(waiting.open(3600, NotApplied, ""))
+        await waiting.wait(waiting.create(3600, NotApplied, ""))

@@ -43,7 +43,7 @@ def test_the_layout_of_a_frame_is_that_of_the_code():
 
 
 def test_the_example_of_a_batch_is_one():
-    salt = wal_format.salted(b"0123456789abcdef0123456789abcdef")
+    salt = wal_format.derive_salt(b"0123456789abcdef0123456789abcdef")
     batch = Batch(1, "n1", 1, [(2, [(NO_OP, 2, 1)])])
     assert example("44 57 4c 31") == wal_format.encode(msgspec.msgpack.encode(batch), 2, salt)
 

@@ -16,7 +16,7 @@ import pytest
 from discovery.command import Register
 from discovery.core import feature_levels
 from discovery.feed import frames
-from discovery.feed.server import Hub
+from discovery.feed.server import FeedHub
 from discovery.model import Instance, Port
 from discovery.raft import Raft, RaftConfig
 from discovery.raft.protocol.types import Settings
@@ -39,7 +39,7 @@ class Skewed:
 class Node:
     """One member with its registry."""
 
-    def __init__(self, name: str, raft: Raft, registry: Registry, hub: Hub, clock: Skewed, died: list[str]) -> None:
+    def __init__(self, name: str, raft: Raft, registry: Registry, hub: FeedHub, clock: Skewed, died: list[str]) -> None:
         self.name, self.raft, self.registry, self.hub, self.clock = name, raft, registry, hub, clock
         self.died = died
         self.feed = ""
@@ -158,7 +158,7 @@ def followers_of(nodes: list[Node]) -> list[Node]:
 async def _node(name: str, sock: socket.socket, peers: dict[str, str], path: Path, level: int) -> AsyncIterator[Node]:
     died: list[str] = []
     clock, killed = Skewed(), []
-    hub = Hub(killed.append, clock, lambda sock: 0)
+    hub = FeedHub(killed.append, clock, lambda sock: 0)
     registry = Registry(
         name, hub, history=lambda: f"h-{name}", clock=clock, fatal=lambda what, error: died.append(f"{what}: {error!r}")
     )

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.cli.common.diagnosis import Seen, View, findings
+from discovery.cli.common.diagnosis import NodeReport, ClusterView, diagnose
 from discovery.command import Put
 from discovery.config import loader
 from discovery.config.schema import Backup
@@ -43,8 +43,8 @@ class Schedule:
 
     def problems(self):
         metrics = {f"discovery_{name}": [({}, value)] for name, value in self.metrics().items()}
-        view = View({"history": "h", "leader": "n1", "members": []}, [Seen("n1", metrics=metrics)])
-        return [finding.what for finding in findings(view) if finding.kind == "problem"]
+        view = ClusterView({"history": "h", "leader": "n1", "members": []}, [NodeReport("n1", metrics=metrics)])
+        return [finding.what for finding in diagnose(view) if finding.kind == "problem"]
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from discovery.command import (
     Deregister,
     Evict,
     Failure,
-    Found,
+    StartHistory,
     Meta,
     Register,
     SetService,
@@ -27,7 +27,7 @@ from discovery.command import (
     encode,
 )
 from discovery.errors import NotApplied
-from discovery.lease.evictions import Brakes
+from discovery.lease.evictions import BrakeTimers
 from discovery.lease.lessor import Lessor
 from discovery.model import Instance, Service
 from discovery.store import Store
@@ -42,10 +42,10 @@ class Leader:
     """The leader's loop in virtual time: clocks, state, and what it proposes; a round and an entry take no time."""
 
     def __init__(self, fraction: float | None) -> None:
-        self.store, self.lessor, self.brakes = Store(), Lessor(), Brakes()
+        self.store, self.lessor, self.brakes = Store(), Lessor(), BrakeTimers()
         self.term, self.now, self.index = 1, 100.0, 0
         self.proposed: list[Evict] = []
-        self.apply(Found("h"))
+        self.apply(StartHistory("h"))
         self.lessor.promote(self.now, {})
         self.configure(fraction)
 
@@ -88,7 +88,7 @@ class Leader:
     def tick(self) -> None:
         self.now += STEP_S
         if self.lessor.braked:
-            self.brakes.end(self.lessor, self.store.unbraked_leases(), self.now)
+            self.brakes.release_due(self.lessor, self.store.unbraked_leases(), self.now)
         dead = self.lessor.still_due(self.lessor.due(self.now), self.now)
         if not dead:
             return
@@ -274,12 +274,12 @@ def test_one_whose_eviction_is_proposed_again_is_held_until_its_outcome_is_known
     leader.run(TTL_S + LATE_S)
     assert leader.lessor.braked == {1}
     leader.configure(None)
-    leader.brakes.end(leader.lessor, leader.store.unbraked_leases(), leader.now)
+    leader.brakes.release_due(leader.lessor, leader.store.unbraked_leases(), leader.now)
     leader.now += LATE_S
     leader.lessor.hold(one.id for one in leader.lessor.due(leader.now))
     assert leader.lessor.held == {1}
     for later_s in (0.0, BRAKE_S):  # there is room still; its time is over, too
-        leader.brakes.end(leader.lessor, leader.store.unbraked_leases(), leader.now + later_s)
+        leader.brakes.release_due(leader.lessor, leader.store.unbraked_leases(), leader.now + later_s)
         assert leader.lessor.held == {1}
 
 

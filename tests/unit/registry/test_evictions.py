@@ -106,7 +106,7 @@ async def test_while_very_many_evictions_are_open_the_next_ones_wait_a_while(
     node, register, until, monkeypatch, patience_s, proposed
 ):
     monkeypatch.setattr(limits, "EVICTIONS_OPEN_MAX", 1)
-    monkeypatch.setattr(evictions, "ROOM_S_MAX", patience_s)
+    monkeypatch.setattr(evictions, "BACKPRESSURE_S_MAX", patience_s)
     proposals = Proposals(node, Evict, monkeypatch)
     proposals.gate.clear()
     await node.registry.write(register("a", 1_000))

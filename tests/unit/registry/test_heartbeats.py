@@ -167,7 +167,7 @@ async def test_holders_are_judged_also_where_every_instance_is_there(node, regis
 
 async def test_more_than_the_limit_is_refused_as_overload(cluster, followers):
     follower = followers(await cluster(3))[0]
-    follower.registry._beats._waiting = limits.HEARTBEATS_WAITING_MAX
+    follower.registry._heartbeats._waiting = limits.HEARTBEATS_WAITING_MAX
     with pytest.raises(Overloaded):
         await follower.registry.heartbeat([beat("a")])
 
@@ -199,7 +199,7 @@ async def test_a_caller_that_gave_up_leaves_the_others_their_answer(cluster, reg
 
 async def test_heartbeat_that_times_out_at_the_previous_leader_is_retried(node, register, monkeypatch):
     await node.registry.write(register("a"))
-    service, lead = node.registry._beats, node.registry.lead
+    service, lead = node.registry._heartbeats, node.registry.lead
     attempt, term = service._attempt, lead.term
 
     async def time_out(*_):

@@ -12,11 +12,11 @@ import pytest
 from msgspec import structs
 
 from discovery import limits
-from discovery.command import Deregister, Found, Grant, Meta, Put, Revoke, encode
+from discovery.command import Deregister, StartHistory, Grant, Meta, Put, Revoke, encode
 from discovery.feed import frames as feed
 from discovery.feed import server
 from discovery.feed.connection import kernel_pid
-from discovery.feed.server import Hub, kill_worker
+from discovery.feed.server import FeedHub, kill_worker
 from discovery.store import Store
 
 
@@ -26,11 +26,11 @@ class Feed:
     def __init__(self, path, killed):
         self.path = path
         self.killed = killed
-        self.hub = Hub(killed.append, time.monotonic, lambda sock: 0)
+        self.hub = FeedHub(killed.append, time.monotonic, lambda sock: 0)
         self.store = Store()
         self.index = 0
-        self.write(Found("h1"))
-        self.hub.use(self.store)
+        self.write(StartHistory("h1"))
+        self.hub.set_store(self.store)
 
     def write(self, command):
         self.index += 1
@@ -41,7 +41,7 @@ class Feed:
 
     def restarted(self, store=None):
         """A new node process: its hub knows nothing of the workers."""
-        self.hub = Hub(self.killed.append, time.monotonic, lambda sock: 0)
+        self.hub = FeedHub(self.killed.append, time.monotonic, lambda sock: 0)
         self.store = Store() if store is None else store
         return self.hub
 
@@ -66,7 +66,7 @@ def counted(node, *workers):
 async def test_what_is_applied_in_one_turn_reaches_a_worker_in_one_write(node, worker, register, until, monkeypatch):
     one = await worker(node.path)
     await until(counted(node, one))
-    [link] = node.hub._links
+    [link] = node.hub._connections
     written, write = [], link._transport.writelines
 
     def writelines(frames):
@@ -210,15 +210,15 @@ async def test_a_view_that_is_broken_off_begins_anew(node, worker, register, unt
 
 
 async def test_nothing_is_sent_before_the_history_is_founded(tmp_path, worker, until):
-    unfounded = Hub(lambda pid: None, time.monotonic, lambda sock: 0)
+    unfounded = FeedHub(lambda pid: None, time.monotonic, lambda sock: 0)
     await unfounded.start(str(tmp_path / "feed"))
     store = Store()
-    unfounded.use(store)
+    unfounded.set_store(store)
     one = await worker(str(tmp_path / "feed"))
     await until(lambda: one.frames)
     assert one.kinds() == []
-    store.apply(encode(Found("h")), Meta(1, 1, 1))
-    unfounded.use(store)
+    store.apply(encode(StartHistory("h")), Meta(1, 1, 1))
+    unfounded.set_store(store)
     await until(lambda: one.kinds() == ["Begin", "End"])
     await unfounded.stop()
 
@@ -228,7 +228,7 @@ async def test_another_history_is_read_whole_whatever_the_revision(node, worker,
     one = await worker(node.path)
     await until(lambda: one.revision == 1)
     other = Store()
-    other.apply(encode(Found("h2")), Meta(1, 1, 1))
+    other.apply(encode(StartHistory("h2")), Meta(1, 1, 1))
     for number in range(3):
         other.apply(encode(register(f"n{number}")), Meta(2 + number, 1, 1))
     node.hub.use(other)
@@ -360,8 +360,8 @@ async def test_a_large_view_takes_as_long_as_it_takes_while_it_is_read(node, reg
         sock.connect(node.path)
         sock.setblocking(False)
         sock.send(feed.encode(feed.Hello(0, 4711)))
-        await until(lambda: node.hub._links and next(iter(node.hub._links)).phase == "copying")
-        [link] = node.hub._links
+        await until(lambda: node.hub._connections and next(iter(node.hub._connections)).phase == "copying")
+        [link] = node.hub._connections
         for part in (1.5, 3.0):  # MB; more than lies in buffers
             now += limits.FEED_SYNC_S_MAX * 0.9
             while read < part * 1e6:
@@ -434,7 +434,7 @@ async def test_a_node_that_is_behind_a_worker_does_not_let_it_join(node, worker,
     again = node.restarted()
     await again.start(node.path)
     again.set_workers([(0, 4711)])
-    node.write(Found("h1"))
+    node.write(StartHistory("h1"))
     again.use(node.store)
     await one.connect(node.path)
     again.tell(True, 0)
@@ -531,7 +531,7 @@ async def test_a_worker_that_does_not_read_is_cut_off_before_memory_runs_out(nod
 async def test_the_socket_is_for_its_owner_alone_and_is_removed_at_the_end(tmp_path):
     path = tmp_path / "feed"
     path.touch()  # left behind by a process that was killed
-    one = Hub(lambda pid: None)
+    one = FeedHub(lambda pid: None)
     await one.start(str(path))
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     await one.stop()

@@ -6,19 +6,19 @@ import time
 
 import pytest
 
-from discovery.command import Found, Meta, encode
+from discovery.command import StartHistory, Meta, encode
 from discovery.feed import frames
-from discovery.feed.server import Hub
+from discovery.feed.server import FeedHub
 from discovery.store import Store
 
 
 @pytest.fixture
 async def hub(tmp_path):
     """Over an empty store, with two workers of a first start: the first is on the port, the second may join it."""
-    made, store = Hub(lambda pid: None, time.monotonic, lambda sock: 0), Store()
-    store.apply(encode(Found("h1")), Meta(1, 1, 1_000))
+    made, store = FeedHub(lambda pid: None, time.monotonic, lambda sock: 0), Store()
+    store.apply(encode(StartHistory("h1")), Meta(1, 1, 1_000))
     await made.start(str(tmp_path / "feed"))
-    made.use(store)
+    made.set_store(store)
     made.set_workers([(0, 4711), (1, 4799)])
     yield made
     await made.stop()

@@ -7,7 +7,7 @@ import asyncio
 import msgspec
 import pytest
 
-from discovery.lease.leadership import Tasks
+from discovery.lease.leadership import BackgroundTasks
 from discovery.raft.protocol.types import DiskStatus, MemberStatus, RaftStatus
 from discovery.registry.readiness import CACHE_S, Freshness, problems
 
@@ -80,14 +80,14 @@ def test_between_two_looks_at_raft_time_goes_on():
     now[0] += CACHE_S / 2
     assert fresh.staleness_ms() == 40 + round(CACHE_S * 500)
     assert len(asked) == 1
-    fresh.forget()
+    fresh.invalidate()
     assert fresh.staleness_ms() == 40
     assert len(asked) == 2
 
 
 async def test_a_background_task_that_dies_is_fatal_and_one_that_is_cancelled_is_not():
     died = []
-    tasks = Tasks(lambda what, error: died.append((what, str(error))))
+    tasks = BackgroundTasks(lambda what, error: died.append((what, str(error))))
 
     async def fail():
         raise ValueError("a bug")

@@ -25,7 +25,7 @@ from discovery.core import feature_levels
 from discovery.dns.protocol import codes
 from discovery.dns.zone.settings import Settings as DnsSettings
 from discovery.feed import frames
-from discovery.node.dns_updates import Updates
+from discovery.node.dns_updates import UpdateHandler
 from discovery.security import tokens
 
 SERVICE = "/api/v1/namespaces/default/services/web"
@@ -150,7 +150,7 @@ class Client:
 async def client(request, cluster, until, monkeypatch):
     [node] = await cluster(1, request.param)
     await until(lambda: node.registry.status().level == request.param)
-    secret, token = tokens.mint("operator@n1", ("operate",))
+    secret, token = tokens.generate("operator@n1", ("operate",))
     listener = socket.create_server(("127.0.0.1", 0))
     listener.setblocking(False)
     app = make_app(node.registry, resolver=None, settings=Settings("cluster.local", frozenset(), "none", token))
@@ -172,7 +172,7 @@ def test_every_write_route_has_a_request():
         f"{method} {re.sub(r'{[^}]+}', '[^/]+', route.pattern)}"
         for route in (*ROUTES, *CONSUL_ROUTES)
         for method, endpoint in route.methods.items()
-        if method != "GET" and endpoint.right in ("register", "operate")
+        if method != "GET" and endpoint.permission in ("register", "operate")
     ]
     assert [pattern for pattern in patterns if not any(re.fullmatch(pattern, one) for one in samples)] == []
 
@@ -180,7 +180,7 @@ def test_every_write_route_has_a_request():
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 8))])
 async def test_http_4xx_has_no_effect(client, seed):
     rng = random.Random(seed)
-    limited = [tokens.mint(f"limited-{number}", rules) for number, rules in enumerate(RULES)]
+    limited = [tokens.generate(f"limited-{number}", rules) for number, rules in enumerate(RULES)]
     for _, token in limited:
         await client.registry.write(PutToken(token))
     for method, path, body in rng.sample(REQUESTS, len(REQUESTS)):
@@ -218,7 +218,7 @@ def random_update(rng):
 
 async def test_dns_update_error_has_no_effect(client):
     rng, rcodes = random.Random(0), set()
-    updates = Updates(client.registry, "cluster.local", DnsSettings())
+    updates = UpdateHandler(client.registry, "cluster.local", DnsSettings())
     for number in range(200):
         message, before = random_update(rng), observe(client.registry)
         rcode = await updates.apply(frames.Update(1, message, number.to_bytes(8, "big"), "writer"))

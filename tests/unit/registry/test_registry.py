@@ -8,7 +8,7 @@ import time
 import pytest
 
 from discovery import limits
-from discovery.command import SINCE, Deregister, Found, Grant, Idempotency, Meta, Put, Revoke, encode
+from discovery.command import SINCE, Deregister, StartHistory, Grant, Idempotency, Meta, Put, Revoke, encode
 from discovery.core.feature_levels import LEVEL
 from discovery.errors import (
     Conflict,
@@ -20,7 +20,7 @@ from discovery.errors import (
     TooLarge,
 )
 from discovery.feed import frames
-from discovery.feed.server import Hub
+from discovery.feed.server import FeedHub
 from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.service import Registry
 
@@ -56,7 +56,7 @@ async def test_the_same_key_again_gives_the_same_answer_and_another_body_is_refu
 
 
 async def test_before_raft_is_there_a_write_is_not_applied(register):
-    registry = Registry("n1", Hub(), history=lambda: "h")
+    registry = Registry("n1", FeedHub(), history=lambda: "h")
     with pytest.raises(NotApplied):
         await registry.write(register("a"))
 
@@ -188,7 +188,7 @@ class Restarted:
 @pytest.fixture
 async def restarted(tmp_path):
     """A registry that applies its log anew, the feed that its workers connect to, and the Raft that it sees."""
-    hub, raft, clock = Hub(lambda pid: None, time.monotonic, lambda sock: 0), Restarted(), Clock()
+    hub, raft, clock = FeedHub(lambda pid: None, time.monotonic, lambda sock: 0), Restarted(), Clock()
     registry = Registry("n1", hub, history=lambda: "h", clock=clock)
     registry.attach(raft)
     await hub.start(str(tmp_path / "feed"))
@@ -208,7 +208,7 @@ class Clock:
 
 async def replay(registry, raft, register, first, last):
     for index in range(first, last + 1):
-        command = Found("h1") if index == 1 else register(f"i{index}")
+        command = StartHistory("h1") if index == 1 else register(f"i{index}")
         raft.applied = index
         registry.apply(encode(command), Meta(index, 1, 1_000 + index))
         await asyncio.sleep(0)

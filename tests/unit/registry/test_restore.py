@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from discovery.command import Found, Grant, Meta, Put, Stage, Switch, encode
+from discovery.command import StartHistory, Grant, Meta, Put, Stage, Switch, encode
 from discovery.errors import Conflict
 from discovery.store import Store
 from discovery.store.apply.restore import STEP
@@ -17,7 +17,7 @@ from discovery.store.snapshot import backup
 def saved(register):
     """A state to restore: two instances, a key on one of their leases, a lease on its own."""
     store = Store()
-    commands = [Found("old"), register("a", 1_000, lease=7), register("b", 60_000, lease=8), Put("k", b"v", 8),
+    commands = [StartHistory("old"), register("a", 1_000, lease=7), register("b", 60_000, lease=8), Put("k", b"v", 8),
                 Grant(9, 1_000)]  # fmt: skip
     for index, command in enumerate(commands):
         store.apply(encode(command), Meta(index, 1, 1))

@@ -7,10 +7,10 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.command import Command, Delete, Deregister, Found, Meta, Put, Register, encode
+from discovery.command import Command, Delete, Deregister, StartHistory, Meta, Put, Register, encode
 from discovery.model import Change, Instance
 from discovery.registry import topics
-from discovery.registry.topics import Topic, Topics, index_of
+from discovery.registry.topics import Topic, TopicIndex, index_of
 from discovery.store import Store
 
 NAMES = st.sampled_from(["a", "b"])
@@ -54,7 +54,7 @@ def concerns(topic: Topic, change: Change) -> bool:
 def test_a_change_touches_exactly_the_topics_that_it_concerns(
     added: list[Topic], removed: list[Topic], changes: list[Change]
 ) -> None:
-    interested: Topics[str] = Topics()
+    interested: TopicIndex[str] = TopicIndex()
     for topic in added:
         interested.add(topic, "somebody")
     for topic in removed:
@@ -69,7 +69,7 @@ def test_a_change_touches_exactly_the_topics_that_it_concerns(
 
 @given(st.lists(TOPICS, max_size=8))
 def test_a_topic_without_members_is_forgotten(added: list[Topic]) -> None:
-    interested: Topics[int] = Topics()
+    interested: TopicIndex[int] = TopicIndex()
     for number, topic in enumerate(added):
         interested.add(topic, number)
     for topic in set(added):
@@ -82,7 +82,7 @@ def test_a_topic_without_members_is_forgotten(added: list[Topic]) -> None:
 @given(st.lists(COMMANDS, max_size=12), TOPICS)
 def test_an_index_moves_with_each_change_of_its_topic_and_never_falls(commands: list[Command], topic: Topic) -> None:
     store = Store()
-    store.apply(encode(Found("h")), Meta(1, 1, 1_000))
+    store.apply(encode(StartHistory("h")), Meta(1, 1, 1_000))
     seen = [index_of(store, topic)]
     for number, command in enumerate(commands, 2):
         group = store.apply(encode(command), Meta(number, 1, 1_000)).group

@@ -9,7 +9,7 @@ import pytest
 from discovery import limits
 from discovery.errors import NotApplied, OutcomeUnknown, Overloaded
 from discovery.raft.protocol.types import DiskStatus, MemberStatus, RaftStatus
-from discovery.registry.disk_health import Troubles
+from discovery.registry.disk_health import DiskHealth
 
 NOW = 1000.0
 
@@ -22,10 +22,10 @@ class Peers:
         self.full = dict.fromkeys(("n1", "n2", "n3"), "")
         self.handlers = {}
         self.away = set()
-        self.nodes = {node: Troubles(Side(self, node), lambda: self.now) for node in self.full}
+        self.nodes = {node: DiskHealth(Side(self, node), lambda: self.now) for node in self.full}
 
     def problems(self, node):
-        status = self.nodes[node].shown(Side(self, node).status())
+        status = self.nodes[node].annotate_status(Side(self, node).status())
         return {member.id: member.problem for member in status.members if member.problem}
 
 

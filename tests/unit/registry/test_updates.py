@@ -14,7 +14,7 @@ from discovery.dns.protocol import codes
 from discovery.dns.zone.settings import Settings
 from discovery.feed import frames
 from discovery.model import Instance
-from discovery.node.dns_updates import Updates
+from discovery.node.dns_updates import UpdateHandler
 
 PAIRS = 10
 CROWD = 40
@@ -24,7 +24,7 @@ CROWD = 40
 async def send(node, until):
     """Applies an update that adds a host, if a name exists or does not exist; its response code."""
     await until(lambda: node.registry.status().level >= feature_levels.EXACT)
-    updates = Updates(node.registry, "cluster.local", Settings())
+    updates = UpdateHandler(node.registry, "cluster.local", Settings())
     number = itertools.count()
 
     def send(host, *, absent=(), present=()):

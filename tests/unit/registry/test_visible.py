@@ -41,4 +41,4 @@ async def test_a_node_that_lags_is_waited_for_and_then_named(cluster):
 @pytest.mark.parametrize("payload", [b"", b"\xc1", b"\x01", b"\x91\x01", b"\x92\x01\xa1x"])
 async def test_a_question_that_is_garbled_is_an_error_of_the_asker(node, payload):
     with pytest.raises(RegistryError):
-        await node.registry._asked_visible("n2", payload)
+        await node.registry._handle_visible("n2", payload)

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from discovery import limits
-from discovery.command import Command, Delete, Found, Meta, Put, Register, encode
+from discovery.command import Command, Delete, StartHistory, Meta, Put, Register, encode
 from discovery.model import Group, Instance
 from discovery.registry import topics
 from discovery.registry.topics import Topic
-from discovery.registry.waiters import WAKES, Waiting
+from discovery.registry.waiters import WAKES_PER_ITERATION, ChangeNotifier
 from discovery.store import Store
 
 LONG_S = 30.0
@@ -23,9 +23,9 @@ class Applied:
 
     def __init__(self) -> None:
         self.store = Store()
-        self.waiting = Waiting(lambda: self.store)
+        self.waiting = ChangeNotifier(lambda: self.store)
         self._index = 0
-        self.do(Found("h"))
+        self.do(StartHistory("h"))
 
     def do(self, command: Command) -> int:
         """Apply a command; the revision then."""
@@ -103,11 +103,11 @@ async def test_who_knows_a_later_index_than_ours_is_not_woken_before_it(node: Ap
 
 async def test_thousands_are_woken_in_portions_and_all_of_them(node: Applied) -> None:
     revision = node.put("a")
-    tasks = [waits(node, topics.key("a"), revision) for _ in range(WAKES * 40)]
+    tasks = [waits(node, topics.key("a"), revision) for _ in range(WAKES_PER_ITERATION * 40)]
     await turns()
     node.put("a")
     await turns(3)
-    assert 0 < sum(task.done() for task in tasks) <= 3 * WAKES
+    assert 0 < sum(task.done() for task in tasks) <= 3 * WAKES_PER_ITERATION
     assert all(await asyncio.gather(*tasks))
 
 
@@ -178,7 +178,7 @@ async def test_followers_are_told_of_every_revision_in_order_and_of_another_stat
             self.of.append("another")
 
     told = Told()
-    node.waiting.followers.append(told)
+    node.waiting.listeners.append(told)
     wanted = [node.put("a"), node.put("b")]
     node.waiting.replaced()
     assert told.of == [*wanted, "another"]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.security.tsig_keyfile import Key, Unfit, load, parse
+from discovery.security.tsig_keyfile import Key, InvalidKeyFile, load, parse
 
 SECRET = bytes(range(32))
 TEXT = base64.b64encode(SECRET).decode()
@@ -36,15 +36,15 @@ def test_a_key_as_tsig_keygen_writes_it_or_its_secret(text: str, algorithm: str)
     ],
 )
 def test_what_is_no_key_is_refused_with_the_reason(text: str, why: str) -> None:
-    with pytest.raises(Unfit, match=why):
+    with pytest.raises(InvalidKeyFile, match=why):
         parse("transfer", text)
 
 
 def test_a_file_that_is_not_there_and_one_that_is_no_text(tmp_path: Path) -> None:
-    with pytest.raises(Unfit, match="cannot be read: No such file"):
+    with pytest.raises(InvalidKeyFile, match="cannot be read: No such file"):
         load("transfer", str(tmp_path / "none"))
     (tmp_path / "odd").write_bytes(b"\xff" * 40)
-    with pytest.raises(Unfit, match="must be text"):
+    with pytest.raises(InvalidKeyFile, match="must be text"):
         load("transfer", str(tmp_path / "odd"))
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from discovery.command import DeleteService, Deregister, Evict, Judge, Meta, SetService, Unbrake, encode
+from discovery.command import DeleteService, Deregister, Evict, ReportChecks, Meta, SetService, Unbrake, encode
 from discovery.core import feature_levels
 from discovery.model import Service, Verdict
 from discovery.store import Store
@@ -48,7 +48,7 @@ def test_default_is_ignored_below_its_feature_level(log):
 
 def test_default_covers_failing_checks(log):
     records = log.store.instances("default", "web").values()
-    log(Judge(tuple(Verdict("default", "web", one.spec.id, one.mod_revision, "not_ready") for one in records)))
+    log(ReportChecks(tuple(Verdict("default", "web", one.spec.id, one.mod_revision, "not_ready") for one in records)))
     assert log.store.counts("default", "web") == (6, 3)
 
 

@@ -15,7 +15,7 @@ import pytest
 from discovery.command import Evict, Get, Grant, Meta, Put, Revoke, Txn, encode
 from discovery.model import Instance, Port
 from discovery.store import Store
-from discovery.store.tables.interning import Shared
+from discovery.store.tables.interning import Interner
 
 INSTANCES = 20_000
 
@@ -132,7 +132,7 @@ def test_a_lease_with_many_keys_is_not_quadratic(log):
 
 def test_what_an_instance_said_before_is_forgotten():
     """Nobody's meta data pile up in what instances share, however often he changes them."""
-    shared = Shared()
+    shared = Interner()
     tracemalloc.start()
     try:
         for number in range(300):

@@ -7,7 +7,7 @@ import pytest
 
 from discovery import command as commands
 from discovery import limits
-from discovery.command import Delete, Failure, Get, Idempotency, Judge, Meta, Put, Register, Stage, Txn, Written, encode
+from discovery.command import Delete, Failure, Get, Idempotency, ReportChecks, Meta, Put, Register, Stage, Txn, Written, encode
 from discovery.core import feature_levels
 from discovery.model import Check, Checks, Instance, Port
 from discovery.store import Store
@@ -81,7 +81,7 @@ def test_an_address_on_a_network_waits_for_the_level_that_older_versions_would_t
 
 def test_checks_wait_for_their_level_and_so_does_a_backup_of_them():
     checked = msgspec.structs.replace(ON_BLUE, checks=Checks("n1", (Check("tcp", 80),)))
-    assert commands.level_of(registered(checked)) == commands.level_of(Judge(())) == feature_levels.CHECKS
+    assert commands.level_of(registered(checked)) == commands.level_of(ReportChecks(())) == feature_levels.CHECKS
     store = Store()
     assert isinstance(apply_at(store, registered(checked), 2, feature_levels.CHECKS - 1), Failure)
     assert store.snapshot().level() == 0

@@ -213,7 +213,7 @@ def test_an_edge_on_a_long_walk(new_log, naive, seed):
                 frame = edge_frames.decode(
                     edge_frames.groups_frame(one.store, part)[4:]
                 )  # told of what is, not of what was
-                assert edge.follow(replica.groups(frame.rows), frame.beside) == part
+                assert edge.follow(replica.groups(frame.rows), frame.side_data) == part
                 again = edge_frames.unpack(edge_frames.pack(edge.snapshot()))
                 assert shown(again) == shown(edge), "what an edge saves can be read whenever it does"
             assert shown(edge) == shown(one.store), seed
@@ -225,4 +225,4 @@ def test_an_edge_takes_no_revision_but_the_next(new_log):
     log.register("web-0")
     log.register("web-1")
     with pytest.raises(CorruptData, match="revision 2 came after 0"):
-        Store().follow(log.groups[1:], replica.Beside())
+        Store().follow(log.groups[1:], replica.SideData())

@@ -14,7 +14,7 @@ def test_a_child_that_ends_again_and_again_says_how_long_it_is_held_back() -> No
     held = []
     for number in range(4):
         child.start(float(number))
-        assert child.told(float(number)) == ("dns-0", number + 1, 0.0)
-        child.died(1, float(number), again=True)
-        held.append(child.told(float(number))[2])
+        assert child.status(float(number)) == ("dns-0", number + 1, 0.0)
+        child.on_exit(1, float(number), restart=True)
+        held.append(child.status(float(number))[2])
     assert held == [0.0, 0.1, 0.2, 0.4]

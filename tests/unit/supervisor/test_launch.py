@@ -21,11 +21,11 @@ from discovery.supervisor import sockets as listen
 def launched(tmp_path: Path) -> Iterator[Any]:
     opened: list[listen.Sockets] = []
 
-    def make(**flags: Any) -> launch.Launch:
+    def make(**flags: Any) -> launch.Launcher:
         free = {"http": ("127.0.0.1:0",), "dns": ("127.0.0.1:0",), "raft": "127.0.0.1:0", "dns_workers": 2}
         configured = loader.load(None, {}, free | flags)
         opened.append(listen.open_sockets(configured))
-        return launch.Launch(configured, opened[-1], tmp_path)
+        return launch.Launcher(configured, opened[-1], tmp_path)
 
     yield make
     for sockets in opened:
@@ -60,7 +60,7 @@ def test_whatever_is_accepted_fits_on_the_command_lines_of_the_children(launched
 
 
 def _is_accepted(**flags: Any) -> bool:
-    return not loader.examine(None, {}, flags)[1].faults
+    return not loader.load_with_errors(None, {}, flags)[1].errors
 
 
 def test_an_edge_has_another_process_and_no_raft(launched: Any) -> None:
@@ -83,7 +83,7 @@ def test_a_worker_gets_every_dns_address_with_its_tcp_listener(launched: Any) ->
         told["cookie_fd"],
         int(dict(given)["--pulse"].split(":")[0]),
     ] == list(fds)
-    assert listened == [listen.bound(sock) for sock in start.sockets.dns]
+    assert listened == [listen.bound_address(sock) for sock in start.sockets.dns]
     assert dict(given)["--join"] == "synced"
     assert told["ns_addresses"] == ["127.0.0.1", "127.0.0.2"]
 
@@ -109,7 +109,7 @@ def test_the_ready_line_shows_what_others_dial(launched: Any) -> None:
         raft_advertise="n1.example:8300",
     )
     assert start.ready_line() == (
-        f"ready id=n1 http=http://n1.example:8500 dns={listen.bound(start.sockets.dns[0])} raft=n1.example:8300"
+        f"ready id=n1 http=http://n1.example:8500 dns={listen.bound_address(start.sockets.dns[0])} raft=n1.example:8300"
     )
 
 
@@ -123,7 +123,7 @@ def test_the_agent_speaks_to_its_own_node_under_the_nodes_name(launched: Any) ->
     assert (arguments[0], fds) == ("discovery.containers", ())
     told = json.loads(arguments[2])
     assert told["engines"] == ["unix:///run/d.sock"]
-    assert told["servers"] == [f"http://{listen.bound(start.sockets.http[0])}"]
+    assert told["servers"] == [f"http://{listen.bound_address(start.sockets.http[0])}"]
     assert (told["host"], told["host_address"]) == ("n7", "10.0.0.7")
 
 

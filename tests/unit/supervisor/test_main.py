@@ -76,7 +76,7 @@ class Stage:
             )
         if handover is None:
             os.close(control[0])
-        return Supervisor(cast(launch.Launch, lines), self._sockets[0], 0, handover, lambda: cast(Any, None))
+        return Supervisor(cast(launch.Launcher, lines), self._sockets[0], 0, handover, lambda: cast(Any, None))
 
     def close(self) -> None:
         for sock in self._sockets:
@@ -99,45 +99,45 @@ def stage(tmp_path: Path, spawned: Spawned) -> Iterator[Stage]:
 
 
 def close(supervisor: Supervisor) -> None:
-    supervisor._family.close()
+    supervisor._children.close()
     supervisor._selector.close()
 
 
 def end(supervisor: Supervisor, child: Child, status: int = 0) -> None:
-    supervisor._on_death(child, status)
+    supervisor._on_child_exit(child, status)
 
 
 def turn(supervisor: Supervisor) -> None:
-    supervisor._upgrade()
-    supervisor._family.start_due(time.monotonic())
+    supervisor._advance_rollout()
+    supervisor._children.start_due(time.monotonic())
 
 
 def test_an_upgrade_while_a_worker_is_being_restarted_replaces_the_others_and_starts_that_one_once(
     stage: Stage, spawned: Spawned
 ) -> None:
     supervisor = stage.supervisor(handed_over=(0, 123))
-    former = next(iter(supervisor._family.leaving))
-    assert (former.pid, supervisor._family.leaving[former]) == (123, 1)
+    former = next(iter(supervisor._children.retiring))
+    assert (former.pid, supervisor._children.retiring[former]) == (123, 1)
     turn(supervisor)
     assert spawned.started == [("worker", 0, "synced")]
-    end(supervisor, supervisor._family.node)
+    end(supervisor, supervisor._children.node)
     turn(supervisor)
-    supervisor._family._on_message({"ready": True})
+    supervisor._children._on_message({"ready": True})
     turn(supervisor)
     assert spawned.started == [("worker", 0, "synced"), ("node", 0, ""), ("worker", 1, "synced")]
-    supervisor._family._on_message({"serving": [worker.pid for worker in supervisor._family.workers]})
+    supervisor._children._on_message({"serving": [worker.pid for worker in supervisor._children.workers]})
     turn(supervisor)
     assert spawned.signals[-1] == ("dns-1 (former)", signal.SIGTERM)
     end(supervisor, former)
     turn(supervisor)
-    assert supervisor._roll is None
+    assert supervisor._rollout is None
     assert len(spawned.started) == 3
     close(supervisor)
 
 
 def restarted(supervisor: Supervisor, spawned: Spawned) -> tuple[str, int, str]:
     """How worker 0 is started after a crash."""
-    worker = supervisor._family.workers[0]
+    worker = supervisor._children.workers[0]
     end(supervisor, worker, -11)
     worker.due = 0.0
     turn(supervisor)
@@ -150,13 +150,13 @@ def test_while_nobody_is_on_the_port_the_first_worker_speaks_for_all_also_after_
     supervisor = stage.supervisor()
     turn(supervisor)
     assert spawned.started == [("worker", 0, "first"), ("worker", 1, "synced"), ("node", 0, "")]
-    supervisor._family._on_message({"serving": [supervisor._family.workers[0].pid]})
+    supervisor._children._on_message({"serving": [supervisor._children.workers[0].pid]})
     assert restarted(supervisor, spawned) == ("worker", 0, "first")
-    supervisor._family._on_message({"serving": [supervisor._family.workers[1].pid]})
+    supervisor._children._on_message({"serving": [supervisor._children.workers[1].pid]})
     assert restarted(supervisor, spawned) == ("worker", 0, "synced")
-    supervisor._family._on_message({"serving": []})
+    supervisor._children._on_message({"serving": []})
     assert restarted(supervisor, spawned) == ("worker", 0, "first")
-    supervisor._family._on_message({"ready": True})
+    supervisor._children._on_message({"ready": True})
     assert restarted(supervisor, spawned) == ("worker", 0, "synced")
     close(supervisor)
 
@@ -164,24 +164,24 @@ def test_while_nobody_is_on_the_port_the_first_worker_speaks_for_all_also_after_
 def test_a_new_node_process_that_takes_long_is_not_killed_in_the_place_of_the_old_one(
     stage: Stage, spawned: Spawned, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upgrade, "NODE_S_MAX", 0.0)
+    monkeypatch.setattr(upgrade, "NODE_STOP_TIMEOUT_S", 0.0)
     supervisor = stage.supervisor(handed_over=(123, 124))
     turn(supervisor)
-    assert supervisor._roll is not None
-    assert supervisor._roll.deadline() is not None
-    end(supervisor, supervisor._family.node)
-    supervisor._family.start_due(time.monotonic())
+    assert supervisor._rollout is not None
+    assert supervisor._rollout.deadline() is not None
+    end(supervisor, supervisor._children.node)
+    supervisor._children.start_due(time.monotonic())
     assert spawned.started == [("node", 0, "")]
     turn(supervisor)
     assert spawned.signals == [("node", signal.SIGTERM)]
-    assert supervisor._roll.deadline() is None
+    assert supervisor._rollout.deadline() is None
     close(supervisor)
 
 
 def test_an_old_node_process_that_does_not_end_is_killed(
     stage: Stage, spawned: Spawned, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upgrade, "NODE_S_MAX", 0.0)
+    monkeypatch.setattr(upgrade, "NODE_STOP_TIMEOUT_S", 0.0)
     supervisor = stage.supervisor(handed_over=(123, 124))
     turn(supervisor)
     turn(supervisor)
@@ -193,12 +193,12 @@ def test_a_helper_is_started_after_the_node_and_again_when_it_dies(stage: Stage,
     supervisor = stage.supervisor(helpers={"watcher": 0})
     turn(supervisor)
     assert spawned.started[2:] == [("node", 0, ""), ("helper", 0, "watcher")]
-    end(supervisor, supervisor._family.helpers[0], -9)
+    end(supervisor, supervisor._children.helpers[0], -9)
     turn(supervisor)
     assert spawned.started[4:] == [("helper", 0, "watcher")]
     supervisor._on_stop(signal.SIGTERM)
     assert spawned.signals == [("node", signal.SIGTERM), ("watcher", signal.SIGTERM)]
-    end(supervisor, supervisor._family.helpers[0], 0)
+    end(supervisor, supervisor._children.helpers[0], 0)
     turn(supervisor)
     assert len(spawned.started) == 5
     close(supervisor)
@@ -210,13 +210,13 @@ def test_an_upgrade_replaces_a_helper_once_the_new_node_serves_and_before_the_wo
     supervisor = stage.supervisor(handed_over=(123, 124), helpers={"watcher": 125, "new": 0})
     turn(supervisor)
     assert spawned.started == [("helper", 0, "new")]
-    end(supervisor, supervisor._family.node)
+    end(supervisor, supervisor._children.node)
     turn(supervisor)
     assert spawned.signals == [("node", signal.SIGTERM)]
-    supervisor._family._on_message({"ready": True})
+    supervisor._children._on_message({"ready": True})
     turn(supervisor)
     assert spawned.signals == [("node", signal.SIGTERM), ("watcher", signal.SIGTERM)]
-    end(supervisor, supervisor._family.helpers[0])
+    end(supervisor, supervisor._children.helpers[0])
     turn(supervisor)
     turn(supervisor)
     assert spawned.started[1:] == [("node", 0, ""), ("worker", 0, "synced"), ("helper", 0, "watcher")]
@@ -229,19 +229,19 @@ HANGS = ["sleep", "600"]
 def test_a_trial_that_hangs_is_killed_when_its_time_is_over(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upgrade, "command", lambda: HANGS)
     supervisor = stage.supervisor()
-    supervisor._family.ready = True
+    supervisor._children.ready = True
     supervisor._on_upgrade()
-    trial = supervisor._trial
+    trial = supervisor._preflight
     assert trial is not None
     assert isinstance(trial.popen, subprocess.Popen)
-    supervisor._upgrade()
+    supervisor._advance_rollout()
     assert trial.popen.poll() is None
-    assert trial.deadline() == trial.started + upgrade.CHECK_S_MAX
-    monkeypatch.setattr(upgrade, "CHECK_S_MAX", 0.0)
-    supervisor._upgrade()
+    assert trial.deadline() == trial.started + upgrade.PREFLIGHT_TIMEOUT_S
+    monkeypatch.setattr(upgrade, "PREFLIGHT_TIMEOUT_S", 0.0)
+    supervisor._advance_rollout()
     assert trial.popen.wait(60) == -signal.SIGKILL
     assert trial.deadline() is None
-    supervisor._on_trial(-signal.SIGKILL)
+    supervisor._on_preflight_exit(-signal.SIGKILL)
     assert supervisor._progress.counts == (1, 0, 1)
     close(supervisor)
 
@@ -251,22 +251,22 @@ def test_after_a_trial_that_could_not_be_started_sighup_is_heard(
 ) -> None:
     monkeypatch.setattr(upgrade, "command", lambda: ["/no/python"])
     supervisor = stage.supervisor()
-    supervisor._family.ready = True
+    supervisor._children.ready = True
     supervisor._on_upgrade()
     assert supervisor._progress.counts == (1, 0, 1)
     assert "cannot be tried ([Errno 2] No such file" in caplog.text
-    supervisor._reload_asked = True
+    supervisor._reload_requested = True
     supervisor._reload()
-    assert not supervisor._reload_asked
+    assert not supervisor._reload_requested
     close(supervisor)
 
 
 def test_a_trial_ends_with_the_supervisor(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upgrade, "command", lambda: HANGS)
     supervisor = stage.supervisor()
-    supervisor._family.ready = True
+    supervisor._children.ready = True
     supervisor._on_upgrade()
-    trial = supervisor._trial
+    trial = supervisor._preflight
     assert trial is not None
     assert isinstance(trial.popen, subprocess.Popen)
     supervisor._kill_all()
@@ -286,8 +286,8 @@ def test_a_trial_fails_where_an_address_would_stay_and_its_protection_would_not(
     monkeypatch.setattr(log, "setup", lambda *_, **__: None)
     told: dict[str, str] = {}
     monkeypatch.setattr(subprocess, "Popen", lambda *_, env, **__: told.update(env))
-    upgrade.preflight({group: (listening,)})
-    for name in (upgrade.CHECK, upgrade.HELD):
+    upgrade.spawn_preflight({group: (listening,)})
+    for name in (upgrade.PREFLIGHT_VARIABLE, upgrade.ADDRESSES_VARIABLE):
         monkeypatch.setenv(name, told[name])
     assert serve(load(None, {}, {"data_dir": str(tmp_path)})) == code
     assert ("an upgrade keeps this address: restart instead" in caplog.text) is bool(code)
@@ -305,7 +305,7 @@ def test_a_trial_fails_where_an_address_would_stay_and_its_protection_would_not(
 def test_a_trial_fails_where_the_node_process_would_refuse_the_data_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, held: Identity, reason: str
 ) -> None:
-    monkeypatch.setenv(upgrade.CHECK, "1")
+    monkeypatch.setenv(upgrade.PREFLIGHT_VARIABLE, "1")
     monkeypatch.setattr(log, "setup", lambda *_, **__: None)
     running = DataDirectory(tmp_path)
     running.store(held)
@@ -322,7 +322,7 @@ def test_a_fault_that_nobody_thought_of_in_a_changed_file_leaves_the_daemon_as_i
 
     supervisor = stage.supervisor()
     monkeypatch.setattr(supervisor, "_reread", reread)
-    supervisor._read_again()
+    supervisor._reload_config()
     assert "SIGHUP: no option has changed: ZeroDivisionError()" in caplog.text
     assert "Traceback" in caplog.text
     close(supervisor)

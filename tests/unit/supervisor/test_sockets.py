@@ -58,7 +58,7 @@ def test_every_listener_is_bound_and_listens() -> None:
     sockets = listen.open_sockets(configured(http=("127.0.0.1:0", "127.0.0.2:0")))
     try:
         assert [sock.getsockname()[0] for sock in sockets.http] == ["127.0.0.1", "127.0.0.2"]
-        for sock in sockets.every():
+        for sock in sockets.all():
             assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN) == 1
             assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT) == 0
             assert not sock.get_inheritable()
@@ -70,11 +70,11 @@ def test_after_an_upgrade_the_addresses_that_are_held_count_and_not_those_of_the
     before = configured()
     sockets = listen.open_sockets(before)
     try:
-        assert listen.in_force(sockets.addresses(), before) == before
+        assert listen.effective_config(sockets.addresses(), before) == before
         after = configured(http=("127.0.0.1:1",), raft="127.0.0.1:1", xds=("127.0.0.1:1",), dns_ttl=9)
-        holds = listen.in_force(sockets.addresses(), after)
-        assert holds.http.listen == (listen.bound(sockets.http[0]),)
-        assert holds.raft.listen == listen.bound(sockets.raft[0])
+        holds = listen.effective_config(sockets.addresses(), after)
+        assert holds.http.listen == (listen.bound_address(sockets.http[0]),)
+        assert holds.raft.listen == listen.bound_address(sockets.raft[0])
         assert str(reload.compare(holds, after)) == (
             "no option changed; http.listen, xds.listen, raft.listen wait for a restart"
         )
@@ -142,8 +142,8 @@ def test_a_port_that_is_given_up_in_time_is_taken(monkeypatch: pytest.MonkeyPatc
 def test_the_address_shown_is_one_that_can_be_dialled() -> None:
     sockets = listen.open_sockets(configured(http=("0.0.0.0:0", "127.0.0.2:0"), http_insecure=True))
     try:
-        assert listen.preferred(sockets.http).startswith("127.0.0.2:")
-        assert listen.preferred(sockets.http[:1]).startswith("127.0.0.1:")
+        assert listen.preferred_address(sockets.http).startswith("127.0.0.2:")
+        assert listen.preferred_address(sockets.http[:1]).startswith("127.0.0.1:")
         assert listen.dialable("[::]:80") == "[::1]:80"
     finally:
         sockets.close()
@@ -161,9 +161,9 @@ def test_listeners_outlive_a_re_execution_and_one_that_is_new_is_opened(held: An
     again = over_a_re_execution(with_xds, free)
     without = over_a_re_execution(before, configured(xds=(busy,)))
     try:
-        assert list(map(listen.bound, with_xds.every()))[:3] == list(map(listen.bound, before.every()))
+        assert list(map(listen.bound_address, with_xds.all()))[:3] == list(map(listen.bound_address, before.all()))
         assert len(with_xds.xds) == 1
-        assert list(map(listen.bound, again.every())) == list(map(listen.bound, with_xds.every()))
+        assert list(map(listen.bound_address, again.all())) == list(map(listen.bound_address, with_xds.all()))
         assert (len(without.http), without.xds) == (1, []), "all others go on"
     finally:
         for sockets in (before, with_xds, again, without):

@@ -9,8 +9,8 @@ from typing import cast
 import pytest
 
 from discovery.supervisor.child import Child
-from discovery.supervisor.watchdog import LATE_S, LOOK_S, Watchdog
-from discovery.system.sd_notify import Manager
+from discovery.supervisor.watchdog import LATE_S, POLL_INTERVAL_S, Watchdog
+from discovery.system.sd_notify import Notifier
 
 
 class Scene:
@@ -19,7 +19,7 @@ class Scene:
         self.killed: list[str] = []
         self.silent: list[Child] = []
         manager = SimpleNamespace(watchdog_s=watchdog_s, well=self.well)
-        self.watchdog = Watchdog(cast(Manager, manager), lambda now: self.silent, 100.0)
+        self.watchdog = Watchdog(cast(Notifier, manager), lambda now: self.silent, 100.0)
 
     def well(self) -> None:
         self.words += 1
@@ -32,14 +32,14 @@ class Scene:
         return cast(Child, type("Stub", (), {"name": name, "signal": staticmethod(signalled)})())
 
     def look(self, late_s: float = 0.0) -> None:
-        self.watchdog.look(self.watchdog.due + late_s)
+        self.watchdog.poll(self.watchdog.due + late_s)
 
 
 def test_while_nobody_is_silent_the_manager_hears_so_four_times_in_its_period() -> None:
     scene = Scene(watchdog_s=2.0)
     scene.look()
     assert scene.watchdog.due == 100.5
-    scene.watchdog.look(100.4)
+    scene.watchdog.poll(100.4)
     assert scene.words == 1
     scene.look()
     assert scene.words == 2
@@ -82,6 +82,6 @@ def test_without_a_watchdog_who_hangs_is_killed_all_the_same(watchdog_s: float |
     scene = Scene(watchdog_s)
     scene.silent = [scene.child("node")]
     scene.look()
-    assert scene.watchdog.due == 100.0 + LOOK_S
+    assert scene.watchdog.due == 100.0 + POLL_INTERVAL_S
     scene.look()
     assert (scene.killed, scene.words) == (["node"], 0)

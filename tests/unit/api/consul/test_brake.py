@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery.api.consul.backend.check_reaper import Warden
+from discovery.api.consul.backend.check_reaper import CheckReaper
 from discovery.command import Evict, encode
 
 
@@ -12,13 +12,13 @@ from discovery.command import Evict, encode
 async def expire(request, client, registry):
     """Set the brake, and return a function that expires all leases."""
     registry.lead = SimpleNamespace(ready=True, term=1)
-    warden = Warden(registry)
+    warden = CheckReaper(registry)
     assert (await client.ask("PUT", f"/api/v1/namespaces/{request.param}", {"min_healthy": 0.5})).status == 201
 
     async def expire(overdue=False):
         for lease in list(registry.store.leases()):
             registry._apply(encode(Evict(1, ((lease.id, lease.version, None),), (lease.id,) if overdue else ())))
-        assert await warden._act()
+        assert await warden._process_due()
 
     return expire
 

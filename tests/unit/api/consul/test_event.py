@@ -30,7 +30,7 @@ async def test_the_index_of_events_is_that_of_the_last_one(client: Any) -> None:
     last, deployed = [await client.ask("GET", f"/v1/event/list{query}") for query in ("", "?name=deploy")]
     assert [one.headers["X-Consul-Index"] for one in (last, deployed)] == [index_of(ids[1]), index_of(ids[0])]
     waiting = asyncio.create_task(client.ask("GET", f"/v1/event/list?name=deploy&index={index_of(ids[0])}&wait=60s"))
-    while not client.server.pages.followers.count:
+    while not client.server.errors.followers.count:
         await asyncio.sleep(0.002)
     await client.ask("PUT", "/v1/event/fire/other")
     ids.append((await client.ask("PUT", "/v1/event/fire/deploy")).json["ID"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from discovery import limits
-from discovery.api.consul.backend.session_invalidation import Ending
+from discovery.api.consul.backend.session_invalidation import SessionInvalidator
 from discovery.api.consul.protocol import names
 from discovery.command import PutToken
 from discovery.core import feature_levels
@@ -29,9 +29,9 @@ LIMITS = {
 @pytest.fixture
 async def put(registry, node):
     """Register some services with one token; return a function that sends a PUT with that token."""
-    secret, token = tokens.mint("team", ("operate",))
+    secret, token = tokens.generate("team", ("operate",))
     await registry.write(PutToken(token))
-    async with node(registry, "none", tokens.mint("operator@n1", ("operate",))[1]) as client:
+    async with node(registry, "none", tokens.generate("operator@n1", ("operate",))[1]) as client:
 
         async def put(path, body=None, status=200):
             answer = await client.ask("PUT", f"/v1/{path}", body, {"Authorization": f"Bearer {secret}"})
@@ -87,9 +87,9 @@ async def test_lock_is_released_with_its_delay_when_leases_are_full(registry, pu
     await put(f"kv/lock?acquire={session}", b"v")
     if by_leader:
         fill(1)
-        ending = Ending(lambda: registry.store, registry.write, lambda: registry.status().level)
+        ending = SessionInvalidator(lambda: registry.store, registry.write, lambda: registry.status().level)
         await ending.end(session)
-        await ending.let_go(session)
+        await ending.release_locks(session)
     else:
         fill()
         await put(f"session/destroy/{session}")

@@ -91,6 +91,6 @@ async def test_lock_delay_ends_to_the_millisecond(client, registry, delay_ms: in
 
 async def test_old_lock_delay_lasts_as_long_as_its_lease(client, registry) -> None:
     await registry.write(Grant(7, 5_000))
-    await registry.write(Put(names.delay(names.kv_key("leader")), b"", 7))
+    await registry.write(Put(names.delay_key(names.kv_key("leader")), b"", 7))
     set_lease_age(registry, 4_999)
     assert not await acquire(client, await create(client))

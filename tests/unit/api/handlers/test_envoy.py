@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery import limits
-from discovery.api.handlers.envoy_endpoints import TYPE, Wanted, parse
+from discovery.api.handlers.envoy_endpoints import TYPE, ResourceName, parse
 from discovery.errors import InvalidInput
 from discovery.store import Store
 
@@ -140,13 +140,13 @@ async def test_a_node_that_knows_nothing_yet_answers_503(client: Any, registry: 
 @pytest.mark.parametrize(
     ("name", "wanted"),
     [
-        ("web.default", Wanted("default", "web")),
-        ("web.default.svc", Wanted("default", "web")),
-        ("Web.Default.svc.cluster.local.", Wanted("default", "web")),
-        ("_http._tcp.web.default.svc.cluster.local", Wanted("default", "web", "http", "tcp")),
+        ("web.default", ResourceName("default", "web")),
+        ("web.default.svc", ResourceName("default", "web")),
+        ("Web.Default.svc.cluster.local.", ResourceName("default", "web")),
+        ("_http._tcp.web.default.svc.cluster.local", ResourceName("default", "web", "http", "tcp")),
     ],
 )
-def test_names_are_those_of_dns(name: str, wanted: Wanted) -> None:
+def test_names_are_those_of_dns(name: str, wanted: ResourceName) -> None:
     assert parse("name", name, "cluster.local") == wanted
 
 

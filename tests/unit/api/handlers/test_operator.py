@@ -125,7 +125,7 @@ async def test_a_dns_answer_is_for_the_requester_or_whom_he_names(
     if client_ip is None:
         assert (answer.status, answer.faults[0][0]) == (400, "client")
     else:
-        assert client.server.pages.resolver.client == client_ip
+        assert client.server.errors.resolver.client == client_ip
 
 
 async def test_health_is_that_the_process_answers(client: Any, registry: Any, missing: Any) -> None:

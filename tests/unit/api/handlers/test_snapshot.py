@@ -95,7 +95,7 @@ async def test_a_client_that_leaves_frees_its_place(client: Any) -> None:
             assert answer.status == 200
             answer.close()
         async with asyncio.timeout(5):
-            while client.server.busy():
+            while client.server.is_busy():
                 await asyncio.sleep(0.01)
 
 

@@ -21,7 +21,7 @@ from discovery.errors import NotApplied
 from discovery.model import Token
 from discovery.security import tokens
 
-OPERATOR, OWN = tokens.mint("operator@n1", ("operate",))
+OPERATOR, OWN = tokens.generate("operator@n1", ("operate",))
 
 
 def bearer(token: str) -> dict[str, str]:
@@ -97,8 +97,8 @@ async def test_who_sees_little_of_much_lets_others_have_their_turn(
         body = {"address": "10.0.0.1", "ports": {"http": 80}}
         assert (await closed.ask("PUT", path, body, bearer(OPERATOR))).status == 201
     reader = bearer(await made(closed, "reader", "read:a/s50", "read:b"))
-    monkeypatch.setattr(pagination, "LOOKED_AT", 10)
-    monkeypatch.setattr(instances, "LOOKED_AT", 10)
+    monkeypatch.setattr(pagination, "SCAN_STEP", 10)
+    monkeypatch.setattr(instances, "SCAN_STEP", 10)
     turns = []
 
     async def turn() -> None:
@@ -137,7 +137,7 @@ async def test_a_wrong_token_is_401_and_says_nothing(wrong: str, closed: Any) ->
 
 
 async def test_one_that_expired_or_was_revoked_is_worth_nothing(closed: Any, registry: Any) -> None:
-    text, old = tokens.mint("old", ("read",), expires_ms=1)
+    text, old = tokens.generate("old", ("read",), expires_ms=1)
     await registry.write(PutToken(old))
     answer = await closed.ask("GET", "/api/v1/namespaces", headers=bearer(text))
     assert answer.status == 401
@@ -153,7 +153,7 @@ async def test_one_that_expired_or_was_revoked_is_worth_nothing(closed: Any, reg
 
 
 async def test_a_token_that_another_node_has_just_made_is_known_after_a_look(closed: Any, registry: Any) -> None:
-    text, token = tokens.mint("late", ("read",))
+    text, token = tokens.generate("late", ("read",))
 
     async def barrier() -> None:
         await registry.write(DropToken("late"))
@@ -166,7 +166,7 @@ async def test_a_token_that_another_node_has_just_made_is_known_after_a_look(clo
 async def test_a_token_made_anew_under_its_old_name_is_known_after_a_look(closed: Any, registry: Any) -> None:
     """The node still has the former one, whose secret is another."""
     await made(closed, "web", "read")
-    text, token = tokens.mint("web", ("read",))
+    text, token = tokens.generate("web", ("read",))
 
     async def barrier() -> None:
         await registry.write(DropToken("web"))
@@ -180,7 +180,7 @@ async def test_strangers_cost_the_leader_next_to_nothing_and_do_not_learn_which_
     closed: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each had a round of the leader; and who named a token that there is was refused without one, so sooner."""
-    monkeypatch.setattr(auth, "CATCH_UP_EVERY_S", 0.5)
+    monkeypatch.setattr(auth, "CATCH_UP_INTERVAL_S", 0.5)
     await made(closed, "web", "read")
     for name in ("web", "nobody"):
         before = registry.barriers
@@ -244,18 +244,18 @@ async def test_who_waits_for_a_change_gets_no_answer_made_for_another(closed: An
     index = (await closed.ask("GET", "/api/v1/instances", headers=operator)).headers["X-Registry-Index"]
     path = f"/api/v1/instances?index={index}&wait=20s"
     waiting = [asyncio.create_task(closed.ask("GET", path, headers=who)) for who in (operator, reader)]
-    while closed.server.pages.waiting_count < len(waiting):
+    while closed.server.errors.waiting_count < len(waiting):
         await asyncio.sleep(0)
     await closed.ask("PUT", "/api/v1/namespaces/a/services/web/instances/x", {"address": "10.0.0.1"}, operator)
     assert [len((await one).json["instances"]) for one in waiting] == [1, 0]
 
 
 def test_the_nodes_own_token_is_for_its_user_alone_and_new_at_every_start(tmp_path: Any) -> None:
-    first = tokens.keep(tmp_path, "n1")
+    first = tokens.write_local_token(tmp_path, "n1")
     path = tmp_path / tokens.FILE
     text = path.read_text().strip()
-    assert (path.stat().st_mode & 0o777, tokens.fits(first, text.partition(".")[2])) == (0o600, True)
-    assert not tokens.fits(tokens.keep(tmp_path, "n1"), text.partition(".")[2])
+    assert (path.stat().st_mode & 0o777, tokens.matches(first, text.partition(".")[2])) == (0o600, True)
+    assert not tokens.matches(tokens.write_local_token(tmp_path, "n1"), text.partition(".")[2])
     assert limits.TOKEN_RULES_MAX > 0
 
 
@@ -289,14 +289,14 @@ async def test_consuls_clients_register_their_service_and_do_not_see_the_others(
 async def test_who_watches_or_waits_by_a_token_that_is_revoked_hears_no_more(
     closed: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(auth, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(auth, "RECHECK_INTERVAL_S", 0.01)
     operator, reader = bearer(OPERATOR), bearer(await made(closed, "reader", "read"))
     index = (await closed.ask("GET", "/api/v1/instances", headers=operator)).headers["X-Registry-Index"]
     async with closed.watch(headers=reader) as watch, closed.watch(headers=operator) as other:
         await watch.until("synced")
         await other.until("synced")
         waiting = asyncio.create_task(closed.ask("GET", f"/api/v1/instances?index={index}&wait=20s", headers=reader))
-        while closed.server.pages.waiting_count < 3:
+        while closed.server.errors.waiting_count < 3:
             await asyncio.sleep(0)
         await closed.ask("DELETE", "/api/v1/tokens/reader", headers=operator)
         assert (await watch.until("end"))[-1]["reason"] == "token"
@@ -349,7 +349,7 @@ async def test_a_token_is_not_called_wrong_by_a_node_that_cannot_know(closed: An
         raise NotApplied("there is no leader")
 
     registry.barrier = barrier
-    text, _ = tokens.mint("late", ("read",))
+    text, _ = tokens.generate("late", ("read",))
     assert (await closed.ask("GET", "/api/v1/namespaces", headers=bearer(text))).status == 503
     await made(closed, "web", "read")
     assert (await closed.ask("GET", "/api/v1/namespaces", headers=bearer("web.no"))).status == 503, "made anew?"
@@ -357,8 +357,8 @@ async def test_a_token_is_not_called_wrong_by_a_node_that_cannot_know(closed: An
 
 
 async def test_watches_that_come_and_go_leave_one_look_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(auth, "LOOK_EVERY_S", 0.01)
-    _, token = tokens.mint("reader", ("read",))
+    monkeypatch.setattr(auth, "RECHECK_INTERVAL_S", 0.01)
+    _, token = tokens.generate("reader", ("read",))
     looks = 0
 
     def find(_: str) -> Token:
@@ -367,11 +367,11 @@ async def test_watches_that_come_and_go_leave_one_look_behind(monkeypatch: pytes
         return token
 
     registry: Any = SimpleNamespace(store=SimpleNamespace(token=find))
-    gate = auth.Gate(registry, acl.of("none"), None)
+    gate = auth.Authorizer(registry, acl.global_access("none"), None)
     for _ in range(50):
-        with gate.watching(auth.Holder(token, acl.of("none")), lambda: None):
+        with gate.on_token_invalid(auth.TokenAccess(token, acl.global_access("none")), lambda: None):
             pass
-    with gate.watching(auth.Holder(token, acl.of("none")), lambda: None):
+    with gate.on_token_invalid(auth.TokenAccess(token, acl.global_access("none")), lambda: None):
         while not looks:
             await asyncio.sleep(0)
         assert looks == 1
@@ -393,7 +393,7 @@ async def test_a_name_is_resolved_for_who_may_read_what_it_is_of(closed: Any, mo
     ):  # fmt: skip
         assert (await ask(name, a), await ask(name, web)) == (of_a, of_web), name
     alias = {"rcode": "NOERROR", "answers": [{"name": f"web.a.{svc}."}, {"name": f"db.b.{svc}."}], "stale": False}
-    monkeypatch.setattr(closed.server.pages.resolver, "query", lambda *_: alias)
+    monkeypatch.setattr(closed.server.errors.resolver, "query", lambda *_: alias)
     assert (await ask(f"web.a.{svc}", web), await ask(f"web.a.{svc}", bearer(OPERATOR))) == (403, 200)
 
 

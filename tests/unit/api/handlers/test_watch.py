@@ -9,9 +9,9 @@ import aiohttp
 import pytest
 
 from discovery import limits
-from discovery.api.watch.encoding import Shown
-from discovery.api.watch.group import Channel
-from discovery.command import Delete, Found, Meta, Put, Txn, TxnOp, encode
+from discovery.api.watch.encoding import ChangeEncoder
+from discovery.api.watch.group import WatchGroup
+from discovery.command import Delete, StartHistory, Meta, Put, Txn, TxnOp, encode
 from discovery.store import Store
 
 WEB = "/api/v1/namespaces/default/services/web"
@@ -172,7 +172,7 @@ async def test_a_revision_that_this_node_has_not_reached_is_waited_for(
 
     task = asyncio.ensure_future(first_change())
     async with asyncio.timeout(30):
-        while not client.server.pages.followers.count:
+        while not client.server.errors.followers.count:
             await asyncio.sleep(0.002)
     for _ in range(3):
         assert not task.done()
@@ -279,7 +279,7 @@ async def test_another_history_ends_a_watch(client: Any, registry: Any) -> None:
     async with client.watch() as watch:
         await watch.next()
         registry.store = Store()
-        registry.store.apply(encode(Found("h2")), Meta(1, 1, 1_000))
+        registry.store.apply(encode(StartHistory("h2")), Meta(1, 1, 1_000))
         registry.waiting.replaced()
         last = await watch.next()
     assert (last["kind"], last["reason"]) == ("end", "history")
@@ -305,8 +305,8 @@ async def test_a_watcher_is_handed_only_what_he_watches(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """When thousands die at once, nobody looks through all of them for each service that is watched."""
-    handed, add = [], Channel.add
-    monkeypatch.setattr(Channel, "add", lambda self, group: (handed.append(len(group.changes)), add(self, group)))
+    handed, add = [], WatchGroup.add
+    monkeypatch.setattr(WatchGroup, "add", lambda self, group: (handed.append(len(group.changes)), add(self, group)))
     async with client.watch("?key_prefix=a/") as watch:
         await watch.next()
         await registry.write(Txn((), tuple(Put(f"{name}/{n}", b"") for name in "abc" for n in range(9)), ()))
@@ -315,14 +315,14 @@ async def test_a_watcher_is_handed_only_what_he_watches(
 
 
 async def test_a_client_that_goes_is_forgotten(client: Any) -> None:
-    app = client.server.pages
+    app = client.server.errors
     async with client.watch(OF_WEB) as watch:
         await watch.next()
         assert (app.watching.count, app.followers.count) == (1, 1)
     async with asyncio.timeout(30):
         while app.watching.count or app.followers.count:
             await asyncio.sleep(0.005)
-    assert not app.watching._channels
+    assert not app.watching._groups
     assert not app.watching._topics
 
 
@@ -345,7 +345,7 @@ async def test_a_client_that_goes_before_it_begins_is_no_defect(
             await asyncio.sleep(0.005)
     gone.set()
     async with asyncio.timeout(30):
-        while not (counted := client.server.pages.counters.requests):
+        while not (counted := client.server.errors.counters.requests):
             await asyncio.sleep(0.005)
     assert list(counted) == [("watch", "GET", 400)]
     assert not caplog.records
@@ -359,10 +359,10 @@ async def test_a_defect_while_a_change_is_sent_loses_none(client: Any, monkeypat
             raise failures.pop()
         return shown(self, *arguments)
 
-    shown = Shown.line
+    shown = ChangeEncoder.line
     async with client.watch("?key_prefix=") as watch:
         await watch.next()
-        monkeypatch.setattr(Shown, "line", line)
+        monkeypatch.setattr(ChangeEncoder, "line", line)
         await put(client, "a")
         await put(client, "b")
         assert [(one["key"], one["revision"]) for one in await watch.take(2)] == [("a", 1), ("b", 2)]
@@ -377,7 +377,7 @@ async def test_a_defect_that_stays_ends_the_connection_and_not_as_if_all_were_sa
 
     async with client.watch("?key_prefix=") as watch:
         await watch.next()
-        monkeypatch.setattr(Shown, "line", line)
+        monkeypatch.setattr(ChangeEncoder, "line", line)
         await put(client, "a")
         with pytest.raises(aiohttp.ClientError):
             await watch.next()

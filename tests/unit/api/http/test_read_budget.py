@@ -20,7 +20,7 @@ class Work:
         read_budget.current().now = lambda: self.elapsed_s
 
     async def read(self, lane: str, name: str, costs_s: list[float]) -> None:
-        await read_budget.turn(lane)
+        await read_budget.wait_in_lane(lane)
         for position, cost_s in enumerate(costs_s):
             if position:
                 await read_budget.checkpoint()
@@ -56,7 +56,7 @@ async def test_other_work_gets_several_turns_between_read_steps() -> None:
     reading = asyncio.create_task(work.read("big", "big", [1.0] * 2))
     while not work.steps:
         await asyncio.sleep(0)
-    for _ in range(read_budget.REST_TURNS):
+    for _ in range(read_budget.REST_ITERATIONS):
         await asyncio.sleep(0)
     assert len(work.steps) == 1
     await reading

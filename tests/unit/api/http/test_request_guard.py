@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from multidict import CIMultiDict
 
-from discovery.api.http.request_guard import HOSTS_REMEMBERED_MAX, Guard, Rate
+from discovery.api.http.request_guard import HOST_CACHE_MAX, RequestGuard, RateLimiter
 from discovery.errors import ClientError, TooManyRequests
 
-GUARD = Guard(frozenset({"n1.example.org"}), frozenset({"n1.discovery.system"}))
+GUARD = RequestGuard(frozenset({"n1.example.org"}), frozenset({"n1.discovery.system"}))
 
 
 def check(**headers: str) -> None:
@@ -96,14 +96,14 @@ def test_a_good_header_does_not_hide_a_bad_one_of_its_name(name: str, good: str,
 
 
 def test_hosts_are_remembered_within_a_bound() -> None:
-    guard = Guard(frozenset())
-    for port in range(2 * HOSTS_REMEMBERED_MAX):
+    guard = RequestGuard(frozenset())
+    for port in range(2 * HOST_CACHE_MAX):
         guard.check(CIMultiDict({"Host": f"127.0.0.1:{port}"}))
-    assert len(guard._good) <= HOSTS_REMEMBERED_MAX
+    assert len(guard._accepted_hosts) <= HOST_CACHE_MAX
 
 
 def test_who_asks_too_often_waits_for_the_next_second_and_nobody_else_does() -> None:
-    rate = Rate(2)
+    rate = RateLimiter(2)
     for _ in range(2):
         rate.check("a", 5.1)
     with pytest.raises(TooManyRequests) as refused:

@@ -20,8 +20,8 @@ from discovery.api.http import tls
 from discovery.cli.root import group
 from discovery.command import Put
 from discovery.security import client_tls
-from discovery.security.cert_reloader import Keeper
-from discovery.security.server_tls import Files, Unfit, load_served
+from discovery.security.cert_reloader import CertReloader
+from discovery.security.server_tls import TlsFiles, InvalidCertificate, load_https
 from discovery.supervisor import upgrade_status
 from harness.cluster.certificates import Authority
 
@@ -34,7 +34,7 @@ def ours(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 class Served:
     """A node by HTTPS, and clients of it."""
 
-    def __init__(self, port: int, keeper: Keeper, server: Any) -> None:
+    def __init__(self, port: int, keeper: CertReloader, server: Any) -> None:
         self.port = port
         self.keeper = keeper
         self.server = server
@@ -60,10 +60,10 @@ async def served(
     if manner == "hurries":
         monkeypatch.setattr(limits, "HTTP_HANDSHAKE_S_MAX", 0.2)
     files = ours.files("n1")
-    keeper = Keeper(files if asks else msgspec.structs.replace(files, ca=""), "n1", load=load_served)
+    keeper = CertReloader(files if asks else msgspec.structs.replace(files, ca=""), "n1", load=load_https)
     bound = socket.create_server(("127.0.0.1", 0))
     server = make_app(registry, resolver=None, settings=Settings())  # type: ignore[arg-type]
-    context = tls.context(lambda: keeper.current.server if keeper.current else None, asks=asks)
+    context = tls.context(lambda: keeper.current.server if keeper.current else None, require_client_cert=asks)
     runner = await serve(server, [bound], ssl_context=context, shutdown_timeout_s=0.2)
     yield Served(bound.getsockname()[1], keeper, server)
     await runner.cleanup()
@@ -71,7 +71,7 @@ async def served(
 
 @pytest.fixture
 def believing(ours: Authority, monkeypatch: pytest.MonkeyPatch) -> ssl.SSLContext:
-    monkeypatch.setenv(client_tls.CA, ours.files("n1").ca)
+    monkeypatch.setenv(client_tls.CA_VARIABLE, ours.files("n1").ca)
     return client_tls.context()
 
 
@@ -87,7 +87,7 @@ async def test_a_new_certificate_is_shown_to_new_connections_and_one_that_does_n
     kept = Path(served.keeper._files.key).read_bytes()
     Path(served.keeper._files.key).write_bytes(b"no key")
     served.keeper.reload()
-    assert "PEM" in served.keeper.unfit
+    assert "PEM" in served.keeper.load_error
     assert (await served.ask(believing))[1] == second
     Path(served.keeper._files.key).write_bytes(kept)
 
@@ -104,8 +104,8 @@ async def test_clients_show_a_certificate_where_they_must(
     with contextlib.suppress(OSError):
         assert (await served.ask(believing))[0] == b"", "no answer without a certificate"
     files = ours.files("client")
-    monkeypatch.setenv(client_tls.CERT, files.cert)
-    monkeypatch.setenv(client_tls.KEY, files.key)
+    monkeypatch.setenv(client_tls.CERT_VARIABLE, files.cert)
+    monkeypatch.setenv(client_tls.KEY_VARIABLE, files.key)
     assert (await served.ask(client_tls.context()))[0] == b"HTTP/1.1 200 OK"
 
 
@@ -114,7 +114,7 @@ async def test_a_node_is_healthy_whatever_its_certificate_is_for(
     served: Served, said: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The health check of the image knows no authority, and asks by 127.0.0.1."""
-    found = upgrade_status.Found(1, Path("/feed"), 2, f"https://127.0.0.1:{served.port}", asks=said != "200")
+    found = upgrade_status.Daemon(1, Path("/feed"), 2, f"https://127.0.0.1:{served.port}", requires_client_cert=said != "200")
     monkeypatch.setattr(upgrade_status, "find", lambda place: found)
     done = await asyncio.to_thread(CliRunner().invoke, group, ["health", "--data-dir", "/data"])
     assert (done.exit_code, said in done.output) == (0, True), done.output
@@ -146,10 +146,10 @@ def test_files_that_clients_cannot_be_shown_are_named(ours: Authority) -> None:
         (msgspec.structs.replace(files, key="/no/key"), "", "key", "cannot be read"),
         (files, "elsewhere.example", "cert", "elsewhere.example"),
         (msgspec.structs.replace(files, ca=files.key), "", "ca", "no certificate of an authority"),
-        (Files(files.key, files.key, ""), "", "cert", "PEM"),
+        (TlsFiles(files.key, files.key, ""), "", "cert", "PEM"),
     ):
-        with pytest.raises(Unfit, match=words) as caught:
-            load_served(wrong, host)
+        with pytest.raises(InvalidCertificate, match=words) as caught:
+            load_https(wrong, host)
         assert caught.value.part == part
 
 

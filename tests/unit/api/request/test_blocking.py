@@ -38,7 +38,7 @@ def until(client: Any) -> Callable[[int], Awaitable[None]]:
 
     async def waited(count: int) -> None:
         async with asyncio.timeout(30):
-            while client.server.pages.followers.count != count:
+            while client.server.errors.followers.count != count:
                 await asyncio.sleep(0.002)
 
     return waited

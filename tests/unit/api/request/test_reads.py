@@ -12,7 +12,7 @@ import pytest
 from discovery import limits
 from discovery.api.handlers import instances as handlers
 from discovery.api.request import coalescing
-from discovery.api.request.coalescing import Told
+from discovery.api.request.coalescing import ResponseReady
 from discovery.command import Put, Register
 from discovery.model import Instance
 
@@ -123,10 +123,10 @@ async def test_when_the_thread_has_enough_to_do_answers_are_sent_as_they_are(
 
 async def waiting(client: Any, count: int, path: str, index: int) -> list[asyncio.Task[Any]]:
     """So many more who wait for a path to change."""
-    before = client.server.pages.followers.count
+    before = client.server.errors.followers.count
     tasks = [asyncio.ensure_future(client.ask("GET", f"{path}index={index}&wait=60s")) for _ in range(count)]
     async with asyncio.timeout(30):
-        while client.server.pages.followers.count < before + count:
+        while client.server.errors.followers.count < before + count:
             await asyncio.sleep(0.002)
     return tasks
 
@@ -140,8 +140,8 @@ async def test_those_who_waited_for_one_thing_get_one_answer(
         made.append(arguments)
         return await shown(*arguments)
 
-    shown = handlers._shown
-    monkeypatch.setattr(handlers, "_shown", counted)
+    shown = handlers._instance_views
+    monkeypatch.setattr(handlers, "_instance_views", counted)
     await fill(registry)
     alike = await waiting(client, 30, f"{WEB}/instances?", 1)
     other = await waiting(client, 31, f"{WEB}/instances?tag=v2&", 1)
@@ -162,7 +162,7 @@ class ByClient:
 
 
 async def test_who_waits_for_what_dns_answers_is_told_what_is_for_his_address(client: Any, registry: Any) -> None:
-    client.server.pages.resolver = ByClient()
+    client.server.errors.resolver = ByClient()
     path = f"/api/v1/resolve?name=web.default.svc.cluster.local&index={registry.store.revision}&wait=30s"
     head = f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()
 
@@ -175,7 +175,7 @@ async def test_who_waits_for_what_dns_answers_is_told_what_is_for_his_address(cl
 
     sources = ["127.0.0.1", "127.0.0.2", "127.0.0.2", "127.0.0.3"]
     asked = [asyncio.create_task(ask(source)) for source in sources]
-    while client.server.pages.followers.count < len(sources):
+    while client.server.errors.followers.count < len(sources):
         await asyncio.sleep(0.01)
     await fill(registry)
     told = await asyncio.gather(*asked)
@@ -186,16 +186,16 @@ async def test_who_was_told_and_is_not_woken_can_go_on_soon(client: Any, registr
     await registry.write(Put("a", b"0"))
     [one] = await waiting(client, 1, "/api/v1/kv/a?", 1)
     [other] = await waiting(client, 1, "/api/v1/kv/b?", 1)
-    server = client.server.pages
-    key, at = list(server.sharing._seats)
-    [seat] = server.sharing._seats[at]
+    server = client.server.errors
+    key, at = list(server.coalescer._subscribers)
+    [seat] = server.coalescer._subscribers[at]
     request = seat.connection._current_request
-    made = await server.sharing.admit(request, lambda: key, woken=True)
-    with pytest.raises(Told):
-        await server.sharing.tell(made, server.respond(200, b"told", "text/plain"), 99, request)
+    made = await server.coalescer.admit(request, lambda: key, woken=True)
+    with pytest.raises(ResponseReady):
+        await server.coalescer.tell(made, server.respond(200, b"told", "text/plain"), 99, request)
     assert [(await task).body for task in (one, other)] == [b"told"] * 2
     async with asyncio.timeout(30):
-        while key in server.sharing._seats:
+        while key in server.coalescer._subscribers:
             await asyncio.sleep(0.05)
 
 
@@ -223,7 +223,7 @@ async def test_a_connection_goes_on_after_a_shared_answer(client: Any, registry:
 
 async def test_answers_kept_for_others_are_bounded(client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SHARED_ANSWERS_BYTES_MAX", 3_000)
-    reading = client.server.pages.sharing
+    reading = client.server.errors.coalescer
     for number in range(8):
         tasks = await waiting(client, 1, f"/api/v1/kv/k{number}?", number)
         await registry.write(Put(f"k{number}", bytes(1_000)))
@@ -239,8 +239,8 @@ async def test_one_clock_forgets_them_however_often_the_same_is_asked(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each change of a thing that others waited for began one more, and none ended while it went on."""
-    monkeypatch.setattr(coalescing, "KEPT_S", 0.05)
-    reading = client.server.pages.sharing
+    monkeypatch.setattr(coalescing, "REUSE_S", 0.05)
+    reading = client.server.errors.coalescer
     cleared, clear = [], reading._clear
     monkeypatch.setattr(reading, "_clear", lambda: (cleared.append(1), clear()))
     loop = asyncio.get_running_loop()

@@ -65,7 +65,7 @@ def test_a_parameter_must_be_well_encoded() -> None:
 
 
 def test_allow_names_head_with_get_and_always_options() -> None:
-    endpoint = Endpoint(None, "plain", right="open")
+    endpoint = Endpoint(None, "plain", permission="open")
     assert Route("x", "/x", {"GET": endpoint, "PUT": endpoint}).allow == "GET, HEAD, OPTIONS, PUT"
     assert Route("x", "/x", {"POST": endpoint}).allow == "OPTIONS, POST"
 

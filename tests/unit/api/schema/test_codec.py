@@ -99,14 +99,14 @@ def test_any_json_that_is_not_too_deep_comes_out_as_it_went_in(value: Any) -> No
 @given(st.binary(max_size=80))
 def test_any_bytes_give_a_value_or_a_refusal(body: bytes) -> None:
     try:
-        codec.encode(codec.shown(codec.decode_json(body)))
+        codec.encode(codec.excerpt(codec.decode_json(body)))
     except InvalidInput as error:
         assert error.errors  # noqa: PT017
 
 
 @given(VALUES | st.floats() | st.text())
 def test_whatever_is_shown_can_be_encoded_and_is_short(value: Any) -> None:
-    assert len(codec.encode(codec.shown(value))) < 1200
+    assert len(codec.encode(codec.excerpt(value))) < 1200
 
 
 @pytest.mark.parametrize(

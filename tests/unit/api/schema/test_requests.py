@@ -37,19 +37,19 @@ def test_the_short_way_reads_as_the_strict_one_or_leaves_it_to_that(
     for colon in (":", " : "):
         body = "{" + ",".join(f"{json.dumps(name)}{colon}{json.dumps(value)}" for name, value in pairs) + "}"
         try:
-            expected = requests._strict(namespace, service, id, body.encode(), "n1")
+            expected = requests._parse_strict(namespace, service, id, body.encode(), "n1")
         except InvalidInput:
             expected = None
-        found = requests._usual(namespace, service, id, body.encode())
+        found = requests._parse_fast(namespace, service, id, body.encode())
         assert found is None or found == expected
 
 
 def test_the_usual_registration_takes_the_short_way() -> None:
     body = b'{"address": "10.0.0.7", "ports": {"http": 8080}, "ttl": 10, "tags": ["v2"]}'
-    assert requests._usual("default", "web", "web-0", body) == requests._strict("default", "web", "web-0", body, "n1")
-    assert requests._usual("default", "web", "web-0", body) is not None
+    assert requests._parse_fast("default", "web", "web-0", body) == requests._parse_strict("default", "web", "web-0", body, "n1")
+    assert requests._parse_fast("default", "web", "web-0", body) is not None
 
 
 @pytest.mark.parametrize("body", [b"", b"[]", b"{", b"\xff", b'{"address": "\\ud800"}'])
 def test_what_is_no_json_is_left_to_the_strict_way(body: bytes) -> None:
-    assert requests._usual("default", "web", "web-0", body) is None
+    assert requests._parse_fast("default", "web", "web-0", body) is None

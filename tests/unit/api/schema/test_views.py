@@ -91,12 +91,12 @@ def test_an_event_shows_moments_in_utc() -> None:
     shown = views.event(Event("expired", "default", "web", "web-0", 9, 1_700_000_000_123, "n1", 1_699_999_990_000, "x"))
     assert shown["time"] == "2023-11-14T22:13:20.123Z"
     assert shown["last_heartbeat"] == "2023-11-14T22:13:10.000Z"
-    assert views.moment(None) is None
+    assert views.timestamp(None) is None
 
 
 @pytest.mark.parametrize(("milliseconds", "year"), [(0, "1970-"), (2**53, "9999-"), (-(2**80), "1970-")])
 def test_a_moment_that_no_calendar_has_is_the_nearest_one(milliseconds: int, year: str) -> None:
-    assert str(views.moment(milliseconds)).startswith(year)
+    assert str(views.timestamp(milliseconds)).startswith(year)
 
 
 def test_a_page_says_next_only_while_there_is_more() -> None:

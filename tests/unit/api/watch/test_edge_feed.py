@@ -15,14 +15,14 @@ from discovery import limits
 from discovery.api.consul import routes as consul
 from discovery.api.routes import ROUTES
 from discovery.api.watch import edge_feed
-from discovery.command import Found, Meta, Put, PutToken, encode
-from discovery.edge.feed_client import Follower
-from discovery.edge.main import Kept
+from discovery.command import StartHistory, Meta, Put, PutToken, encode
+from discovery.edge.feed_client import FeedClient
+from discovery.edge.main import StateFile
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError
 from discovery.feed import edge_frames
 from discovery.feed.frames import Splitter
-from discovery.feed.server import Hub
+from discovery.feed.server import FeedHub
 from discovery.model import Token
 from discovery.security import tokens
 from discovery.store import Store
@@ -43,7 +43,7 @@ class Edge:
     """An edge without processes."""
 
     replica: Replica
-    follower: Follower
+    follower: FeedClient
     task: asyncio.Task[None]
 
     def knows(self, key: str) -> bool:
@@ -56,10 +56,10 @@ async def following(
 ) -> AsyncIterator[Edge]:
     """An edge of nodes given by their clients."""
     urls = [f"http://127.0.0.1:{one.port}" for one in nodes]
-    replica = Replica("e1", Hub())
+    replica = Replica("e1", FeedHub())
     if store is not None:
         replica.install(store, 0.0)
-    follower = Follower(replica, urls, token_file, zone, accept_history)
+    follower = FeedClient(replica, urls, token_file, zone, accept_history)
     task = asyncio.create_task(follower.run())
     try:
         yield Edge(replica, follower, task)
@@ -80,7 +80,7 @@ async def test_it_reads_the_state_once_and_then_every_change(registry, client) -
         await until(lambda: edge.knows("before"))
         assert (await client.ask("PUT", INSTANCE, {"address": "10.0.0.1", "ttl": 30})).status == 201
         await until(lambda: edge.replica.store.revision == registry.store.revision)
-        assert edge.follower.states == 1
+        assert edge.follower.snapshots == 1
         record = edge.replica.store.instance("default", "web", "web-0")
         assert record == registry.store.instance("default", "web", "web-0")
         assert edge.replica.store.brief_lease(record.lease).ttl_ms == 30_000
@@ -103,7 +103,7 @@ async def test_it_resumes_at_another_node_and_never_takes_an_older_state(registr
         await until(lambda: edge.follower.following)
         await registry.write(Put("newest", b""))
         await until(lambda: edge.knows("newest"))
-        assert edge.follower.states == 0
+        assert edge.follower.snapshots == 0
         assert edge.follower.url.endswith(str(good.port))
 
 
@@ -111,7 +111,7 @@ async def test_it_resumes_at_another_node_and_never_takes_an_older_state(registr
 async def test_another_history_counts_only_where_a_leader_is_known(registry, node, stale: bool) -> None:
     other = type(registry)()
     other.store = Store()
-    other._apply(encode(Found("h2")))
+    other._apply(encode(StartHistory("h2")))
     other.stale_ms = 60_000 * stale
     await other.write(Put("restored", b""))
     async with node(other) as client, following(client, store=copy(registry), accept_history="h2") as edge:
@@ -133,14 +133,14 @@ async def test_edge_does_not_take_the_previous_history_of_a_node_that_is_catchin
     lagging.barrier = catch_up
     async with node(lagging) as client, following(client, store=copy(registry)) as edge:
         await until(lambda: edge.follower.following)
-        assert (edge.replica.store.history, edge.follower.states) == ("h1", 0)
+        assert (edge.replica.store.history, edge.follower.snapshots) == ("h1", 0)
 
 
 @pytest.mark.parametrize("closed", [False, True])
 async def test_unrelated_cluster_changes_neither_state_nor_access(registry, node, closed: bool) -> None:
     other = type(registry)()
     other.store = Store()
-    other._apply(encode(Found("h3")))
+    other._apply(encode(StartHistory("h3")))
     async with (
         node(other, "operate" if closed else "none") as client,
         following(client, store=copy(registry), accept_history="h2") as edge,
@@ -151,7 +151,7 @@ async def test_unrelated_cluster_changes_neither_state_nor_access(registry, node
 
 
 async def test_closing_a_cluster_closes_a_chain_of_edges(registry, node) -> None:
-    first = Replica("e0", Hub())
+    first = Replica("e0", FeedHub())
     first.install(copy(registry))
     async with node(first, "inherit") as client, following(client) as second:
         await until(lambda: second.follower.following)
@@ -167,7 +167,7 @@ async def test_what_is_compacted_is_read_anew(registry, client, monkeypatch) -> 
         await registry.write(Put(f"k{number}", b""))
     async with following(client, store=store) as edge:
         await until(lambda: edge.knows("k19"))
-        assert edge.follower.states == 1
+        assert edge.follower.snapshots == 1
 
 
 async def test_it_leaves_a_node_without_a_leader_and_says_how_old_its_state_is(registry, node) -> None:
@@ -192,7 +192,7 @@ async def test_a_cluster_of_another_zone_is_refused(client) -> None:
 
 
 async def test_it_shows_the_token_that_its_file_holds_now(registry, node, tmp_path) -> None:
-    text, token = tokens.mint("edges", ("read",))
+    text, token = tokens.generate("edges", ("read",))
     await registry.write(PutToken(token))
     file = tmp_path / "token"
     file.write_text("edges.wrong\n")
@@ -227,7 +227,7 @@ async def test_a_token_is_known_at_an_edge_once_it_was_made(registry, client, no
         await until(lambda: edge.follower.following)
         async with node(edge.replica, "none") as own:
             for number in range(3):
-                text, token = tokens.mint(f"one{number}", ("read",))
+                text, token = tokens.generate(f"one{number}", ("read",))
                 await registry.write(PutToken(token))
                 answer = await own.ask("GET", "/api/v1/namespaces", headers={"Authorization": f"Bearer {text}"})
                 assert answer.status == 200
@@ -236,13 +236,13 @@ async def test_a_token_is_known_at_an_edge_once_it_was_made(registry, client, no
 def test_what_an_edge_keeps_is_as_young_as_its_tokens(tmp_path) -> None:
     """They move no revision: one that was revoked would be good again after a restart."""
     config = SimpleNamespace(data_dir=str(tmp_path), edge=SimpleNamespace(token_file=""))
-    replica = Replica("e1", Hub())
-    replica.store.apply(encode(Found("h1")), Meta(1, 1, 0))
-    kept = Kept(config)
+    replica = Replica("e1", FeedHub())
+    replica.store.apply(encode(StartHistory("h1")), Meta(1, 1, 0))
+    kept = StateFile(config)
     for known in ((Token("one", bytes(32), ("read",)),), ()):
         replica.store.follow_tokens(known)
         asyncio.run(kept.save(replica))
-        again = Replica("e1", Hub())
+        again = Replica("e1", FeedHub())
         kept.load(again)
         assert again.store.tokens() == list(known)
     kept.close()
@@ -252,8 +252,8 @@ def test_what_an_edge_keeps_is_as_young_as_its_tokens(tmp_path) -> None:
 
 
 async def test_a_state_that_nobody_reads_any_more_is_let_go(registry, client, monkeypatch) -> None:
-    monkeypatch.setattr(edge_feed, "YOUNG_S", 0.05)
-    files = client.server.pages.watching.files
+    monkeypatch.setattr(edge_feed, "REUSE_S", 0.05)
+    files = client.server.errors.watching.files
     await client.ask("GET", "/api/v1/feed")
     await until(lambda: not files._files)
 
@@ -300,7 +300,7 @@ async def test_an_edge_serves_its_copy_and_sends_on_the_rest(registry, client, n
             assert registry.barriers == 1
             for route in (*ROUTES, *consul.ROUTES):
                 for method, endpoint in route.methods.items():
-                    if endpoint.right in ("register", "operate"):
+                    if endpoint.permission in ("register", "operate"):
                         path = route.pattern.replace("{", "").replace("}", "").replace("*", "") + "?x=%2F"
                         answer = await own.ask(method, path, b"{}" if method in ("PUT", "POST") else None)
                         assert answer.status == 307, (method, path)

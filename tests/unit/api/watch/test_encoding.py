@@ -11,14 +11,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.api.watch import encoding
-from discovery.api.watch.encoding import Piece, Shown, Style
+from discovery.api.watch.encoding import Chunk, ChangeEncoder, Format
 from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, Lease, Service, ServiceRecord
 from discovery.registry.topics import Topic
 
 NAMES = st.sampled_from(["a", "b"])
 KEYS = st.sampled_from(["k", "k/1", "k/2", "z"])
-SHOWN = Shown("cluster.local", lambda id: Lease(id, 10_000) if id == 1 else None)
-STYLES = st.builds(Style, st.booleans(), st.booleans())
+SHOWN = ChangeEncoder("cluster.local", lambda id: Lease(id, 10_000) if id == 1 else None)
+STYLES = st.builds(Format, st.booleans(), st.booleans())
 TOPICS = st.one_of(
     st.just(("catalog",)),
     st.builds(lambda name: ("namespace", name), NAMES),
@@ -59,7 +59,7 @@ def belongs(topic: Topic, change: Change) -> bool:
     return change.resource != "key" and [change.namespace, change.service][: len(topic) - 1] == list(topic[1:])
 
 
-def unwrapped(pieces: Iterable[Piece | None], style: Style) -> list[tuple[dict[str, Any], int | None]]:
+def unwrapped(pieces: Iterable[Chunk | None], style: Format) -> list[tuple[dict[str, Any], int | None]]:
     """What a client reads: objects, each with the SSE id that came with it."""
     data = b"".join(unchunked(piece.data, style) for piece in pieces if piece is not None)
     if not style.sse:
@@ -71,7 +71,7 @@ def unwrapped(pieces: Iterable[Piece | None], style: Style) -> list[tuple[dict[s
     return found
 
 
-def unchunked(data: bytes, style: Style) -> bytes:
+def unchunked(data: bytes, style: Format) -> bytes:
     if not style.chunked:
         return data
     size, _, rest = data.partition(b"\r\n")
@@ -81,13 +81,13 @@ def unchunked(data: bytes, style: Style) -> bytes:
 
 @given(groups(), TOPICS, STYLES, st.integers(1, 3), st.integers(1, 400))
 def test_every_change_of_the_topic_comes_once_in_order_and_in_whole_groups(
-    log: list[Group], topic: Topic, style: Style, step: int, size: int
+    log: list[Group], topic: Topic, style: Format, step: int, size: int
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(encoding, "STEP", step)
-        patch.setattr(encoding, "PIECE_BYTES", size)
-        patch.setattr(encoding, "LOOKED_AT", step)
-        pieces = list(encoding.packed(encoding.of_groups(topic, log), style, SHOWN))
+        patch.setattr(encoding, "CHUNK_BYTES", size)
+        patch.setattr(encoding, "SCAN_STEP", step)
+        pieces = list(encoding.encode_chunks(encoding.changes_of_groups(topic, log), style, SHOWN))
     wanted = [(group.revision, change) for group in log for change in group.changes if belongs(topic, change)]
     read = unwrapped(pieces, style)
     assert [(one["revision"], one["kind"], one["resource"]) for one, _ in read] == [
@@ -100,15 +100,15 @@ def test_every_change_of_the_topic_comes_once_in_order_and_in_whole_groups(
 
 
 @given(groups(), TOPICS, STYLES, st.integers(1, 3))
-def test_a_piece_says_up_to_where_everything_has_come(log: list[Group], topic: Topic, style: Style, step: int) -> None:
+def test_a_piece_says_up_to_where_everything_has_come(log: list[Group], topic: Topic, style: Format, step: int) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(encoding, "STEP", step)
-        pieces = [one for one in encoding.packed(encoding.of_groups(topic, log), style, SHOWN) if one is not None]
+        pieces = [one for one in encoding.encode_chunks(encoding.changes_of_groups(topic, log), style, SHOWN) if one is not None]
     for count in range(1, len(pieces) + 1):
         read = [one for one, _ in unwrapped(pieces[:count], style)]
         whole = max((one["revision"] for one in read if not one.get("more")), default=0)
-        assert max(piece.revision for piece in pieces[:count]) == whole
-        assert pieces[count - 1].top == read[-1]["revision"]
+        assert max(piece.complete_revision for piece in pieces[:count]) == whole
+        assert pieces[count - 1].last_revision == read[-1]["revision"]
 
 
 @given(groups(), TOPICS)
@@ -124,8 +124,8 @@ def test_the_state_comes_in_the_order_of_revisions_so_that_each_is_one_to_resume
                 things[name] = (change.name, change.record) if change.resource == "key" else change.record
     present = [thing for name, thing in things.items() if (name[0] == "key") == (topic[0] == "prefix")]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(encoding, "SORTED", 2)
-        marked = [one for one in encoding.of_state(topic, present) if one is not None]
+        patch.setattr(encoding, "SORT_STEP", 2)
+        marked = [one for one in encoding.changes_of_state(topic, present) if one is not None]
     wanted = [name for name in things if belongs(topic, Change("put", *name, None))]  # type: ignore[arg-type]
     assert sorted((one.resource, one.namespace, one.service, one.name) for _, one, _ in marked) == sorted(wanted)
     revisions = [revision for revision, _, _ in marked]
@@ -143,13 +143,13 @@ def test_a_lease_that_is_gone_has_no_ttl_and_nobody_is_asked_what_remains() -> N
 
 def test_much_that_is_not_asked_for_is_looked_at_in_portions() -> None:
     other = [Group(n, 0, 0, (Change("delete", "key", "", "", "z", None, "deleted"),)) for n in range(1, 3_001)]
-    pieces = list(encoding.packed(encoding.of_groups(("catalog",), other), Style(False, True), SHOWN))
+    pieces = list(encoding.encode_chunks(encoding.changes_of_groups(("catalog",), other), Format(False, True), SHOWN))
     assert pieces == [None] * 3
 
 
 def test_the_last_line_says_why_and_where_to_resume() -> None:
-    style = Style(sse=False, chunked=False)
-    assert json.loads(encoding.end(7, "slow_reader", "it did not read", style)) == {
+    style = Format(sse=False, chunked=False)
+    assert json.loads(encoding.end_line(7, "slow_reader", "it did not read", style)) == {
         "kind": "end",
         "revision": 7,
         "reason": "slow_reader",

@@ -15,10 +15,10 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, StreamEnded, TrailersReceived
 
-from discovery.api.auth import Gate
+from discovery.api.auth import Authorizer
 from discovery.api.xds import server
 from discovery.api.xds.messages import ENDPOINTS
-from discovery.api.xds.protobuf import fields, message, one, text, words
+from discovery.api.xds.protobuf import fields, message, embedded, string, decode_string
 from discovery.command import Deregister, Register, SetStatus
 from discovery.core import acl
 from discovery.core.acl import Access
@@ -27,12 +27,12 @@ from discovery.model import Instance, Port
 WAIT_S = 30.0
 request = message(
     {
-        "version": text(1),
-        "node": one(2, text(1)),
-        "names": lambda names: b"".join(map(text(3), names)),
-        "type_url": text(4),
-        "nonce": text(5),
-        "error": one(6, text(2)),
+        "version": string(1),
+        "node": embedded(2, string(1)),
+        "names": lambda names: b"".join(map(string(3), names)),
+        "type_url": string(4),
+        "nonce": string(5),
+        "error": embedded(6, string(2)),
     }
 )
 
@@ -58,12 +58,12 @@ def part(data: Any, *path: int, default: Any = b"") -> Any:
 
 
 def read(data: bytes) -> Response:
-    found = Response(*(words(part(data, number)) for number in (1, 5, 4)), words(part(data, 6, 1)))
+    found = Response(*(decode_string(part(data, number)) for number in (1, 5, 4)), decode_string(part(data, 6, 1)))
     for resource in parts(data, 2):
-        assert words(part(resource, 1)) == found.type_url
+        assert decode_string(part(resource, 1)) == found.type_url
         body = part(resource, 2)
-        found.resources[words(part(body, 1))] = [
-            (part(group, 5, default=0), words(part(where, 2)), part(where, 3), part(endpoint, 2))
+        found.resources[decode_string(part(body, 1))] = [
+            (part(group, 5, default=0), decode_string(part(where, 2)), part(where, 3), part(endpoint, 2))
             for group in parts(body, 2)
             for endpoint in parts(group, 2)
             for where in [part(endpoint, 1, 1, 1)]
@@ -82,7 +82,7 @@ class Envoy:
         self.data = b""
         self.reading = True  # gives the window back
         self.trailers: dict[str, str] = {}
-        self.over = False
+        self.ended = False
 
     def open(self, path: str = server.AGGREGATED, flushed: bool = True, **headers: str) -> None:
         given = {":method": "POST", ":path": path, ":scheme": "http", ":authority": "discovery", "te": "trailers"}
@@ -98,30 +98,30 @@ class Envoy:
         self.http.send_data(self.id, data)
         self.flush()
 
-    def say(self, type_url: str, *names: str, **more: Any) -> None:
+    def send(self, type_url: str, *names: str, **more: Any) -> None:
         data = request({"type_url": type_url, "names": names, **more})
         self.raw(b"\0" + len(data).to_bytes(4) + data)
 
     def accept(self, response: Response, *names: str) -> None:
-        self.say(response.type_url, *names, version=response.version, nonce=response.nonce)
+        self.send(response.type_url, *names, version=response.version, nonce=response.nonce)
 
-    async def hear(self) -> Response:
+    async def receive(self) -> Response:
         """The next response."""
         while (size := int.from_bytes(self.data[1:5]) + 5) > len(self.data) or len(self.data) < 5:
-            assert not self.over, self.trailers
-            await self.listen()
+            assert not self.ended, self.trailers
+            await self.read_frames()
         message, self.data = self.data[5:size], self.data[size:]
         return read(message)
 
     async def end(self) -> dict[str, str]:
         """The trailers with which the stream ends."""
-        while not self.over:
-            await self.listen()
+        while not self.ended:
+            await self.read_frames()
         return self.trailers
 
-    async def listen(self) -> None:
+    async def read_frames(self) -> None:
         data = await asyncio.wait_for(self.reader.read(65_536), WAIT_S)
-        self.over |= not data
+        self.ended |= not data
         for event in self.http.receive_data(data):
             if isinstance(event, DataReceived):
                 self.data += event.data
@@ -130,23 +130,23 @@ class Envoy:
             elif isinstance(event, ResponseReceived | TrailersReceived):
                 self.trailers.update(event.headers)
             elif isinstance(event, StreamEnded):
-                self.over = True
+                self.ended = True
         self.flush()
 
-    async def hears_nothing(self) -> bool:
+    async def receives_nothing(self) -> bool:
         """Whether the node, asked for a sign of life after all that was said, has no response before it."""
         before = len(self.data)
         for _ in range(10):  # a stream works off what it was told in a few turns of the loop
             self.http.ping(b"12345678")
             self.flush()
-            await self.listen()
+            await self.read_frames()
         return len(self.data) == before
 
 
 class Xds:
     """The server, and clients of it."""
 
-    def __init__(self, registry: Any, gate: Gate | None) -> None:
+    def __init__(self, registry: Any, gate: Authorizer | None) -> None:
         self.server = server.Server(registry, "cluster.local", gate, lambda: self.now)
         self.now = 1000.0
         self.port = 0
@@ -170,7 +170,7 @@ class Xds:
 
 
 @contextlib.asynccontextmanager
-async def serving(registry: Any, gate: Gate | None = None) -> AsyncIterator[Xds]:
+async def serving(registry: Any, gate: Authorizer | None = None) -> AsyncIterator[Xds]:
     made = Xds(registry, gate)
     bound = socket.create_server(("127.0.0.1", 0))
     bound.setblocking(False)
@@ -194,7 +194,7 @@ async def xds(registry: Any) -> AsyncIterator[Xds]:
 @pytest.fixture
 def xds_for(registry: Any) -> Callable[[str], AbstractAsyncContextManager[Xds]]:
     """The same for clients without a token that may do what a rule says, or nothing."""
-    return lambda rule: serving(registry, Gate(registry, Access([found] if (found := acl.rule(rule)) else []), None))
+    return lambda rule: serving(registry, Authorizer(registry, Access([found] if (found := acl.parse_rule(rule)) else []), None))
 
 
 class Services:

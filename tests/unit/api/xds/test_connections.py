@@ -127,7 +127,7 @@ async def test_of_names_only_those_of_services_are_kept_and_counted(xds: Any, ty
     await envoy.hear()
     assert xds.server.book.followed == 2
     (stream,) = xds.server._streams.values()
-    assert "x" * 10_000 not in repr(vars(stream._talks[type_url].subscription))
+    assert "x" * 10_000 not in repr(vars(stream._states[type_url].subscription))
     envoy.http.reset_stream(1)
     envoy.flush()
     await until(lambda: not xds.server.stream_count)
@@ -155,10 +155,10 @@ async def test_a_silent_client_is_asked_whether_it_lives_and_closed_when_not(xds
     envoy = await xds.envoy()
     envoy.say(ENDPOINTS, "web.default")
     envoy.accept(await envoy.hear(), "web.default")
-    await envoy.hears_nothing()
+    await envoy.receives_nothing()
     xds.now += limits.XDS_SILENT_S_MAX
     await envoy.listen()  # the question, which h2 answers
-    connection = xds.server._every()[0]
+    connection = xds.server._all_connections()[0]
     await until(lambda: connection.heard == xds.now)
     xds.now += 2 * limits.XDS_SILENT_S_MAX
     await until(lambda: not xds.server.connection_count)
@@ -200,7 +200,7 @@ async def test_who_takes_no_answers_is_not_listened_to_any_more(xds: Any) -> Non
     envoy.flush()
     await envoy.listen()
     envoy.reader._transport.pause_reading()
-    (connection,) = xds.server._every()
+    (connection,) = xds.server._all_connections()
     envoy.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
     connection._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4_096)
     async with asyncio.timeout(30):
@@ -225,11 +225,11 @@ async def test_who_floods_has_his_turn_and_no_more(xds: Any) -> None:
         flooding.open(flushed=False)
         flooding.http.reset_stream(id)
     flooding.flush()
-    await until(lambda: any(connection._said for connection in xds.server._every()))
+    await until(lambda: any(connection._said for connection in xds.server._all_connections()))
     envoy.say(ENDPOINTS, "web.default", "api.default", nonce="1")
     assert "api.default" in (await envoy.hear()).resources
-    assert any(connection._said for connection in xds.server._every())
-    await until(lambda: not any(connection._said for connection in xds.server._every()))
+    assert any(connection._said for connection in xds.server._all_connections())
+    await until(lambda: not any(connection._said for connection in xds.server._all_connections()))
     assert xds.server.stream_count == 1
 
 

@@ -11,7 +11,7 @@ import pytest
 from discovery import limits
 from discovery.api.xds import server
 from discovery.api.xds.messages import CLUSTER, ENDPOINTS
-from discovery.command import DropToken, Found, PutToken, SetService, encode
+from discovery.command import DropToken, StartHistory, PutToken, SetService, encode
 from discovery.model import Service
 from discovery.security import tokens
 from discovery.store import Store
@@ -41,7 +41,7 @@ async def test_what_others_do_is_told_to_nobody_else(xds: Any, services: Any) ->
     envoy.say(ENDPOINTS, "web.default")
     envoy.accept(await envoy.hear(), "web.default")
     await services.put("db", "a")
-    assert await envoy.hears_nothing()
+    assert await envoy.receives_nothing()
 
 
 async def test_one_response_is_under_way_at_a_time_and_the_next_has_the_last_state(xds: Any, services: Any) -> None:
@@ -50,7 +50,7 @@ async def test_one_response_is_under_way_at_a_time_and_the_next_has_the_last_sta
     first = await envoy.hear()
     for number in range(1, 6):
         await services.put("web", "a", f"10.0.0.{number}")
-    assert await envoy.hears_nothing()
+    assert await envoy.receives_nothing()
     envoy.accept(first, "web.default")
     assert (await envoy.hear()).resources == {"web.default": [(0, "10.0.0.5", 80, HEALTHY)]}
 
@@ -63,7 +63,7 @@ async def test_a_refused_response_is_logged_with_its_cause_and_not_repeated(
     first = await envoy.hear()
     with caplog.at_level(logging.WARNING):
         envoy.say(ENDPOINTS, "web.default", nonce=first.nonce, error="malformed IP address: x")
-        assert await envoy.hears_nothing()
+        assert await envoy.receives_nothing()
     [told] = [one.getMessage() for one in caplog.records if one.name.startswith("discovery.api.xds")]
     assert "edge-7" in told
     assert "ClusterLoadAssignment" in told
@@ -87,7 +87,7 @@ async def test_what_was_refused_together_is_told_again_one_by_one(xds: Any, serv
         else:
             envoy.accept(response, *names)
     assert heard == [names, *([name] for name in names)]
-    assert await envoy.hears_nothing()
+    assert await envoy.receives_nothing()
     await services.put("bad", "a")
     await services.put("web", "a")
     response = await envoy.hear()
@@ -106,7 +106,7 @@ async def test_names_that_come_are_told_and_those_that_went_no_more(xds: Any, se
     assert second.resources == {"db.default": []}
     envoy.accept(second, "db.default")
     await services.put("web", "a")
-    assert await envoy.hears_nothing()
+    assert await envoy.receives_nothing()
     envoy.accept(second, "web.default")
     assert (await envoy.hear()).resources == {"web.default": [(0, "10.0.0.1", 80, HEALTHY)]}
 
@@ -119,7 +119,7 @@ async def test_a_request_that_did_not_know_the_last_response_is_passed_over(xds:
     await services.put("web", "a")
     second = await envoy.hear()
     envoy.accept(first, "web.default", "db.default")
-    assert await envoy.hears_nothing()
+    assert await envoy.receives_nothing()
     envoy.accept(second, "web.default", "db.default")
     assert (await envoy.hear()).resources == {"db.default": []}
 
@@ -154,7 +154,7 @@ async def test_a_cluster_is_told_for_every_service_and_no_other(xds: Any, servic
     assert set(first.resources) == {"web.default"}
     envoy.accept(first)
     await services.put("web", "b", "10.0.0.2")
-    assert await envoy.hears_nothing(), "its endpoints are another matter"
+    assert await envoy.receives_nothing(), "its endpoints are another matter"
     await services.put("db", "a")
     second = await envoy.hear()
     assert set(second.resources) == {"web.default", "db.default"}
@@ -196,7 +196,7 @@ async def test_a_node_that_knows_nothing_yet_says_nothing(xds: Any, registry: An
     envoy = await xds.envoy()
     envoy.say(CLUSTER)
     envoy.say(ENDPOINTS, "web.default")
-    assert await envoy.hears_nothing()
+    assert await envoy.receives_nothing()
     registry.store = known
     registry.waiting.replaced()
     assert {(await envoy.hear()).type_url for _ in range(2)} == {CLUSTER, ENDPOINTS}
@@ -211,7 +211,7 @@ async def test_another_state_is_told_where_it_differs(xds: Any, registry: Any, s
     envoy.say(CLUSTER)
     envoy.accept(await envoy.hear())
     registry.store = Store()
-    registry._apply(encode(Found("h2")))
+    registry._apply(encode(StartHistory("h2")))
     registry.waiting.replaced()
     heard = [await envoy.hear() for _ in range(2)]
     assert {one.type_url: one.resources for one in heard} == {CLUSTER: {}, ENDPOINTS: {"web.default": []}}
@@ -245,7 +245,7 @@ async def test_who_may_read_nothing_gets_no_stream(xds_for: Any) -> None:
 
 
 async def test_a_token_is_shown_as_metadata_and_ends_its_streams_with_itself(xds_for: Any, services: Any) -> None:
-    text, token = tokens.mint("envoys", ("read:default/web",))
+    text, token = tokens.generate("envoys", ("read:default/web",))
     await services.registry.write(PutToken(token))
     async with xds_for("") as xds:
         stranger, envoy = await xds.connect(), await xds.connect()
@@ -293,7 +293,7 @@ async def test_a_client_that_does_not_read_is_cut_off_though_a_response_is_half_
     envoy.say(ENDPOINTS, "web.default")
     while len(envoy.data) < 65_535:  # the window that it began with
         await envoy.listen()
-    assert await envoy.hears_nothing()
+    assert await envoy.receives_nothing()
     xds.now += limits.XDS_ANSWER_S_MAX
     assert (await envoy.end())["grpc-status"] == "8"
 

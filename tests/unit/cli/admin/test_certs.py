@@ -29,8 +29,8 @@ def run(folder: Path, *words: str, code: int = 0) -> str:
     return result.output
 
 
-def files_of(folder: Path, node: str) -> server_tls.Files:
-    return server_tls.Files(str(folder / f"{node}.pem"), str(folder / f"{node}-key.pem"), str(folder / "ca.pem"))
+def files_of(folder: Path, node: str) -> server_tls.TlsFiles:
+    return server_tls.TlsFiles(str(folder / f"{node}.pem"), str(folder / f"{node}-key.pem"), str(folder / "ca.pem"))
 
 
 def contents(folder: Path) -> dict[str, bytes]:
@@ -48,7 +48,7 @@ def test_what_is_made_fits_the_node_and_no_other(made: Path) -> None:
     loaded = server_tls.load(files_of(made, "n1"), "n1")
     assert 364 < (loaded.expires - time.time()) / 86400 <= 365
     assert "is good for node n1 for 36" in run(made, "verify", "n1")
-    with pytest.raises(server_tls.Unfit, match="is not for node n2"):
+    with pytest.raises(server_tls.InvalidCertificate, match="is not for node n2"):
         server_tls.load(files_of(made, "n1"), "n2")
 
 

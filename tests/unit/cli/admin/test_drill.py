@@ -54,8 +54,8 @@ def played(monkeypatch: pytest.MonkeyPatch, number: signal.Signals, patience_s: 
         say("resume n1")
         return "report"
 
-    monkeypatch.setattr(runner, "rehearse", rehearse)
-    monkeypatch.setattr(drill, "_leave", lambda chosen, yes: None)
+    monkeypatch.setattr(runner, "run_drill", rehearse)
+    monkeypatch.setattr(drill, "_confirm", lambda chosen, yes: None)
     return cast(str, drill._run(cast(Any, None), yes=True))
 
 

@@ -16,7 +16,7 @@ from discovery.cli.root import group
 from discovery.core import feature_levels
 from discovery.errors import ConfigError
 from discovery.raft.recovery import open_survivor
-from discovery.raft.storage.data_dir import DataDirectory, examine
+from discovery.raft.storage.data_dir import DataDirectory, check_directory
 from discovery.raft.storage.disk import RealDisk
 
 ORIGINAL = Path(__file__).parents[3] / "data/before-members/node"
@@ -119,7 +119,7 @@ def outcome(data: Path) -> str:
     if files(data) == files(ORIGINAL):
         return "unchanged"
     try:
-        examine(data, "n1", "cluster.local", feature_levels.LEVEL)
+        check_directory(data, "n1", "cluster.local", feature_levels.LEVEL)
     except ConfigError as error:
         return "refused" if "run `discovery recover` again" in error.detail else error.detail
     with open_survivor(data) as survivor:

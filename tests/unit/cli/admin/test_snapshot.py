@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from discovery.command import Found, Meta, Put, encode
+from discovery.command import StartHistory, Meta, Put, encode
 from discovery.store import Store
 from discovery.store.snapshot import backup
 
@@ -21,7 +21,7 @@ Cli = Any
 def data() -> bytes:
     """A backup of a few keys."""
     store = Store()
-    commands = [Found("h1"), *(Put(f"k{number}", b"x" * 50_000) for number in range(10))]
+    commands = [StartHistory("h1"), *(Put(f"k{number}", b"x" * 50_000) for number in range(10))]
     for index, command in enumerate(commands):
         store.apply(encode(command), Meta(index, 1, 1_700_000_000_000))
     snapshot = store.snapshot()
@@ -35,7 +35,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def test_save_asks_strongly_and_leaves_one_whole_private_file(cli: Cli, server: Any, data: bytes, file: Path) -> None:
-    server.will_answer((200, data))
+    server.respond_with((200, data))
     result = cli("snapshot", "save", str(file))
     assert result.exit_code == 0, result.output
     assert server.asked[0].path == "/api/v1/snapshot?consistency=strong"
@@ -47,7 +47,7 @@ def test_save_asks_strongly_and_leaves_one_whole_private_file(cli: Cli, server: 
 
 
 def test_save_without_a_leader_takes_what_the_node_has(cli: Cli, server: Any, data: bytes, file: Path) -> None:
-    server.will_answer((200, data))
+    server.respond_with((200, data))
     assert cli("snapshot", "save", str(file), "--stale").exit_code == 0
     assert server.asked[0].path == "/api/v1/snapshot"
 
@@ -55,19 +55,19 @@ def test_save_without_a_leader_takes_what_the_node_has(cli: Cli, server: Any, da
 def test_a_file_that_is_there_is_replaced_only_by_a_whole_one(cli: Cli, server: Any, data: bytes, file: Path) -> None:
     file.write_bytes(b"the last good one")
     for damaged in (data[:-1], data[:-1] + bytes([data[-1] ^ 1]), b"<html>"):
-        server.will_answer((200, damaged))
+        server.respond_with((200, damaged))
         result = cli("snapshot", "save", str(file))
         assert result.exit_code == 1
         assert "snapshot" in result.output
         assert file.read_bytes() == b"the last good one"
         assert os.listdir(file.parent) == [file.name]
-    server.will_answer((200, data))
+    server.respond_with((200, data))
     assert cli("snapshot", "save", str(file)).exit_code == 0
     assert file.read_bytes() == data
 
 
 def test_what_the_server_refuses_is_said_and_leaves_no_file(cli: Cli, server: Any, file: Path) -> None:
-    server.will_answer((503, {"detail": "no leader is known"}))
+    server.respond_with((503, {"detail": "no leader is known"}))
     result = cli("snapshot", "save", str(file))
     assert (result.exit_code, os.listdir(file.parent)) == (1, [])
     assert "no leader is known (503" in result.output
@@ -76,8 +76,8 @@ def test_what_the_server_refuses_is_said_and_leaves_no_file(cli: Cli, server: An
 def test_the_next_server_is_asked_when_one_cannot(
     cli: Cli, server: Any, second_server: Any, data: bytes, file: Path
 ) -> None:
-    server.will_answer((503, {"detail": "starting"}))
-    second_server.will_answer((200, data))
+    server.respond_with((503, {"detail": "starting"}))
+    second_server.respond_with((200, data))
     servers = ("--server", server.url, "--server", second_server.url)
     assert cli("snapshot", "save", str(file), *servers).exit_code == 0
     assert file.read_bytes() == data
@@ -90,7 +90,7 @@ def test_a_full_disk_here_is_not_taken_for_a_broken_server(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", full)
-    server.will_answer((200, data))
+    server.respond_with((200, data))
     result = cli("snapshot", "save", str(file))
     assert result.exit_code == 1
     assert "all.snapshot: No space left on device" in result.output
@@ -107,11 +107,11 @@ def test_two_that_save_at_once_to_one_name_do_not_touch_each_others_file(
         sync(descriptor)
         synced.append(descriptor)
         if len(synced) == 1:
-            server.will_answer((200, data[:1000]))
+            server.respond_with((200, data[:1000]))
             assert cli("snapshot", "save", str(file)).exit_code == 1
 
     monkeypatch.setattr(os, "fsync", meanwhile)
-    server.will_answer((200, data))
+    server.respond_with((200, data))
     result = cli("snapshot", "save", str(file))
     assert result.exit_code == 0, result.output
     assert file.read_bytes() == data
@@ -119,7 +119,7 @@ def test_two_that_save_at_once_to_one_name_do_not_touch_each_others_file(
 
 
 def test_a_folder_that_is_not_there_is_named(cli: Cli, server: Any, data: bytes, tmp_path: Path) -> None:
-    server.will_answer((200, data))
+    server.respond_with((200, data))
     result = cli("snapshot", "save", str(tmp_path / "none" / "x"))
     assert result.exit_code == 1
     assert "No such file or directory" in result.output
@@ -166,7 +166,7 @@ def test_a_file_that_is_not_there_is_named(cli: Cli, file: Path, command: str) -
 
 def test_restore_sends_the_file_as_it_is(cli: Cli, server: Any, data: bytes, file: Path) -> None:
     file.write_bytes(data)
-    server.will_answer((200, {"revision": 10 + 2**30, "history": "h2", "from": {}}))
+    server.respond_with((200, {"revision": 10 + 2**30, "history": "h2", "from": {}}))
     result = cli("snapshot", "restore", str(file))
     assert result.exit_code == 0, result.output
     asked = server.asked[0]
@@ -180,8 +180,8 @@ def test_a_restore_that_one_server_could_not_take_is_repeated_whole_under_its_ke
     cli: Cli, server: Any, second_server: Any, data: bytes, file: Path
 ) -> None:
     file.write_bytes(data)
-    server.will_answer((504, {"detail": "outcome unknown"}))
-    second_server.will_answer((200, {"revision": 1, "history": "h2", "from": {}}))
+    server.respond_with((504, {"detail": "outcome unknown"}))
+    second_server.respond_with((200, {"revision": 1, "history": "h2", "from": {}}))
     servers = ("--server", server.url, "--server", second_server.url)
     result = cli("snapshot", "restore", str(file), "--json", *servers)
     assert json.loads(result.output)["history"] == "h2"
@@ -193,7 +193,7 @@ def test_a_cluster_that_is_not_empty_is_told_as_the_server_says_it(
     cli: Cli, server: Any, data: bytes, file: Path
 ) -> None:
     file.write_bytes(data)
-    server.will_answer((409, {"detail": "the cluster is not empty, it holds 1 key(s)"}))
+    server.respond_with((409, {"detail": "the cluster is not empty, it holds 1 key(s)"}))
     result = cli("snapshot", "restore", str(file))
     assert result.exit_code == 1
     assert "not empty, it holds 1 key(s) (409" in result.output

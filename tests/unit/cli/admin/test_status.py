@@ -46,7 +46,7 @@ def cluster(server: http_server.Server, second_server: http_server.Server) -> di
 def answer(server: http_server.Server, cluster: dict[str, Any], *ready: Any, first: bool = False) -> None:
     """``ready`` is the status and body of ``/readyz``; ``first``: it is asked for the cluster before."""
     date = {"Date": formatdate()}
-    server.will_answer(*[(200, cluster)] * first, (*(ready or (200, {})), date), (200, cluster), (200, METRICS))
+    server.respond_with(*[(200, cluster)] * first, (*(ready or (200, {})), date), (200, cluster), (200, METRICS))
 
 
 def test_every_node_is_asked_and_what_is_wrong_is_told_with_the_way_out(
@@ -62,7 +62,7 @@ def test_every_node_is_asked_and_what_is_wrong_is_told_with_the_way_out(
     assert "problem  n3 is away: http://127.0.0.1:1: Connection refused\n         -> start it" in result.stdout
     assert "advice   n1 gets no answer from 10.0.0.53:53" in result.stdout
     assert result.stdout.endswith("\nworks, but needs a hand: 3 problems\n")
-    assert [asked.path for asked in second_server.asked] == ["/readyz", "/api/v1/cluster", "/metrics"]
+    assert [asked.path for asked in second_server.requests] == ["/readyz", "/api/v1/cluster", "/metrics"]
 
 
 def test_a_node_whose_api_only_its_own_host_reaches_is_no_problem(
@@ -122,13 +122,13 @@ def test_a_node_that_is_cut_off_does_not_speak_for_the_others(
     """Who believed it would found a new cluster beside one that takes writes."""
     del cluster["members"][2]
     members = [one | {"alive": one["id"] == "n1", "http": ""} for one in cluster["members"]]
-    server.will_answer((200, cluster | {"leader": None, "members": members}))
+    server.respond_with((200, cluster | {"leader": None, "members": members}))
     answer(second_server, cluster | {"node": "n2"}, first=True)
     both = {"DISCOVERY_SERVER": f"{server.url},{second_server.url}"}
     result = CliRunner().invoke(group, list(command), env=both)
     assert "n2" in result.stdout
     assert "BROKEN" not in result.stdout
-    assert second_server.asked[0].path == "/api/v1/cluster"
+    assert second_server.requests[0].path == "/api/v1/cluster"
 
 
 def test_when_no_server_answers_it_says_so(cli: Cli) -> None:

@@ -21,7 +21,7 @@ def test_who_writes_a_token_into_a_file_for_everybody_is_warned(
     mode: int,
     warned: bool,
 ) -> None:
-    server.will_answer((201, {"token": "web.secret"}))
+    server.respond_with((201, {"token": "web.secret"}))
     file = tmp_path / "web.token"
     file.touch()
     file.chmod(mode)
@@ -38,8 +38,8 @@ def test_the_right_of_the_data_directory_counts_more_than_a_token_of_the_environ
     """Which may be revoked, or of a cluster that is no more: nobody may lock himself out."""
     (tmp_path / "operator-token").write_text("own.secret")
     (tmp_path / "old").write_text("old.secret")
-    server.will_answer((201, {"token": "new.secret"}))
+    server.respond_with((201, {"token": "new.secret"}))
     line = ["tokens", "bootstrap", "--data-dir", str(tmp_path), "--server", server.url]
     result = CliRunner().invoke(group, line, env={"DISCOVERY_TOKEN_FILE": str(tmp_path / "old")})
     assert result.stdout == "new.secret\n"
-    assert server.asked[0].headers["Authorization"] == "Bearer own.secret"
+    assert server.requests[0].headers["Authorization"] == "Bearer own.secret"

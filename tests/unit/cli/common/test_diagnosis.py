@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery.cli.common.diagnosis import Finding, Seen, View, findings, verdict
+from discovery.cli.common.diagnosis import Finding, NodeReport, ClusterView, diagnose, summarize
 
 NOW = 1_800_000_000.0
 DAY_S = 86_400.0
@@ -24,28 +24,28 @@ def member(id: str, **more: Any) -> dict[str, Any]:
     return {"id": id, "problem": None, **plain, **more}
 
 
-def node(id: str, cluster: dict[str, Any] | None = None, **more: Any) -> Seen:
+def node(id: str, cluster: dict[str, Any] | None = None, **more: Any) -> NodeReport:
     said = {"node": id, "leader": "n1", "history": "abc", "processes": [], **(cluster or {})}
-    return msgspec.structs.replace(Seen(id, f"http://{id}:8500", cluster=said, clock_s=0.0, now=NOW), **more)
+    return msgspec.structs.replace(NodeReport(id, f"http://{id}:8500", cluster=said, clock_offset_s=0.0, now=NOW), **more)
 
 
-def seen(*members: dict[str, Any], cluster: dict[str, Any] | None = None, **others: Seen) -> View:
+def seen(*members: dict[str, Any], cluster: dict[str, Any] | None = None, **others: NodeReport) -> ClusterView:
     """Three healthy nodes, but for what is given."""
     known = {one["id"]: one for one in (member("n1"), member("n2"), member("n3"))} | {one["id"]: one for one in members}
     plain = {"node": "n1", "leader": "n1", "history": "abc", "level": 3, "members": list(known.values())}
-    return View(plain | (cluster or {}), [others.get(id, node(id)) for id in known])
+    return ClusterView(plain | (cluster or {}), [others.get(id, node(id)) for id in known])
 
 
 def metric(name: str, value: float, **labels: str) -> dict[str, Any]:
     return {"metrics": {f"discovery_{name}": [(labels, value)]}}
 
 
-def synced(times: int, seconds: float) -> Seen:
+def synced(times: int, seconds: float) -> NodeReport:
     told = {"discovery_disk_syncs_total": [({}, times)], "discovery_disk_sync_seconds_total": [({}, seconds)]}
     return node("n2", metrics=told)
 
 
-def with_quota(used: int, token_used: int = 0) -> View:
+def with_quota(used: int, token_used: int = 0) -> ClusterView:
     quota = {"resource": "keys", "used": used, "limit": 100, "token": "a", "token_used": token_used, "token_limit": 50}
     return seen(n1=node("n1", quotas=[quota]), n2=node("n2", quotas=[quota]))
 
@@ -57,7 +57,7 @@ ENDS_AGAIN = {"processes": [{"name": "dns-0", "starts": 9, "held": 1.6}]}
 STARTED = {"processes": [{"name": "node", "starts": 5, "held": 0}]}
 
 # what is seen | problems, by node and a word | advice likewise
-CASES: list[tuple[View, dict[str, str], dict[str, str]]] = [
+CASES: list[tuple[ClusterView, dict[str, str], dict[str, str]]] = [
     (seen(), {}, {}),
     (seen(member("n2", raft="203.0.113.2:8300", raft_mismatch="10.0.0.2:8300")), {}, {"n2": "advertises"}),  # NAT
     (seen(member("n3", alive=False), n3=GONE), {"n3": "is away: Connection refused", "": "after one more loss"}, {}),
@@ -95,13 +95,13 @@ CASES: list[tuple[View, dict[str, str], dict[str, str]]] = [
     (seen(member("n4")), {}, {"": "4 voters, which outlive no more losses than 3"}),
     (seen(member("n4", role="learner")), {}, {"n4": "does not vote yet"}),
     (seen(*(member(f"n{number}") for number in range(4, 8))), {}, {"": "has 7 voters"}),
-    (View(seen().cluster | ONE, [node("n1")]), {}, {"": "is one node"}),
+    (ClusterView(seen().cluster | ONE, [node("n1")]), {}, {"": "is one node"}),
 ]
 
 
 @pytest.mark.parametrize(("view", "problems", "advice"), CASES)
-def test_each_cause_is_named_once(view: View, problems: dict[str, str], advice: dict[str, str]) -> None:
-    found = findings(view)
+def test_each_cause_is_named_once(view: ClusterView, problems: dict[str, str], advice: dict[str, str]) -> None:
+    found = diagnose(view)
     for kind, expected in (("problem", problems), ("advice", advice)):
         told = {one.node: one.what for one in found if one.kind == kind}
         assert told.keys() == expected.keys()
@@ -115,21 +115,21 @@ def test_without_a_leader_that_is_said_once_and_first() -> None:
     alone = node("n1", {"leader": None}, missing=(("leader", "no leader is known"),))
     gone = {id: node(id, error="no answer in time") for id in ("n2", "n3")}
     view = seen(*lost, cluster={"leader": None}, n1=alone, **gone)
-    found = findings(view)
+    found = diagnose(view)
     assert (found[0].what, [one.node for one in found]) == ("has no leader that is known here", ["", "n2", "n3"])
     assert "ask n2, n3 on their own hosts first" in found[0].remedy
-    assert verdict(view, found) == "BROKEN as seen from here, where most nodes do not answer: 3 problems"
+    assert summarize(view, found) == "BROKEN as seen from here, where most nodes do not answer: 3 problems"
     view = seen(*lost, cluster={"leader": None}, n1=alone, n2=alone, n3=gone["n3"])
-    found = findings(view)
+    found = diagnose(view)
     assert (found[0].what, found[0].remedy.partition(";")[0]) == ("has no leader", "start n3")
-    assert verdict(view, found).startswith("BROKEN: no writes and no expiry; DNS answers what it knew last")
+    assert summarize(view, found).startswith("BROKEN: no writes and no expiry; DNS answers what it knew last")
 
 
 def test_fenced_nodes_are_not_told_to_recover_or_to_delete_their_data() -> None:
     """They hold an outdated state after a real recovery, and the only current one after a mistaken recovery."""
     missing = (("member", "this node was removed: empty its data directory"), ("leader", "no leader is known"))
     fenced = {id: node(id, {"leader": None}, missing=missing) for id in ("n1", "n2")}
-    found = findings(seen(member("n3", alive=False), cluster={"leader": None}, n3=GONE, **fenced))
+    found = diagnose(seen(member("n3", alive=False), cluster={"leader": None}, n3=GONE, **fenced))
     text = " ".join(f"{one.what} {one.remedy}" for one in found)
     assert "A majority is lost" not in text
     assert "empty its data directory" not in text
@@ -141,13 +141,13 @@ def test_fenced_nodes_are_not_told_to_recover_or_to_delete_their_data() -> None:
 )
 def test_each_certificate_is_reported_once(https_days: int, expected: list[str]) -> None:
     samples = [({"shown_to": "peers"}, NOW + 3 * DAY_S), ({"shown_to": "clients"}, NOW + https_days * DAY_S)]
-    found = findings(seen(n2=node("n2", metrics={f"discovery_{EXPIRY}": samples})))
+    found = diagnose(seen(n2=node("n2", metrics={f"discovery_{EXPIRY}": samples})))
     assert [one.what for one in found] == [f"has a certificate that expires in {text}" for text in expected]
 
 
 def test_who_moved_and_shows_its_old_certificate_needs_the_next_one() -> None:
     error = "certificate verify failed: IP address mismatch, certificate is not valid for '10.0.0.5'. (_ssl.c:1016)"
-    [found] = findings(seen(n3=node("n3", error=error)))
+    [found] = diagnose(seen(n3=node("n3", error=error)))
     assert "discovery certs renew n3 --address IP" in found.remedy
 
 
@@ -157,13 +157,13 @@ def test_a_cluster_that_never_began_waits_for_its_members_and_has_no_other_fault
     others = {id: node(id, error="it has never said where its API is") for id in ("n2", "n3")}
     members = [member(id, alive=False) for id in others]
     view = seen(*members, cluster={"history": "", "leader": None}, n1=waiting, **others)
-    [found] = findings(view)
+    [found] = diagnose(view)
     assert found.what == "is not founded yet: it waits for n2, n3"
-    assert verdict(view, [found]) == "not in use yet"
+    assert summarize(view, [found]) == "not in use yet"
 
 
 def test_the_verdict_is_one_sentence() -> None:
     problem, advice = Finding("problem", "", "", ""), Finding("advice", "", "", "")
-    assert verdict(seen(), []) == "healthy"
-    assert verdict(seen(), [advice]) == "healthy, with 1 piece of advice"
-    assert verdict(seen(), [problem, problem, advice]) == "works, but needs a hand: 2 problems"
+    assert summarize(seen(), []) == "healthy"
+    assert summarize(seen(), [advice]) == "healthy, with 1 piece of advice"
+    assert summarize(seen(), [problem, problem, advice]) == "works, but needs a hand: 2 problems"

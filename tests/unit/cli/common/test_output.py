@@ -3,13 +3,13 @@ from __future__ import annotations
 import json
 
 from discovery.cli.common import output
-from discovery.client.http import Answer
+from discovery.client.http import Response
 from discovery.client.problem import format_problem
 
 
-def answer(status: int, body: object) -> Answer:
+def answer(status: int, body: object) -> Response:
     data = body if isinstance(body, bytes) else json.dumps(body).encode()
-    return Answer(status, {}, data, "http://n1")
+    return Response(status, {}, data, "http://n1")
 
 
 def test_columns_are_as_wide_as_they_must_be() -> None:

@@ -9,15 +9,15 @@ from click.testing import CliRunner, Result
 
 from discovery.cli.daemon import health
 from discovery.cli.root import group
-from discovery.client.http import Answer, Unreachable
+from discovery.client.http import Response, Unreachable
 from discovery.errors import NotFound
 from discovery.supervisor import upgrade_status
 
-FOUND = upgrade_status.Found(1, Path("/tmp/feed"), 2, "http://127.0.0.1:8500")
+FOUND = upgrade_status.Daemon(1, Path("/tmp/feed"), 2, "http://127.0.0.1:8500")
 
 
 def check(
-    monkeypatch: pytest.MonkeyPatch, said: Answer | Exception, found: upgrade_status.Found | Exception = FOUND
+    monkeypatch: pytest.MonkeyPatch, said: Response | Exception, found: upgrade_status.Daemon | Exception = FOUND
 ) -> Result:
     def give(what: object) -> object:
         if isinstance(what, Exception):
@@ -30,20 +30,20 @@ def check(
 
 
 def test_a_node_that_answers_lives(monkeypatch: pytest.MonkeyPatch) -> None:
-    result = check(monkeypatch, Answer(200, {}, b'{"status": "ok"}', FOUND.http))
+    result = check(monkeypatch, Response(200, {}, b'{"status": "ok"}', FOUND.http))
     assert (result.exit_code, result.output) == (0, 'http://127.0.0.1:8500: 200 {"status": "ok"}\n')
 
 
 @pytest.mark.parametrize(
     ("said", "found"),
     [
-        (Answer(500, {}, b"", FOUND.http), FOUND),
+        (Response(500, {}, b"", FOUND.http), FOUND),
         (Unreachable("http://127.0.0.1:8500: timed out"), FOUND),
         (Unreachable("not asked"), NotFound("no node runs on the data directory /data")),
     ],
 )
 def test_one_that_does_not_answer_or_is_not_there_does_not(
-    monkeypatch: pytest.MonkeyPatch, said: Answer | Exception, found: upgrade_status.Found | Exception
+    monkeypatch: pytest.MonkeyPatch, said: Response | Exception, found: upgrade_status.Daemon | Exception
 ) -> None:
     assert check(monkeypatch, said, found).exit_code == 1
 
@@ -67,4 +67,4 @@ def test_a_wrong_configuration_is_exit_2(monkeypatch: pytest.MonkeyPatch, tmp_pa
 )
 def test_the_node_is_asked_where_this_host_reaches_it(listen: str, url: str) -> None:
     settings = {"config": {"http": {"listen": [listen]}}, "http_url": "http://127.0.0.1:4711"}
-    assert upgrade_status._http(settings) == url
+    assert upgrade_status._local_http_url(settings) == url

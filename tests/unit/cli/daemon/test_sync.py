@@ -15,7 +15,7 @@ def test_the_token_stays_in_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyP
     token, given = tmp_path / "token", list[Path | None]()
     token.write_text("web.secret")
     monkeypatch.setattr(room.signal, "signal", lambda *_: None)
-    monkeypatch.setattr(room.Follower, "start", lambda self: None)
+    monkeypatch.setattr(room.Reflector, "start", lambda self: None)
     monkeypatch.setattr(room.Sync, "run", lambda self, stopped: given.append(self._client.token_file))
     line = ["sync", "kubernetes", "--api", "http://127.0.0.1:1", "--token-file", str(token)]
     done = CliRunner().invoke(group, line)

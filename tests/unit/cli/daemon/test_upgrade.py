@@ -14,7 +14,7 @@ from discovery.cli.root import group
 from discovery.errors import NotFound, RegistryError, Unavailable
 from discovery.supervisor import upgrade_status
 from discovery.supervisor.child import Child
-from discovery.supervisor.upgrade_status import Found, Progress, Teller
+from discovery.supervisor.upgrade_status import Daemon, Progress, ProgressWriter
 
 BEFORE = Progress("0.1", node=10, workers=(11, 12))
 
@@ -23,7 +23,7 @@ BEFORE = Progress("0.1", node=10, workers=(11, 12))
 def supervisor(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """What a supervisor tells, look after look; an exception is raised instead. SIGUSR2 is noted by ``signalled``."""
     script: list[Any] = [BEFORE]
-    monkeypatch.setattr(upgrade_status, "find", lambda place: Found(9, Path("/run/d"), 10))
+    monkeypatch.setattr(upgrade_status, "find", lambda place: Daemon(9, Path("/run/d"), 10))
     monkeypatch.setattr(upgrade_status, "read", lambda found: script.pop(0) if len(script) > 1 else script[0])
     monkeypatch.setattr(os, "kill", lambda pid, number: None)
     return script
@@ -91,7 +91,7 @@ def test_a_signal_that_cannot_be_sent(
 
 
 def test_a_directory_without_a_node_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("discovery.cli.daemon.upgrade.FIND_S", 0.0)
+    monkeypatch.setattr("discovery.cli.daemon.upgrade.FIND_TIMEOUT_S", 0.0)
     for content in (None, f"pid {os.getpid()}\n", "pid 0\n", ""):
         if content is not None:
             (tmp_path / "lock").write_text(content)
@@ -112,14 +112,14 @@ def test_a_directory_that_may_not_be_read_is_said(monkeypatch: pytest.MonkeyPatc
 
 def test_a_supervisor_that_tells_nothing_is_of_an_older_version_or_gone(tmp_path: Path) -> None:
     with pytest.raises(Unavailable, match="does not say what it does"):
-        upgrade_status.read(Found(9, tmp_path, 10))
+        upgrade_status.read(Daemon(9, tmp_path, 10))
 
 
 def test_what_a_supervisor_tells_is_read_back_and_a_full_disk_does_not_stop_it(tmp_path: Path) -> None:
-    teller = Teller(tmp_path, "0.1", (1, 0, 0))
+    teller = ProgressWriter(tmp_path, "0.1", (1, 0, 0))
     node = Child("node", lambda child: None)  # type: ignore[arg-type,return-value]
     node.adopt(7)
     teller.fail("broken")
-    teller.tell(None, object(), node, [])
-    assert upgrade_status.read(Found(9, tmp_path, 7)) == Progress("0.1", "replacing", 1, 0, 1, "broken", 7)
-    Teller(tmp_path / "gone", "0.1", (0, 0, 0)).tell(None, None, node, [])
+    teller.write(None, object(), node, [])
+    assert upgrade_status.read(Daemon(9, tmp_path, 7)) == Progress("0.1", "replacing", 1, 0, 1, "broken", 7)
+    ProgressWriter(tmp_path / "gone", "0.1", (0, 0, 0)).write(None, None, node, [])

@@ -16,7 +16,7 @@ from typing import Any, BinaryIO
 
 import pytest
 
-from discovery.cli.services.run import NEVER, Ending
+from discovery.cli.services.run import NEVER, Shutdown
 from harness.cluster import requirements
 from harness.cluster.nodes import eventually
 from harness.cluster.processes import alive, children
@@ -59,7 +59,7 @@ class Wrapped:
 @pytest.fixture
 def run(server, tmp_path: Path) -> Iterator[Callable[..., Wrapped]]:
     """Starts ``discovery run web … -- COMMAND`` against the server."""
-    server.will_answer((200, LEASE))
+    server.respond_with((200, LEASE))
     started: list[Wrapped] = []
 
     def start(*command: str, options: tuple[str, ...] = (), url: str = "", prefix: tuple[str, ...] = ()) -> Wrapped:
@@ -159,37 +159,37 @@ def test_while_it_drains_it_stays_registered_and_the_command_is_not_told(run, se
 
 
 def test_a_signal_waits_for_the_instance_to_leave_but_not_for_ever() -> None:
-    ending = Ending(3, 10)
-    assert ending.asked(signal.SIGTERM, False, 100) == (False, False)
+    ending = Shutdown(3, 10)
+    assert ending.on_signal(signal.SIGTERM, False, 100) == (False, False)
     assert ending.release(False, 102.9) is None
-    assert ending.patience_s(101) < 1
+    assert ending.timeout_s(101) < 1
     assert ending.release(False, 103) == signal.SIGTERM
     assert ending.release(True, 104) is None
     assert ending.kill_at == 113
-    assert ending.patience_s(103) == 10
+    assert ending.timeout_s(103) == 10
 
 
 def test_a_second_signal_is_passed_on_at_once_and_the_grace_runs_from_then() -> None:
-    ending = Ending(60, 10)
-    ending.asked(signal.SIGTERM, False, 100)
-    assert ending.asked(signal.SIGINT, False, 101) == (True, True)
+    ending = Shutdown(60, 10)
+    ending.on_signal(signal.SIGTERM, False, 100)
+    assert ending.on_signal(signal.SIGINT, False, 101) == (True, True)
     assert ending.release(True, 105) == signal.SIGTERM
     assert ending.kill_at == 111
 
 
 def test_the_grace_runs_from_ctrl_c_which_the_command_has_had() -> None:
-    ending = Ending(60, 10)
-    assert ending.asked(signal.SIGINT, True, 100) == (False, True)
+    ending = Shutdown(60, 10)
+    assert ending.on_signal(signal.SIGINT, True, 100) == (False, True)
     assert ending.release(True, 100) is None
     assert ending.kill_at == 110
 
 
 def test_without_a_grace_nothing_is_killed() -> None:
-    ending = Ending(3, NEVER)
-    ending.asked(signal.SIGTERM, False, 100)
+    ending = Shutdown(3, NEVER)
+    ending.on_signal(signal.SIGTERM, False, 100)
     ending.release(True, 100)
     assert ending.kill_at == NEVER
-    assert 0 < ending.patience_s(1e9) < NEVER
+    assert 0 < ending.timeout_s(1e9) < NEVER
 
 
 def test_after_the_grace_the_command_is_killed_with_all_that_it_started(run, server) -> None:
@@ -223,17 +223,17 @@ def test_every_signal_that_is_for_the_command_comes_there(run, number: int) -> N
 def test_with_a_check_it_is_not_ready_before_the_check_passes_and_again_when_it_fails(
     run, server, second_server
 ) -> None:
-    server.will_answer((200, LEASE | {"status": "ready"}))
-    second_server.will_answer((503, {}))
+    server.respond_with((200, LEASE | {"status": "ready"}))
+    second_server.respond_with((503, {}))
     options = ("--check-http", f"{second_server.url}/healthz", "--check-interval", "0.05", "--check-fall", "2")
     wrapped = run("sleep", "60", options=options)
     wrapped.wait_for("not ready yet: " + second_server.url + "/healthz: 503")
     eventually(lambda: "PUT /heartbeat?lease=00aa" in requests(server), 30)
     assert server.asked[0].json()["status"] == "not_ready"
     assert "PUT /status?lease=00aa" not in requests(server)
-    second_server.will_answer((200, {}))
+    second_server.respond_with((200, {}))
     eventually(lambda: statuses(server) == ["ready"], 30)
-    second_server.will_answer((302, {}, {"Location": "/elsewhere"}))
+    second_server.respond_with((302, {}, {"Location": "/elsewhere"}))
     eventually(lambda: statuses(server) == ["ready", "not_ready"], 30)
     wrapped.wait_for("302: a redirect, which is not followed")
     assert {asked.path for asked in second_server.asked} == {"/healthz"}
@@ -244,7 +244,7 @@ def statuses(server: Any) -> list[str]:
 
 
 def test_a_tcp_check_passes_as_soon_as_somebody_listens(run, server) -> None:
-    server.will_answer((200, LEASE | {"status": "ready"}))
+    server.respond_with((200, LEASE | {"status": "ready"}))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = str(listener.getsockname()[1])
         wrapped = run("sleep", "60", options=("--port", f"http={port}", "--check-tcp", "http"))
@@ -334,14 +334,14 @@ def test_the_command_starts_without_any_server_and_ends_in_time(run) -> None:
 
 
 def test_it_registers_as_soon_as_a_server_answers(run, server) -> None:
-    server.will_answer((503, {"detail": "no leader"}), (503, {"detail": "no leader"}), (200, LEASE))
+    server.respond_with((503, {"detail": "no leader"}), (503, {"detail": "no leader"}), (200, LEASE))
     wrapped = run("sleep", "60")
     wrapped.wait_for("no leader")
     wrapped.wait_for("registered as web-0")
 
 
 def test_after_a_404_it_registers_again_by_itself(run, server) -> None:
-    server.will_answer((200, LEASE), (404, {"detail": "no such instance"}), (200, LEASE))
+    server.respond_with((200, LEASE), (404, {"detail": "no such instance"}), (200, LEASE))
     run("sleep", "60")
     heartbeat = "PUT /heartbeat?lease=00aa"
     eventually(lambda: requests(server)[:4] == ["PUT ", heartbeat, "PUT ?lease=00aa", heartbeat], 60)
@@ -377,7 +377,7 @@ PATIENT = SHOW_SIGNALS.replace("if number in (signal.SIGTERM, signal.SIGINT)", "
 @contextmanager
 def on_terminal(server: Any, output: Path) -> Iterator[tuple[Wrapped, BinaryIO]]:
     """``discovery run`` as the leader of a terminal's session, and the end of that at which a person sits."""
-    server.will_answer((200, LEASE))
+    server.respond_with((200, LEASE))
     terminal, theirs = os.openpty()
     line = [sys.executable, "-m", "discovery", "run", "web", "-a", "127.0.0.1", "--id", "web-0", "--server", server.url]
     with output.open("wb") as out:
@@ -412,5 +412,5 @@ def test_the_command_is_told_when_its_terminal_goes_away(server, tmp_path: Path)
     with on_terminal(server, tmp_path / "output") as (wrapped, person):
         person.close()
         wrapped.wait_for("got SIGHUP")
-        server.will_answer((404, {"detail": "no such instance"}), (200, LEASE))  # of which it cannot tell anybody
+        server.respond_with((404, {"detail": "no such instance"}), (200, LEASE))  # of which it cannot tell anybody
         eventually(lambda: "PUT ?lease=00aa" in requests(server), 60)

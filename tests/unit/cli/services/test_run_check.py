@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.cli.services import run_check
-from discovery.cli.services.run_check import BadCheck, Checker, Gate, Http, Tcp
+from discovery.cli.services.run_check import InvalidCheck, Checker, Readiness, HttpCheck, TcpCheck
 
 PORTS = [
     {"name": "dns", "port": 53, "protocol": "udp"},
@@ -36,7 +36,7 @@ PORTS = [
     ],
 )
 def test_where_an_http_check_asks(text: str, url: str) -> None:
-    assert str(run_check.http(text, "10.0.0.7", PORTS)) == url
+    assert str(run_check.parse_http(text, "10.0.0.7", PORTS)) == url
 
 
 @pytest.mark.parametrize(
@@ -45,8 +45,8 @@ def test_where_an_http_check_asks(text: str, url: str) -> None:
      "/a b", "/a\r\nX: y", "/ü"],
 )  # fmt: skip
 def test_an_http_check_that_makes_no_sense_is_refused(text: str) -> None:
-    with pytest.raises(BadCheck):
-        run_check.http(text, "10.0.0.7", PORTS)
+    with pytest.raises(InvalidCheck):
+        run_check.parse_http(text, "10.0.0.7", PORTS)
 
 
 @pytest.mark.parametrize(
@@ -55,29 +55,29 @@ def test_an_http_check_that_makes_no_sense_is_refused(text: str) -> None:
      ("[::1]:9", "tcp [::1]:9")],
 )  # fmt: skip
 def test_where_a_tcp_check_asks(text: str, shown: str) -> None:
-    assert str(run_check.tcp(text, "10.0.0.7", PORTS)) == shown
+    assert str(run_check.parse_tcp(text, "10.0.0.7", PORTS)) == shown
 
 
 @pytest.mark.parametrize("text", ["dns", "0", "65536", "h:x", "nothere"])
 def test_a_tcp_check_that_makes_no_sense_is_refused(text: str) -> None:
-    with pytest.raises(BadCheck):
-        run_check.tcp(text, "10.0.0.7", PORTS)
+    with pytest.raises(InvalidCheck):
+        run_check.parse_tcp(text, "10.0.0.7", PORTS)
 
 
 def test_without_a_port_there_is_nothing_to_check_by_a_path_alone() -> None:
-    with pytest.raises(BadCheck, match="no --port"):
-        run_check.http("/healthz", "10.0.0.7", [])
+    with pytest.raises(InvalidCheck, match="no --port"):
+        run_check.parse_http("/healthz", "10.0.0.7", [])
 
 
 # Asking
 
 
 @pytest.fixture
-def answering() -> Iterator[Callable[..., Http]]:
+def answering() -> Iterator[Callable[..., HttpCheck]]:
     """Makes a check of a server that sends these bytes, a pause before each."""
     opened: list[socket.socket] = []
 
-    def serve(*parts: bytes, pause_s: float = 0.0) -> Http:
+    def serve(*parts: bytes, pause_s: float = 0.0) -> HttpCheck:
         listener = socket.create_server(("127.0.0.1", 0))
         opened.append(listener)
 
@@ -95,7 +95,7 @@ def answering() -> Iterator[Callable[..., Http]]:
 
         over = threading.Event()
         threading.Thread(target=answer, daemon=True).start()
-        return Http("http", "127.0.0.1", listener.getsockname()[1], "/")
+        return HttpCheck("http", "127.0.0.1", listener.getsockname()[1], "/")
 
     yield serve
     for listener in opened:
@@ -135,13 +135,13 @@ def test_nobody_there() -> None:
     with closing(socket.socket()) as bound:
         bound.bind(("127.0.0.1", 0))  # bound, not listening
         port = bound.getsockname()[1]
-        assert Tcp("127.0.0.1", port).ask(10) == "connection refused"
-        assert Http("http", "127.0.0.1", port, "/").ask(10) == "connection refused"
+        assert TcpCheck("127.0.0.1", port).probe(10) == "connection refused"
+        assert HttpCheck("http", "127.0.0.1", port, "/").probe(10) == "connection refused"
 
 
 def test_a_listener_is_enough_for_tcp() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        assert Tcp("127.0.0.1", listener.getsockname()[1]).ask(10) is None
+        assert TcpCheck("127.0.0.1", listener.getsockname()[1]).probe(10) is None
 
 
 # Deciding
@@ -149,10 +149,10 @@ def test_a_listener_is_enough_for_tcp() -> None:
 
 def flips(outcomes: str, rise: int = 1, fall: int = 3) -> str:
     """What the gate is after each outcome: ``+`` passed or open, ``-`` failed or closed."""
-    gate = Gate(rise, fall)
+    gate = Readiness(rise, fall)
     shown = []
     for outcome in outcomes:
-        gate.note(outcome == "+")
+        gate.record(outcome == "+")
         shown.append("+" if gate.ready else "-")
     return "".join(shown)
 
@@ -191,7 +191,7 @@ class Scripted:
     def __str__(self) -> str:
         return "it"
 
-    def ask(self, timeout_s: float) -> str | None:
+    def probe(self, timeout_s: float) -> str | None:
         self.asked += 1
         return self.outcomes.pop(0)
 
@@ -200,9 +200,9 @@ def test_a_checker_tells_changes_and_says_trouble_once() -> None:
     changes: list[bool] = []
     said: list[str] = []
     one = Scripted("refused", "refused", None, None, "503", "503", None)
-    checker = Checker([one], 1, 1, Gate(1, 2), changes.append, said.append)
+    checker = Checker([one], 1, 1, Readiness(1, 2), changes.append, said.append)
     for _ in range(7):
-        checker.round()
+        checker.run_once()
     assert changes == [True, False, True]
     assert said == [
         "not ready yet: it: refused",
@@ -215,16 +215,16 @@ def test_a_checker_tells_changes_and_says_trouble_once() -> None:
 def test_all_checks_must_pass_and_after_the_first_that_fails_no_other_is_asked() -> None:
     changes: list[bool] = []
     first, second = Scripted(None, "no"), Scripted(None)
-    checker = Checker([first, second], 1, 1, Gate(1, 1), changes.append, lambda _: None)
-    checker.round()
-    checker.round()
+    checker = Checker([first, second], 1, 1, Readiness(1, 1), changes.append, lambda _: None)
+    checker.run_once()
+    checker.run_once()
     assert changes == [True, False]
     assert (first.asked, second.asked) == (2, 1)
 
 
 def test_the_thread_asks_until_it_is_stopped() -> None:
     opened = threading.Event()
-    checker = Checker([Scripted("no", "no", *[None] * 1000)], 0.01, 1, Gate(), lambda _: opened.set(), lambda _: None)
+    checker = Checker([Scripted("no", "no", *[None] * 1000)], 0.01, 1, Readiness(), lambda _: opened.set(), lambda _: None)
     checker.start()
     assert opened.wait(30)
     checker.stop()

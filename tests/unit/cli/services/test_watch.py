@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from discovery.cli.root import group
 from discovery.client import watch as follow_module
-from discovery.client.watch import Follow, Refused
+from discovery.client.watch import Watch, WatchRejected
 
 COMPACTED = (410, {"title": "Revision compacted", "detail": "revision 3 was compacted", "status": 410})
 BUSY = (503, {"title": "Unavailable", "detail": "this node is at revision 2", "status": 503})
@@ -52,7 +52,7 @@ class Reader:
         """Follow until it is enough; the pauses that it made."""
         pauses: list[float] = []
         with pytest.raises(Enough):
-            Follow(servers, "", {"key_prefix": ""}, since, self, pauses.append).run()
+            Watch(servers, "", {"key_prefix": ""}, since, self, pauses.append).run()
         return pauses
 
 
@@ -61,7 +61,7 @@ def asked(server: Any) -> list[str]:
 
 
 def test_what_breaks_off_goes_on_after_the_last_whole_group(server: Any) -> None:
-    server.will_answer(
+    server.respond_with(
         stream(put(1, "a"), put(2, "b", more=True), put(2, "c"), put(3, "d", more=True)),
         stream(put(3, "d", more=True), put(3, "e"), note("synced", 3)),
     )
@@ -72,15 +72,15 @@ def test_what_breaks_off_goes_on_after_the_last_whole_group(server: Any) -> None
 
 
 def test_half_a_line_is_no_object(server: Any) -> None:
-    server.will_answer(stream(put(1, "a"), rest=b'{"kind": "put", "revi'), stream(put(2, "b")))
+    server.respond_with(stream(put(1, "a"), rest=b'{"kind": "put", "revi'), stream(put(2, "b")))
     reader = Reader(2)
     reader.run([server.url])
     assert reader.groups == [[(1, "a")], [(2, "b")]]
 
 
 def test_the_next_server_goes_on_where_the_first_ended(server: Any, second_server: Any) -> None:
-    server.will_answer(stream(put(1, "a"), note("progress", 9), {**note("end", 9), "reason": "shutdown"}), BUSY)
-    second_server.will_answer(stream(put(12, "b")))
+    server.respond_with(stream(put(1, "a"), note("progress", 9), {**note("end", 9), "reason": "shutdown"}), BUSY)
+    second_server.respond_with(stream(put(12, "b")))
     reader = Reader(3)
     assert reader.run([server.url, second_server.url]) == []
     assert [group[0][0] for group in reader.groups] == [1, 9, 12]
@@ -88,18 +88,18 @@ def test_the_next_server_goes_on_where_the_first_ended(server: Any, second_serve
 
 
 def test_while_no_server_answers_it_waits_ever_longer(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(follow_module, "PAUSE_S_MAX", 1.0)
-    server.will_answer(stream(put(1, "a")), BUSY, BUSY, BUSY, BUSY, stream(put(2, "b")))
+    monkeypatch.setattr(follow_module, "RETRY_S_MAX", 1.0)
+    server.respond_with(stream(put(1, "a")), BUSY, BUSY, BUSY, BUSY, stream(put(2, "b")))
     reader = Reader(2)
     assert reader.run([server.url]) == [0.4, 0.8, 1.0, 1.0]
 
 
 def test_what_was_compacted_ends_it(server: Any) -> None:
-    server.will_answer(stream(put(3, "a")), COMPACTED)
+    server.respond_with(stream(put(3, "a")), COMPACTED)
     reader = Reader(9)
-    with pytest.raises(Refused) as refusal:
-        Follow([server.url], "secret", {}, None, reader).run()
-    assert refusal.value.answer.status == 410
+    with pytest.raises(WatchRejected) as refusal:
+        Watch([server.url], "secret", {}, None, reader).run()
+    assert refusal.value.response.status == 410
     assert server.asked[0].headers["Authorization"] == "Bearer secret"
 
 
@@ -107,9 +107,9 @@ def test_a_reader_that_has_gone_ends_it_and_no_server_is_asked_again(server: Any
     def gone(group: object) -> None:
         raise BrokenPipeError
 
-    server.will_answer(stream(put(3, "a")), COMPACTED)
+    server.respond_with(stream(put(3, "a")), COMPACTED)
     with pytest.raises(BrokenPipeError):
-        Follow([server.url], "", {}, None, gone).run()
+        Watch([server.url], "", {}, None, gone).run()
     assert len(server.asked) == 1
 
 
@@ -140,7 +140,7 @@ OF_WEB = {"namespace": "default", "service": "web"}
 def test_what_it_asks_for_and_prints(
     cli: Any, server: Any, line: str, query: str, told: dict[str, Any], printed: str
 ) -> None:
-    server.will_answer(stream(told), COMPACTED)
+    server.respond_with(stream(told), COMPACTED)
     result = cli("watch", *line.split())
     assert (result.stdout.strip("\n"), result.exit_code) == (printed, 1)
     assert "revision 3 was compacted (410 from" in result.stderr
@@ -148,13 +148,13 @@ def test_what_it_asks_for_and_prints(
 
 
 def test_json_is_what_the_server_sends(cli: Any, server: Any) -> None:
-    server.will_answer(stream(put(7, "a"), note("synced", 7)), COMPACTED)
+    server.respond_with(stream(put(7, "a"), note("synced", 7)), COMPACTED)
     result = cli("watch", "--key-prefix", "a", "--json")
     assert [json.loads(line) for line in result.stdout.splitlines()] == [put(7, "a"), note("synced", 7)]
 
 
 def test_no_server_from_the_beginning_ends_with_1_and_says_why(cli: Any, server: Any) -> None:
-    server.will_answer(BUSY)
+    server.respond_with(BUSY)
     result = cli("watch", "web")
     assert result.exit_code == 1
     assert "answered 503: this node is at revision 2" in result.stderr

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from discovery.containers.agent.engine import Event, of_line
+from discovery.containers.agent.engine import Event, parse_event
 
 
 def line(**fields: Any) -> bytes:
@@ -16,17 +16,17 @@ def line(**fields: Any) -> bytes:
 
 def test_an_event_of_a_container_says_which_and_whether_it_is_ours() -> None:
     attributes = {"name": "web", "discovery.service": "web"}
-    assert of_line(line(Type="container", Action="start", Actor={"ID": "c1", "Attributes": attributes})) == Event(
+    assert parse_event(line(Type="container", Action="start", Actor={"ID": "c1", "Attributes": attributes})) == Event(
         "start", "c1", True
     )
-    assert of_line(line(Type="container", Action="die", Actor={"ID": "c2", "Attributes": {"name": "x"}})) == Event(
+    assert parse_event(line(Type="container", Action="die", Actor={"ID": "c2", "Attributes": {"name": "x"}})) == Event(
         "die", "c2", False
     )
 
 
 def test_a_signal_is_told_as_a_number() -> None:
     attributes = {"discovery.service": "web", "signal": "15"}
-    found = of_line(line(Type="container", Action="kill", Actor={"ID": "c1", "Attributes": attributes}))
+    found = parse_event(line(Type="container", Action="kill", Actor={"ID": "c1", "Attributes": attributes}))
     assert found == Event("kill", "c1", True, 15)
 
 
@@ -34,7 +34,7 @@ def test_a_signal_is_told_as_a_number() -> None:
 def test_a_label_that_is_named_signal_cuts_no_stream(signal: str) -> None:
     """Labels stand among the attributes of each event."""
     attributes = {"discovery.service": "web", "signal": signal}
-    found = of_line(line(Type="container", Action="start", Actor={"ID": "c1", "Attributes": attributes}))
+    found = parse_event(line(Type="container", Action="start", Actor={"ID": "c1", "Attributes": attributes}))
     assert found == Event("start", "c1", True, 0)
 
 
@@ -47,7 +47,7 @@ def test_a_label_that_is_named_signal_cuts_no_stream(signal: str) -> None:
 )
 @pytest.mark.parametrize("action", ["connect", "disconnect"])
 def test_a_network_that_came_or_went_is_a_matter_of_its_container(actor: dict[str, Any], action: str) -> None:
-    assert of_line(line(Type="network", Action=action, Actor=actor)) == Event(f"network {action}", "c1", None)
+    assert parse_event(line(Type="network", Action=action, Actor=actor)) == Event(f"network {action}", "c1", None)
 
 
 @pytest.mark.parametrize(
@@ -63,4 +63,4 @@ def test_a_network_that_came_or_went_is_a_matter_of_its_container(actor: dict[st
     ],
 )
 def test_what_is_no_matter_of_a_container_is_none(text: bytes) -> None:
-    assert of_line(text) is None
+    assert parse_event(text) is None

@@ -16,15 +16,15 @@ from click.testing import CliRunner
 from discovery.cli.daemon.agent import default_host
 from discovery.cli.root import group
 from discovery.containers.agent.main import Agent
-from discovery.containers.model.settings import Settings, check
+from discovery.containers.model.settings import Settings, validate_settings
 from harness.containers.samples import ID, inspection
-from harness.fakes.container_engine import StandIn
+from harness.fakes.container_engine import FakeEngine
 
 
 @pytest.fixture
 async def running(tmp_path: Path) -> AsyncIterator[Agent]:
     """An agent of an engine with one container of ours, without a registry."""
-    async with StandIn(tmp_path / "engine.sock") as engine:
+    async with FakeEngine(tmp_path / "engine.sock") as engine:
         state = {"Status": "running", "Pid": os.getpid(), "StartedAt": "1"}
         engine.containers[ID] = inspection(State=state)
         bad = "f" * 64
@@ -42,8 +42,8 @@ async def running(tmp_path: Path) -> AsyncIterator[Agent]:
 
 
 async def get(agent: Agent, path: str) -> Any:
-    assert agent.listens is not None
-    host, port = agent.listens
+    assert agent.listen_address is not None
+    host, port = agent.listen_address
     async with aiohttp.ClientSession() as session, session.get(f"http://{host}:{port}{path}") as answer:
         assert answer.status == 200
         return await (answer.json() if answer.content_type == "application/json" else answer.text())
@@ -76,7 +76,7 @@ async def test_what_a_task_raises_ends_the_agent_rather_than_being_lost(tmp_path
 
 @pytest.mark.parametrize("url", ["tcp://127.0.0.1:2375", "unix://relative", "unix:///", "/run/docker.sock"])
 def test_an_engine_is_a_unix_socket(url: str) -> None:
-    assert "unix:///path/to/socket" in check(Settings((url,), (), "h1"))[0]
+    assert "unix:///path/to/socket" in validate_settings(Settings((url,), (), "h1"))[0]
 
 
 @pytest.mark.parametrize(
@@ -114,8 +114,8 @@ def test_its_options_are_its_settings_and_the_token_stays_in_its_file(
 
 
 def test_without_an_engine_there_is_nothing_to_do() -> None:
-    assert check(Settings((), (), "h1"))
-    assert not check(Settings(("unix:///run/docker.sock",), (), "h1"))
+    assert validate_settings(Settings((), (), "h1"))
+    assert not validate_settings(Settings(("unix:///run/docker.sock",), (), "h1"))
 
 
 def test_the_hosts_name_tells_machines_of_one_name_apart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

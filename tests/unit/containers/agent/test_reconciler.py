@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from discovery.client.async_http import Answer, Unreachable
+from discovery.client.async_http import Response, Unreachable
 from discovery.containers.agent import reconciler as room
 from discovery.containers.agent.plan import DIED, Cause
-from discovery.containers.agent.reconciler import Desk
-from discovery.containers.agent.tasks import Tasks
-from discovery.containers.agent.telemetry import Teller
+from discovery.containers.agent.reconciler import Reconciler
+from discovery.containers.agent.tasks import BackgroundTasks
+from discovery.containers.agent.telemetry import Telemetry
 from discovery.containers.model.desired import Claim, Key
 
 WEB: Key = ("default", "web", "c1")
@@ -56,64 +56,64 @@ class Registry:
 
     async def send(
         self, method: str, path: str, query: Any = None, body: Any = None, *, timeout_s: float = 1
-    ) -> Answer:
+    ) -> Response:
         await asyncio.sleep(0)
         query = {name: value for name, value in (query or {}).items() if value is not None}
         self.asked.append((method, path.rpartition("/")[2], query))
         if self.away:
             raise Unreachable("nobody answers")
         if self.nonsense:
-            return Answer(200, {"welcome": "here"}, "s")
+            return Response(200, {"welcome": "here"}, "s")
         if path.endswith("/heartbeats"):
             return self.beats(body["instances"])
         parts = path.split("/")
         id = parts[8]
-        answer: Callable[..., Answer] = getattr(
+        answer: Callable[..., Response] = getattr(
             self, f"{method.lower()}_{'status' if path.endswith('/status') else 'instance'}"
         )
         return answer(id, query, body)
 
-    def beats(self, items: list[list[str]]) -> Answer:
+    def beats(self, items: list[list[str]]) -> Response:
         found = {"renewed": 0, "missing": [], "conflict": []}
         for namespace, service, id, lease in items:
             there = self.instances.get(id)
             kind = "missing" if there is None else "conflict" if there["lease"]["id"] != lease else ""
             if kind:
                 found[kind].append([namespace, service, id])  # type: ignore[attr-defined]
-        return Answer(200, found, "s")
+        return Response(200, found, "s")
 
-    def put_instance(self, id: str, query: Any, body: Any) -> Answer:
+    def put_instance(self, id: str, query: Any, body: Any) -> Response:
         there = self.instances.get(id)
         if query["if_revision"] != (there["revision"] if there else 0):
-            return Answer(412, {"detail": "moved"}, "s")
+            return Response(412, {"detail": "moved"}, "s")
         if body["addresses"] == ["bad"]:
-            return Answer(400, {"errors": [{"field": "addresses[0]", "rule": "must be an address"}]}, "s")
+            return Response(400, {"errors": [{"field": "addresses[0]", "rule": "must be an address"}]}, "s")
         one = Claim(
             ("default", "web", id), "", "", "", {k: v for k, v in body.items() if k != "status"}, body["status"]
         )
         same = there is not None and there["lease"]["id"] == query.get("lease")
-        return Answer(200 if there else 201, self.put(one, there["lease"]["id"] if there and same else ""), "s")
+        return Response(200 if there else 201, self.put(one, there["lease"]["id"] if there and same else ""), "s")
 
-    def get_instance(self, id: str, query: Any, body: Any) -> Answer:
+    def get_instance(self, id: str, query: Any, body: Any) -> Response:
         there = self.instances.get(id)
-        return Answer(200, there, "s") if there else Answer(404, {}, "s")
+        return Response(200, there, "s") if there else Response(404, {}, "s")
 
-    def put_status(self, id: str, query: Any, body: Any) -> Answer:
+    def put_status(self, id: str, query: Any, body: Any) -> Response:
         there = self.instances.get(id)
         if there is None or there["lease"]["id"] != query["lease"]:
-            return Answer(409 if there else 404, {}, "s")
+            return Response(409 if there else 404, {}, "s")
         self.revision += 1
         there.update(status=body["status"], revision=self.revision)
-        return Answer(200, there, "s")
+        return Response(200, there, "s")
 
-    def delete_instance(self, id: str, query: Any, body: Any) -> Answer:
+    def delete_instance(self, id: str, query: Any, body: Any) -> Response:
         if self.old and "reason" in query:
-            return Answer(400, {"errors": [{"field": "reason", "rule": "is not known here"}]}, "s")
+            return Response(400, {"errors": [{"field": "reason", "rule": "is not known here"}]}, "s")
         there = self.instances.get(id)
         if there is not None and there["lease"]["id"] != query["lease"]:
-            return Answer(409, {}, "s")
+            return Response(409, {}, "s")
         self.instances.pop(id, None)
-        return Answer(204, None, "s")
+        return Response(204, None, "s")
 
     async def listed(self, meta: str) -> list[dict[str, Any]]:
         if self.away:
@@ -126,7 +126,7 @@ class Registry:
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(room, "RETRY_S_MIN", 0.001)
     monkeypatch.setattr(room, "RETRY_S_MAX", 0.01)
-    monkeypatch.setattr(room, "TAKEN_RETRY_S", 0.01)
+    monkeypatch.setattr(room, "ID_TAKEN_RETRY_S", 0.01)
 
 
 @pytest.fixture
@@ -136,9 +136,9 @@ def registry() -> Registry:
 
 @pytest.fixture
 async def desk(registry: Registry) -> Any:
-    tasks = Tasks()
-    made = Desk(registry, "h1", Teller(), tasks)  # type: ignore[arg-type]
-    tasks.start(made.beat())
+    tasks = BackgroundTasks()
+    made = Reconciler(registry, "h1", Telemetry(), tasks)  # type: ignore[arg-type]
+    tasks.start(made.run_heartbeats())
     yield made
     tasks.close()
 
@@ -150,156 +150,156 @@ async def until(condition: Callable[[], Any]) -> None:
             await asyncio.sleep(0.001)
 
 
-def told(desk: Desk, kind: str) -> list[str]:
-    return [one["detail"] for one in desk._teller.recent if one["kind"] == kind]
+def told(desk: Reconciler, kind: str) -> list[str]:
+    return [one["detail"] for one in desk._telemetry.recent_events if one["kind"] == kind]
 
 
-async def test_a_claim_is_registered_only_where_nobody_is(desk: Desk, registry: Registry) -> None:
-    desk.claim("c1", [claim()])
-    await until(lambda: desk.book.held)
+async def test_a_claim_is_registered_only_where_nobody_is(desk: Reconciler, registry: Registry) -> None:
+    desk.set_claims("c1", [claim()])
+    await until(lambda: desk.planner.registered)
     assert registry.asked[0] == ("PUT", "c1", {"if_revision": 0})
-    assert desk.book.held[WEB].lease == "L1"
+    assert desk.planner.registered[WEB].lease == "L1"
 
 
-async def test_a_death_is_told_with_its_cause_and_under_the_lease(desk: Desk, registry: Registry) -> None:
-    desk.claim("c1", [claim()])
-    await until(lambda: desk.book.held)
-    desk.claim("c1", [], Cause(DIED, "exit 137, OOM killed"))
-    await until(lambda: not desk.book.held)
+async def test_a_death_is_told_with_its_cause_and_under_the_lease(desk: Reconciler, registry: Registry) -> None:
+    desk.set_claims("c1", [claim()])
+    await until(lambda: desk.planner.registered)
+    desk.set_claims("c1", [], Cause(DIED, "exit 137, OOM killed"))
+    await until(lambda: not desk.planner.registered)
     assert registry.asked[-1] == (
         "DELETE", "c1", {"lease": "L1", "reason": "container_died", "detail": "exit 137, OOM killed"},
     )  # fmt: skip
     assert registry.instances == {}
 
 
-async def test_a_server_that_knows_no_reason_is_told_without(desk: Desk, registry: Registry) -> None:
+async def test_a_server_that_knows_no_reason_is_told_without(desk: Reconciler, registry: Registry) -> None:
     registry.old = True
-    desk.claim("c1", [claim()])
-    await until(lambda: desk.book.held)
-    desk.claim("c1", [], Cause(DIED, "exit 1"))
+    desk.set_claims("c1", [claim()])
+    await until(lambda: desk.planner.registered)
+    desk.set_claims("c1", [], Cause(DIED, "exit 1"))
     await until(lambda: not registry.instances)
     assert registry.asked[-1] == ("DELETE", "c1", {"lease": "L1"})
 
 
-async def test_a_change_of_status_alone_keeps_the_registration(desk: Desk, registry: Registry) -> None:
-    desk.claim("c1", [claim()])
-    await until(lambda: desk.book.held)
-    desk.claim("c1", [claim(status="draining")])
+async def test_a_change_of_status_alone_keeps_the_registration(desk: Reconciler, registry: Registry) -> None:
+    desk.set_claims("c1", [claim()])
+    await until(lambda: desk.planner.registered)
+    desk.set_claims("c1", [claim(status="draining")])
     await until(lambda: registry.instances["c1"]["status"] == "draining")
-    desk.claim("c1", [claim(status="ready", address="10.0.0.8")])
+    desk.set_claims("c1", [claim(status="ready", address="10.0.0.8")])
     await until(lambda: registry.instances["c1"]["addresses"] == ["10.0.0.8"])
     assert registry.instances["c1"]["lease"]["id"] == "L1"
 
 
-async def test_a_status_that_changes_all_the_time_postpones_no_heartbeat(desk: Desk, registry: Registry) -> None:
-    desk.claim("c1", [claim()])
-    await until(lambda: desk.book.held)
+async def test_a_status_that_changes_all_the_time_postpones_no_heartbeat(desk: Reconciler, registry: Registry) -> None:
+    desk.set_claims("c1", [claim()])
+    await until(lambda: desk.planner.registered)
     statuses = itertools.cycle(("not_ready", "ready"))
     async with asyncio.timeout(10):
         while not registry.names("POST"):
             status = next(statuses)
-            desk.claim("c1", [claim(status=status)])
-            await until(lambda status=status: desk.book.held[WEB].status == status)  # type: ignore[misc]
+            desk.set_claims("c1", [claim(status=status)])
+            await until(lambda status=status: desk.planner.registered[WEB].status == status)  # type: ignore[misc]
 
 
-async def test_who_comes_back_takes_up_his_own_registration_without_a_gap(desk: Desk, registry: Registry) -> None:
+async def test_who_comes_back_takes_up_his_own_registration_without_a_gap(desk: Reconciler, registry: Registry) -> None:
     registry.put(claim(), "old")
-    desk.claim("c1", [claim()])
-    await until(lambda: desk.book.held)
-    assert desk.book.held[WEB].lease == "old"
+    desk.set_claims("c1", [claim()])
+    await until(lambda: desk.planner.registered)
+    assert desk.planner.registered[WEB].lease == "old"
     assert registry.names("DELETE") == []
 
 
-async def test_a_dead_predecessor_of_this_engine_makes_room_at_once(desk: Desk, registry: Registry) -> None:
+async def test_a_dead_predecessor_of_this_engine_makes_room_at_once(desk: Reconciler, registry: Registry) -> None:
     registry.put(claim("c0", id="web-0"))
-    desk.claim("c1", [claim("c1", id="web-0")])
+    desk.set_claims("c1", [claim("c1", id="web-0")])
     await until(lambda: registry.instances.get("web-0", {"meta": {}})["meta"].get("container.id") == "c1")
     assert [query["reason"] for method, _, query in registry.asked if method == "DELETE"] == ["container_died"]
 
 
-async def test_after_a_restart_the_second_of_two_that_live_is_still_the_second(desk: Desk, registry: Registry) -> None:
+async def test_after_a_restart_the_second_of_two_that_live_is_still_the_second(desk: Reconciler, registry: Registry) -> None:
     registry.put(claim("c2", id="web-0"), "old")
-    desk.claim("c1", [claim("c1", id="web-0")])
-    desk.claim("c2", [claim("c2", id="web-0")])
-    await until(lambda: desk.book.held)
-    await until(lambda: not desk._woken)
+    desk.set_claims("c1", [claim("c1", id="web-0")])
+    desk.set_claims("c2", [claim("c2", id="web-0")])
+    await until(lambda: desk.planner.registered)
+    await until(lambda: not desk._wakeups)
     assert registry.instances["web-0"]["meta"]["container.id"] == "c2"
-    assert desk.book.held["default", "web", "web-0"].lease == "old"
+    assert desk.planner.registered["default", "web", "web-0"].lease == "old"
 
 
 async def test_an_id_of_another_host_is_not_fought_over_but_taken_when_it_is_free(
-    desk: Desk, registry: Registry
+    desk: Reconciler, registry: Registry
 ) -> None:
     registry.put(claim("c9", id="web-0", host="h2"), "theirs")
-    desk.claim("c1", [claim("c1", id="web-0")])
+    desk.set_claims("c1", [claim("c1", id="web-0")])
     await until(lambda: len(registry.names("GET")) > 3)
     assert registry.instances["web-0"]["lease"]["id"] == "theirs"
     assert told(desk, "refused") == ["id web-0 of web belongs to container c9 on host h2"]
     registry.instances.clear()
-    await until(lambda: desk.book.held)
+    await until(lambda: desk.planner.registered)
 
 
-async def test_of_two_living_containers_here_the_second_is_refused_and_named(desk: Desk, registry: Registry) -> None:
-    desk.claim("c1", [claim("c1", id="web-0")])
-    await until(lambda: desk.book.held)
-    desk.claim("c2", [claim("c2", id="web-0")])
-    [refused] = [one for one in desk._teller.recent if one["kind"] == "refused"]
+async def test_of_two_living_containers_here_the_second_is_refused_and_named(desk: Reconciler, registry: Registry) -> None:
+    desk.set_claims("c1", [claim("c1", id="web-0")])
+    await until(lambda: desk.planner.registered)
+    desk.set_claims("c2", [claim("c2", id="web-0")])
+    [refused] = [one for one in desk._telemetry.recent_events if one["kind"] == "refused"]
     assert (refused["container"], refused["detail"]) == ("c2", "id web-0 of web belongs to container c1, which lives")
-    desk.claim("c1", [], Cause(DIED, "x"))
+    desk.set_claims("c1", [], Cause(DIED, "x"))
     await until(lambda: registry.instances.get("web-0", {"meta": {}})["meta"].get("container.id") == "c2")
 
 
-async def test_a_container_whose_two_ids_are_taken_is_told_of_each_once(desk: Desk, registry: Registry) -> None:
+async def test_a_container_whose_two_ids_are_taken_is_told_of_each_once(desk: Reconciler, registry: Registry) -> None:
     one, two = claim("c1", id="a"), claim("c1", id="b")
     for taken in ("a", "b"):
         registry.put(claim("c9", id=taken, host="h2"))
-    desk.claim("c1", (one, two))
+    desk.set_claims("c1", (one, two))
     await until(lambda: len(registry.names("GET")) > 8)
-    refused = [event["detail"] for event in desk._teller.recent if event["kind"] == "refused"]
+    refused = [event["detail"] for event in desk._telemetry.recent_events if event["kind"] == "refused"]
     assert sorted(text.split()[1] for text in refused) == ["a", "b"]
     del registry.instances["a"]
-    await until(lambda: one.key in desk.book.held)
+    await until(lambda: one.key in desk.planner.registered)
     await until(lambda: len(registry.names("GET")) > 16)
-    assert b"discovery_containers_refused 1.0" in desk._teller.exposition(), "the other one still is"
-    assert len([event for event in desk._teller.recent if event["kind"] == "refused"]) == 2
+    assert b"discovery_containers_refused 1.0" in desk._telemetry.exposition(), "the other one still is"
+    assert len([event for event in desk._telemetry.recent_events if event["kind"] == "refused"]) == 2
 
 
-async def test_what_the_registry_refuses_is_told_once(desk: Desk, registry: Registry) -> None:
-    desk.claim("c1", [claim(address="bad")])
+async def test_what_the_registry_refuses_is_told_once(desk: Reconciler, registry: Registry) -> None:
+    desk.set_claims("c1", [claim(address="bad")])
     await until(lambda: told(desk, "refused"))
     assert told(desk, "refused") == ["the registry refuses it: 400 addresses[0] must be an address"]
-    desk.claim("c1", [claim(address="10.0.0.7")])
-    await until(lambda: desk.book.held)
+    desk.set_claims("c1", [claim(address="10.0.0.7")])
+    await until(lambda: desk.planner.registered)
 
 
-async def test_while_no_server_answers_all_is_kept_and_done_afterwards(desk: Desk, registry: Registry) -> None:
+async def test_while_no_server_answers_all_is_kept_and_done_afterwards(desk: Reconciler, registry: Registry) -> None:
     for name in ("c1", "c2"):
-        desk.claim(name, [claim(name)])
-    await until(lambda: len(desk.book.held) == 2)
+        desk.set_claims(name, [claim(name)])
+    await until(lambda: len(desk.planner.registered) == 2)
     registry.away = True
-    desk.claim("c1", [], Cause(DIED, "x"))
-    desk.claim("c3", [claim("c3")])
+    desk.set_claims("c1", [], Cause(DIED, "x"))
+    desk.set_claims("c3", [claim("c3")])
     await until(lambda: len(registry.names("DELETE")) > 3 and len(registry.names("POST")) > 3)
     registry.away = False
     await until(lambda: set(registry.instances) == {"c2", "c3"})
     assert len(told(desk, "registry_away")) == 1
 
 
-async def test_what_answers_nonsense_is_no_registry_and_tried_again(desk: Desk, registry: Registry) -> None:
-    desk.claim("c1", [claim()])
-    await until(lambda: desk.book.held)
+async def test_what_answers_nonsense_is_no_registry_and_tried_again(desk: Reconciler, registry: Registry) -> None:
+    desk.set_claims("c1", [claim()])
+    await until(lambda: desk.planner.registered)
     registry.nonsense = True
-    desk.claim("c2", [claim("c2")])
+    desk.set_claims("c2", [claim("c2")])
     await until(lambda: len(registry.names("PUT")) > 3 and len(registry.names("POST")) > 3)
     registry.nonsense = False
-    await until(lambda: set(registry.instances) == {"c1", "c2"} and len(desk.book.held) == 2)
+    await until(lambda: set(registry.instances) == {"c1", "c2"} and len(desk.planner.registered) == 2)
     assert "none of a registry" in told(desk, "registry_away")[0]
 
 
-async def test_heartbeats_go_together_and_what_is_missing_is_registered_again(desk: Desk, registry: Registry) -> None:
+async def test_heartbeats_go_together_and_what_is_missing_is_registered_again(desk: Reconciler, registry: Registry) -> None:
     for name in ("c1", "c2", "c3"):
-        desk.claim(name, [claim(name)])
-    await until(lambda: len(desk.book.held) == 3)
+        desk.set_claims(name, [claim(name)])
+    await until(lambda: len(desk.planner.registered) == 3)
     del registry.instances["c2"]
     await until(lambda: set(registry.instances) == {"c1", "c2", "c3"})
     registry.put(claim("c3", host="h2"), "theirs")
@@ -310,19 +310,19 @@ async def test_heartbeats_go_together_and_what_is_missing_is_registered_again(de
 
 
 async def test_an_instance_that_moved_meanwhile_is_looked_at_before_it_is_changed(
-    desk: Desk, registry: Registry
+    desk: Reconciler, registry: Registry
 ) -> None:
-    desk.claim("c1", [claim()])
-    await until(lambda: desk.book.held)
+    desk.set_claims("c1", [claim()])
+    await until(lambda: desk.planner.registered)
     registry.instances["c1"]["revision"] += 5
-    desk.claim("c1", [claim(address="10.0.0.8")])
+    desk.set_claims("c1", [claim(address="10.0.0.8")])
     await until(lambda: registry.instances["c1"]["addresses"] == ["10.0.0.8"])
     assert registry.names("GET") == ["c1"]
 
 
-async def test_a_sweep_removes_the_dead_of_this_host_and_engine_only(desk: Desk, registry: Registry) -> None:
-    desk.claim("c1", [claim()])
-    await until(lambda: desk.book.held)
+async def test_a_sweep_removes_the_dead_of_this_host_and_engine_only(desk: Reconciler, registry: Registry) -> None:
+    desk.set_claims("c1", [claim()])
+    await until(lambda: desk.planner.registered)
     registry.put(claim("dead"))
     registry.put(claim("lives"))
     registry.put(claim("elsewhere", host="h2"))
@@ -337,4 +337,4 @@ async def test_a_sweep_removes_the_dead_of_this_host_and_engine_only(desk: Desk,
 @pytest.mark.parametrize("failures", [1, 2, 5, 50, 5000])
 def test_pauses_grow_and_end_at_a_limit(failures: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
-    assert 0.05 <= room.pause_s(failures) <= 2.0
+    assert 0.05 <= room.backoff_s(failures) <= 2.0

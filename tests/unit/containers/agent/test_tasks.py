@@ -6,15 +6,15 @@ import asyncio
 
 import pytest
 
-from discovery.containers.agent.tasks import Tasks, woken
+from discovery.containers.agent.tasks import BackgroundTasks, wait_for_event
 
 
 async def test_who_waits_is_woken_or_told_that_the_time_is_over() -> None:
     event = asyncio.Event()
-    assert not await woken(event, 0.01)
+    assert not await wait_for_event(event, 0.01)
     event.set()
-    assert await woken(event, 60)
-    assert await woken(event, 0)
+    assert await wait_for_event(event, 60)
+    assert await wait_for_event(event, 0)
 
 
 @pytest.mark.parametrize("turns", range(6))
@@ -23,7 +23,7 @@ async def test_who_waits_is_cancelled_also_in_the_moment_of_being_woken(turns: i
 
     async def wait_again_and_again() -> None:
         while True:
-            await woken(event, 60)
+            await wait_for_event(event, 60)
             event.clear()
 
     task = asyncio.create_task(wait_again_and_again())
@@ -41,8 +41,8 @@ async def test_what_a_task_raises_is_heard_by_who_asks() -> None:
     async def fail() -> None:
         raise ValueError("a fault")
 
-    tasks = Tasks()
+    tasks = BackgroundTasks()
     tasks.start(fail())
     with pytest.raises(ValueError, match="a fault"):
-        await asyncio.wait_for(tasks.broken(), 30)
+        await asyncio.wait_for(tasks.wait_for_failure(), 30)
     tasks.close()

@@ -18,13 +18,13 @@ from discovery.containers.agent import engine as engine_room
 from discovery.containers.agent import reconciler as desk_room
 from discovery.containers.agent import watcher as room
 from discovery.containers.agent.plan import NO_CAUSE, Cause
-from discovery.containers.agent.tasks import Tasks
-from discovery.containers.agent.telemetry import Teller
-from discovery.containers.agent.watcher import Watcher
+from discovery.containers.agent.tasks import BackgroundTasks
+from discovery.containers.agent.telemetry import Telemetry
+from discovery.containers.agent.watcher import EngineWatcher
 from discovery.containers.linux import oom
 from discovery.containers.model.desired import Claim, Options
 from harness.containers.samples import ID, inspection
-from harness.fakes.container_engine import StandIn
+from harness.fakes.container_engine import FakeEngine
 
 
 class Desk:
@@ -46,13 +46,13 @@ class Stage:
     """An engine, its watcher, and processes that play containers."""
 
     def __init__(self, path: Path) -> None:
-        self.engine = StandIn(path)
+        self.engine = FakeEngine(path)
         self.desk = Desk()
-        self.teller = Teller()
+        self.teller = Telemetry()
         self.listings = 0
-        self.tasks = Tasks()
+        self.tasks = BackgroundTasks()
         made: Any = self.desk
-        self.watcher = Watcher(self.engine.url, made, Options("h1"), self.teller, self.tasks, self._listed)
+        self.watcher = EngineWatcher(self.engine.url, made, Options("h1"), self.teller, self.tasks, self._listed)
         self.processes: list[subprocess.Popen[bytes]] = []
         self.task: asyncio.Task[None] | None = None
 
@@ -75,7 +75,7 @@ class Stage:
     async def start(self) -> None:
         """Follow, from an engine that stands."""
         self.task = asyncio.create_task(self.watcher.run())
-        await self.until(lambda: self.watcher.complete and self.kinds("engine_up"))
+        await self.until(lambda: self.watcher.synced and self.kinds("engine_up"))
 
     async def until(self, condition: Callable[[], Any]) -> None:
         async with asyncio.timeout(30):
@@ -89,7 +89,7 @@ class Stage:
         await self.until(lambda: self.desk.said.get(id, "").startswith(text))
 
     def kinds(self, kind: str) -> list[dict[str, Any]]:
-        return [one for one in self.teller.recent if one["kind"] == kind]
+        return [one for one in self.teller.recent_events if one["kind"] == kind]
 
 
 @pytest.fixture
@@ -110,7 +110,7 @@ async def stage(tmp_path: Path) -> AsyncIterator[Stage]:
 async def test_events_are_subscribed_before_the_first_list(stage: Stage) -> None:
     stage.put()
     await stage.start()
-    asked = [path for path in stage.engine.asked if path in ("/events", "/containers/json")]
+    asked = [path for path in stage.engine.requests if path in ("/events", "/containers/json")]
     assert asked[:2] == ["/events", "/containers/json"]
     assert stage.desk.said == {ID: "ready"}
 
@@ -118,7 +118,7 @@ async def test_events_are_subscribed_before_the_first_list(stage: Stage) -> None
 async def test_a_start_is_looked_at_and_registered(stage: Stage) -> None:
     await stage.start()
     stage.put()
-    await stage.engine.say("start", ID)
+    await stage.engine.emit("start", ID)
     await stage.says("ready")
 
 
@@ -127,8 +127,8 @@ async def test_once_its_process_is_watched_a_container_is_looked_at_again_as_the
 ) -> None:
     await stage.start()
     stage.put()
-    await stage.engine.say("start", ID)
-    await stage.until(lambda: stage.engine.asked.count(f"/containers/{ID}/json") >= 2)
+    await stage.engine.emit("start", ID)
+    await stage.until(lambda: stage.engine.requests.count(f"/containers/{ID}/json") >= 2)
 
 
 async def test_the_kernel_tells_of_a_death_that_the_engine_denies(stage: Stage) -> None:
@@ -138,8 +138,8 @@ async def test_the_kernel_tells_of_a_death_that_the_engine_denies(stage: Stage) 
     stage.processes[0].wait()
     await stage.says("container_died: exit")
     listings = stage.listings
-    stage.watcher._soon.set()
-    await stage.engine.say("rename", ID)
+    stage.watcher._resync_requested.set()
+    await stage.engine.emit("rename", ID)
     await stage.until(lambda: stage.listings > listings)
     assert stage.desk.said[ID].startswith("container_died")
 
@@ -154,14 +154,14 @@ async def test_who_died_stays_dead_also_when_its_pid_is_anothers_by_now(
     await stage.says("container_died")
     other, watch = stage.process(), room.pids.Watch
     monkeypatch.setattr(room.pids, "Watch", lambda pid, died: watch(other.pid, died))
-    await stage.watcher._look_at_all()
+    await stage.watcher._resync()
     assert stage.desk.said[ID].startswith("container_died")
 
 
 async def test_a_death_is_told_while_the_engine_is_silent(stage: Stage) -> None:
     stage.put()
     await stage.start()
-    stage.engine.silent.clear()
+    stage.engine.responsive.clear()
     stage.processes[0].send_signal(signal.SIGTERM)
     stage.processes[0].wait()
     await stage.says("container_died: exit")
@@ -170,14 +170,14 @@ async def test_a_death_is_told_while_the_engine_is_silent(stage: Stage) -> None:
 async def test_a_want_of_memory_counts_that_is_told_while_the_engine_is_asked_for_the_cause(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(room, "CAUSE_S_MAX", 30.0)
-    monkeypatch.setattr(oom, "ROOT", Path(os.devnull))  # as if its control group were removed already
+    monkeypatch.setattr(room, "EXIT_STATE_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(oom, "CGROUP_ROOT", Path(os.devnull))  # as if its control group were removed already
     stage.put()
     await stage.start()
     stage.processes[0].kill()
     stage.processes[0].wait()
-    await stage.until(lambda: stage.engine.asked.count(f"/containers/{ID}/json") > 5)
-    await stage.engine.say("oom", ID)
+    await stage.until(lambda: stage.engine.requests.count(f"/containers/{ID}/json") > 5)
+    await stage.engine.emit("oom", ID)
     await stage.until(lambda: ID in stage.watcher._oom)
     stage.change(Status="exited", Pid=0, ExitCode=137)
     await stage.says("container_died")
@@ -190,10 +190,10 @@ async def test_a_container_whose_process_is_gone_is_dead_although_the_engine_lis
     gone.wait()
     stage.put(pid=gone.pid)
     await stage.start()
-    assert ID not in stage.watcher.living
+    assert ID not in stage.watcher.running
     assert stage.desk.said == {}
     stage.put(StartedAt="2")
-    await stage.engine.say("start", ID)
+    await stage.engine.emit("start", ID)
     await stage.says("ready")
 
 
@@ -201,8 +201,8 @@ async def test_a_new_life_of_the_same_container_is_watched_anew(stage: Stage) ->
     stage.put()
     await stage.start()
     stage.put(StartedAt="2")
-    await stage.engine.say("restart", ID)
-    await stage.until(lambda: stage.watcher.living[ID].started_at == "2")
+    await stage.engine.emit("restart", ID)
+    await stage.until(lambda: stage.watcher.running[ID].started_at == "2")
     stage.processes[0].kill()
     stage.processes[0].wait()
     stage.processes[1].kill()
@@ -213,17 +213,17 @@ async def test_a_new_life_of_the_same_container_is_watched_anew(stage: Stage) ->
 async def test_a_silent_engine_is_noticed_and_nothing_is_concluded_from_it(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(room, "PING_EVERY_S", 0.05)
-    monkeypatch.setattr(engine_room, "REQUEST_S_MAX", 0.3)
+    monkeypatch.setattr(room, "PING_INTERVAL_S", 0.05)
+    monkeypatch.setattr(engine_room, "REQUEST_TIMEOUT_S", 0.3)
     monkeypatch.setattr(desk_room, "RETRY_S_MAX", 0.1)
     stage.put()
     await stage.start()
-    stage.engine.silent.clear()
+    stage.engine.responsive.clear()
     await stage.until(lambda: len(stage.kinds("engine_away")) > 1)
     assert stage.desk.said == {ID: "ready"}
     other = "f" * 64
     stage.put(other)
-    stage.engine.silent.set()
+    stage.engine.responsive.set()
     await stage.says("ready", other)
     assert stage.desk.said[ID] == "ready"
 
@@ -249,15 +249,15 @@ async def test_a_removed_container_is_dead_also_where_processes_cannot_be_seen(
     stage.put()
     await stage.start()
     del stage.engine.containers[ID]
-    await stage.engine.say("destroy", ID)
+    await stage.engine.emit("destroy", ID)
     await stage.says("container_died: exit code unknown")
 
 
 async def test_a_stop_drains_before_the_process_ends(stage: Stage) -> None:
     stage.put()
     await stage.start()
-    await stage.engine.say("kill", ID, signal="1")
-    await stage.engine.say("kill", ID, signal="15")
+    await stage.engine.emit("kill", ID, signal="1")
+    await stage.engine.emit("kill", ID, signal="15")
     await stage.says("draining")
     stage.processes[0].kill()
     stage.processes[0].wait()
@@ -270,10 +270,10 @@ async def test_who_lives_on_after_a_stop_is_ready_again_later(stage: Stage, monk
     stage.put()
     stage.engine.containers[ID]["Config"]["StopTimeout"] = 1
     await stage.start()
-    await stage.engine.say("kill", ID, signal="SIGTERM")
+    await stage.engine.emit("kill", ID, signal="SIGTERM")
     await stage.says("draining")
-    stage.watcher._stopping[ID] = (stage.watcher.living[ID].life, 0.0)
-    await stage.engine.say("update", ID)
+    stage.watcher._stopping[ID] = (stage.watcher.running[ID].incarnation, 0.0)
+    await stage.engine.emit("update", ID)
     await stage.says("ready")
 
 
@@ -291,7 +291,7 @@ async def test_what_becomes_of_it_is_read_from_an_inspection(
     stage.put()
     await stage.start()
     stage.change(**state)
-    await stage.engine.say(event, ID)
+    await stage.engine.emit(event, ID)
     await stage.says(status)
 
 
@@ -305,10 +305,10 @@ async def test_the_result_of_a_health_check_is_waited_for_that_is_written_after_
 ) -> None:
     stage.put(Health=checked("starting"))
     await stage.start()
-    await stage.engine.say("health_status", ID)
-    await stage.engine.say("exec_died", ID)
-    looks = stage.engine.asked.count(f"/containers/{ID}/json")
-    await stage.until(lambda: stage.engine.asked.count(f"/containers/{ID}/json") >= looks + 3)
+    await stage.engine.emit("health_status", ID)
+    await stage.engine.emit("exec_died", ID)
+    looks = stage.engine.requests.count(f"/containers/{ID}/json")
+    await stage.until(lambda: stage.engine.requests.count(f"/containers/{ID}/json") >= looks + 3)
     assert stage.desk.said == {ID: "not_ready"}
     stage.change(Health=checked("healthy"))
     await stage.says("ready")
@@ -318,12 +318,12 @@ async def test_a_command_that_ended_in_a_container_without_health_check_is_no_re
     stage.put()
     await stage.start()
     await stage.until(
-        lambda: stage.engine.asked.count(f"/containers/{ID}/json") == 2
+        lambda: stage.engine.requests.count(f"/containers/{ID}/json") == 2
     )  # once more with its process watched
-    await stage.engine.say("exec_died", ID)
-    await stage.engine.say("kill", ID, signal="15")
+    await stage.engine.emit("exec_died", ID)
+    await stage.engine.emit("kill", ID, signal="15")
     await stage.says("draining")
-    assert stage.engine.asked.count(f"/containers/{ID}/json") == 2
+    assert stage.engine.requests.count(f"/containers/{ID}/json") == 2
 
 
 async def test_a_network_that_came_while_a_new_container_was_looked_at_is_seen(
@@ -332,13 +332,13 @@ async def test_a_network_that_came_while_a_new_container_was_looked_at_is_seen(
     monkeypatch.setattr(room.pids, "see_processes_of", lambda path: False)
     await stage.start()
     stage.put()
-    stage.engine.prompt.clear()
-    await stage.engine.say("start", ID)
-    await stage.until(lambda: f"/containers/{ID}/json" in stage.engine.asked)
+    stage.engine.inspections_released.clear()
+    await stage.engine.emit("start", ID)
+    await stage.until(lambda: f"/containers/{ID}/json" in stage.engine.requests)
     stage.engine.containers[ID]["NetworkSettings"] = {"Networks": {"x": {"IPAddress": "10.9.0.1"}}}
-    await stage.engine.say("connect", "network-id", kind="network", container=ID)
-    await stage.until(lambda: ID in stage.watcher._again)
-    stage.engine.prompt.set()
+    await stage.engine.emit("connect", "network-id", kind="network", container=ID)
+    await stage.until(lambda: ID in stage.watcher._reinspect)
+    stage.engine.inspections_released.set()
     await stage.until(lambda: stage.desk.addresses.get(ID) == ["10.9.0.1"])
 
 
@@ -346,7 +346,7 @@ async def test_another_network_is_another_address(stage: Stage) -> None:
     stage.put()
     await stage.start()
     stage.engine.containers[ID]["NetworkSettings"] = {"Networks": {"x": {"IPAddress": "10.9.0.1"}}}
-    await stage.engine.say("connect", "network-id", kind="network", container=ID)
+    await stage.engine.emit("connect", "network-id", kind="network", container=ID)
     await stage.until(lambda: stage.desk.addresses[ID] == ["10.9.0.1"])
 
 
@@ -366,8 +366,8 @@ async def test_bad_labels_are_told_once_with_container_label_and_rule_and_the_re
     stage.put(other)
     stage.engine.containers[ID]["Config"]["Labels"]["discovery.weight"] = "heavy"
     await stage.start()
-    await stage.engine.say("update", ID)
-    await stage.engine.say("start", other)
+    await stage.engine.emit("update", ID)
+    await stage.engine.emit("start", other)
     await stage.says("ready", other)
     [refused] = stage.kinds("refused")
     assert refused["container"] == "web-1"
@@ -378,34 +378,34 @@ async def test_a_container_that_the_engine_cannot_tell_of_hinders_no_other(stage
     other = "f" * 64
     stage.put()
     stage.put(other)
-    stage.engine.refused[f"/containers/{ID}/json"] = 500
+    stage.engine.error_statuses[f"/containers/{ID}/json"] = 500
     await stage.start()
     assert stage.desk.said == {other: "ready"}
-    stage.engine.refused = {f"/containers/{other}/json": 500}
-    await stage.watcher._look_at_all()
+    stage.engine.error_statuses = {f"/containers/{other}/json": 500}
+    await stage.watcher._resync()
     assert stage.desk.said == {ID: "ready", other: "ready"}
 
 
 async def test_a_container_that_the_engine_could_not_tell_of_is_asked_for_again_soon(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(room, "AGAIN_S", 0.05)
-    monkeypatch.setattr(room, "PING_EVERY_S", 0.05)
+    monkeypatch.setattr(room, "INSPECT_RETRY_S", 0.05)
+    monkeypatch.setattr(room, "PING_INTERVAL_S", 0.05)
     stage.put()
-    stage.engine.refused[f"/containers/{ID}/json"] = 500
+    stage.engine.error_statuses[f"/containers/{ID}/json"] = 500
     await stage.start()
     await stage.until(lambda: stage.listings >= 3)
-    stage.engine.refused.clear()
+    stage.engine.error_statuses.clear()
     await stage.says("ready")
 
 
 @pytest.mark.parametrize("path", ["/events", "/containers/json", "/version"])
 async def test_an_engine_that_refuses_is_tried_again_as_one_that_is_away(stage: Stage, path: str) -> None:
     stage.put()
-    stage.engine.refused[path] = 403
+    stage.engine.error_statuses[path] = 403
     stage.task = asyncio.create_task(stage.watcher.run())
     await stage.until(lambda: len(stage.kinds("engine_away")) > 1)
-    stage.engine.refused.clear()
+    stage.engine.error_statuses.clear()
     await stage.says("ready")
 
 
@@ -420,10 +420,10 @@ async def test_an_engine_that_answers_something_else_is_tried_again_as_one_that_
     stage: Stage, path: str, answer: Any
 ) -> None:
     stage.put()
-    stage.engine.odd[path] = answer
+    stage.engine.overrides[path] = answer
     stage.task = asyncio.create_task(stage.watcher.run())
     await stage.until(lambda: len(stage.kinds("engine_away")) > 1)
-    stage.engine.odd.clear()
+    stage.engine.overrides.clear()
     await stage.says("ready")
 
 
@@ -432,7 +432,7 @@ async def test_an_odd_answer_about_one_container_hinders_no_other(stage: Stage, 
     other = "f" * 64
     stage.put()
     stage.put(other)
-    stage.engine.odd[f"/containers/{ID}/json"] = odd
+    stage.engine.overrides[f"/containers/{ID}/json"] = odd
     await stage.start()
     assert stage.desk.said == {other: "ready"}
 
@@ -440,9 +440,9 @@ async def test_an_odd_answer_about_one_container_hinders_no_other(stage: Stage, 
 async def test_an_older_inspection_never_overrules_a_newer(stage: Stage) -> None:
     stage.put()
     await stage.start()
-    stage.watcher._newest[ID] = 10**9
+    stage.watcher._last_applied[ID] = 10**9
     stage.change(Status="exited", Pid=0)
-    await stage.watcher._look_at(ID)
+    await stage.watcher._inspect(ID)
     assert stage.desk.said[ID] == "ready"
 
 
@@ -451,7 +451,7 @@ async def test_nonsense_in_the_stream_is_passed_over(stage: Stage) -> None:
     for line in (b"", b"{", b"[]", b"null", b'{"Type": 5}', b'{"Type": "container", "Actor": []}', b"\xff"):
         await stage.engine.write(line)
     stage.put()
-    await stage.engine.say("start", ID)
+    await stage.engine.emit("start", ID)
     await stage.says("ready")
 
 

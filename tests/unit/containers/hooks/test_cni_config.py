@@ -20,7 +20,7 @@ CONFIG: dict[str, Any] = {"cniVersion": "1.0.0", "name": "pods", "type": "discov
 
 
 def test_a_network_that_says_nothing_asks_the_local_node_and_waits_a_second() -> None:
-    assert cni_config.network(CONFIG) == cni_config.Network([], "", "", 1.0, False)
+    assert cni_config.parse_network(CONFIG) == cni_config.NetworkConfig([], "", "", 1.0, False)
 
 
 def test_everything_that_a_network_can_say() -> None:
@@ -38,7 +38,7 @@ def test_everything_that_a_network_can_say() -> None:
         "weight": 5,
         "args": {"cni": {"labels": [{"key": "discovery.hostname", "value": "w0"}, {"key": "app", "value": "x"}]}},
     }
-    assert cni_config.network(config) == cni_config.Network(["http://10.0.0.1:8500"], "", "/run/x", 0.25, True)
+    assert cni_config.parse_network(config) == cni_config.NetworkConfig(["http://10.0.0.1:8500"], "", "/run/x", 0.25, True)
     assert cni_config.instance_labels(config, {}) == {
         "discovery.service": "web",
         "discovery.namespace": "shop",
@@ -63,7 +63,7 @@ def test_everything_that_a_network_can_say() -> None:
     ],
 )
 def test_where_the_name_of_the_service_comes_from(config: dict[str, Any], args: str, service: str | None) -> None:
-    assert cni_config.instance_labels(CONFIG | config, cni_config.arguments(args)).get("discovery.service") == service
+    assert cni_config.instance_labels(CONFIG | config, cni_config.parse_args(args)).get("discovery.service") == service
 
 
 @pytest.mark.parametrize(
@@ -80,9 +80,9 @@ def test_where_the_name_of_the_service_comes_from(config: dict[str, Any], args: 
 )
 def test_a_mistake_in_the_network_is_named(config: dict[str, Any], said: str) -> None:
     with pytest.raises(CniError, match=said) as caught:
-        cni_config.network(CONFIG | config)
-    assert caught.value.code == cni_config.INVALID
-    assert caught.value.result("1.0.0")["code"] == cni_config.INVALID
+        cni_config.parse_network(CONFIG | config)
+    assert caught.value.code == cni_config.ERR_INVALID_CONFIG
+    assert caught.value.to_json("1.0.0")["code"] == cni_config.ERR_INVALID_CONFIG
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ def test_a_mistake_in_the_instance_is_named(config: dict[str, Any], said: str) -
 def test_other_versions_are_refused(version: object) -> None:
     with pytest.raises(CniError) as caught:
         cni_config.check_version({"cniVersion": version})
-    assert caught.value.code == cni_config.INCOMPATIBLE
+    assert caught.value.code == cni_config.ERR_INCOMPATIBLE_VERSION
 
 
 @pytest.mark.parametrize(
@@ -122,7 +122,7 @@ def test_other_versions_are_refused(version: object) -> None:
     ],
 )
 def test_addresses_come_from_the_plugins_before(previous: Any, found: list[str]) -> None:
-    assert cni_config.addresses(previous) == found
+    assert cni_config.result_addresses(previous) == found
 
 
 json_values = st.recursive(
@@ -134,7 +134,7 @@ json_values = st.recursive(
 
 @given(st.dictionaries(st.sampled_from(sorted(cni_config.KEYS)), json_values))
 def test_whatever_the_configuration_is_the_answer_is_one_of_the_protocol(config: dict[str, Any]) -> None:
-    for judge in (lambda: cni_config.network(config), lambda: cni_config.instance_labels(config, {})):
+    for judge in (lambda: cni_config.parse_network(config), lambda: cni_config.instance_labels(config, {})):
         with contextlib.suppress(CniError):
             judge()
 
@@ -145,8 +145,8 @@ def test_the_page_shows_configurations_that_are_taken() -> None:
     [network] = [one for one in shown if "plugins" in one]
     ours = network["plugins"][-1]
     assert ours["type"] == "discovery-cni"
-    cni_config.network(ours)
+    cni_config.parse_network(ours)
     assert cni_config.instance_labels(ours, {})["discovery.port.http"] == "8080"
     [bundle] = [one for one in shown if "annotations" in one]
-    assert labels.wanted(bundle["annotations"]) is not None
+    assert labels.parse_service(bundle["annotations"]) is not None
     assert len(shown) == 3

@@ -18,28 +18,28 @@ from harness.cluster.requirements import require_root
 
 def test_a_process_began_at_one_moment_and_no_more_when_it_is_dead() -> None:
     process = subprocess.Popen(["sleep", "60"])
-    began = liveness.began(process.pid)
+    began = liveness.start_time(process.pid)
     assert began is not None
-    assert liveness.began(process.pid) == began
+    assert liveness.start_time(process.pid) == began
     process.kill()
-    eventually(lambda: liveness.began(process.pid) is None, 30)  # already as a zombie
+    eventually(lambda: liveness.start_time(process.pid) is None, 30)  # already as a zombie
     process.wait()
-    assert liveness.began(process.pid) is None
+    assert liveness.start_time(process.pid) is None
 
 
 def test_a_watch_tells_the_death_and_only_of_the_one_that_was_meant() -> None:
     process = subprocess.Popen(["sleep", "60"])
-    began = liveness.began(process.pid)
+    began = liveness.start_time(process.pid)
     assert began is not None
-    assert liveness.watch(process.pid, began + 1) is None
-    fd = liveness.watch(process.pid, began)
+    assert liveness.open_pidfd(process.pid, began + 1) is None
+    fd = liveness.open_pidfd(process.pid, began)
     assert fd is not None
     assert select.select([fd], [], [], 0)[0] == []
     process.kill()
     assert select.select([fd], [], [], 30)[0] == [fd]
     os.close(fd)
     process.wait()
-    assert liveness.watch(process.pid, began) is None
+    assert liveness.open_pidfd(process.pid, began) is None
 
 
 def test_a_process_whose_number_is_that_of_a_thread_now_is_dead() -> None:
@@ -47,7 +47,7 @@ def test_a_process_whose_number_is_that_of_a_thread_now_is_dead() -> None:
     thread = threading.Thread(target=over.wait)
     thread.start()
     assert thread.native_id is not None
-    assert liveness.watch(thread.native_id) is None
+    assert liveness.open_pidfd(thread.native_id) is None
     over.set()
     thread.join()
 
@@ -60,7 +60,7 @@ def test_who_has_no_descriptor_left_takes_nobody_for_dead() -> None:
         for left in (0, 1):  # for the pidfd, and for a look at the process
             resource.setrlimit(resource.RLIMIT_NOFILE, (free + left, hard))
             with pytest.raises(OSError, match="Too many open files"):
-                liveness.watch(os.getpid())
+                liveness.open_pidfd(os.getpid())
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     assert os.dup(0) == free  # nothing stays open
@@ -72,7 +72,7 @@ def test_a_process_whose_name_is_odd_is_read_all_the_same() -> None:
     process = subprocess.Popen([sys.executable, "-c", rename], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     assert process.stdout is not None
     process.stdout.readline()
-    assert liveness.began(process.pid) is not None
+    assert liveness.start_time(process.pid) is not None
     process.communicate(b"\n")
 
 
@@ -81,18 +81,18 @@ def test_the_inhabitants_of_a_network_are_found_eldest_first() -> None:
     first = subprocess.Popen(["unshare", "--net", "sh", "-c", "sleep 60 & echo; exec sleep 60"], stdout=subprocess.PIPE)
     assert first.stdout is not None
     first.stdout.readline()
-    space = liveness.network(f"/proc/{first.pid}/ns/net")
+    space = liveness.netns_id(f"/proc/{first.pid}/ns/net")
     assert space is not None
-    assert space != liveness.network("/proc/self/ns/net")
-    assert liveness.inhabitants({space}) == {space: first.pid}
+    assert space != liveness.netns_id("/proc/self/ns/net")
+    assert liveness.oldest_processes({space}) == {space: first.pid}
     first.kill()
-    eventually(lambda: liveness.inhabitants({space}).get(space) != first.pid, 30)
-    [left] = liveness.inhabitants({space}).values()
+    eventually(lambda: liveness.oldest_processes({space}).get(space) != first.pid, 30)
+    [left] = liveness.oldest_processes({space}).values()
     os.kill(left, 9)
-    eventually(lambda: liveness.inhabitants({space}) == {}, 30)
+    eventually(lambda: liveness.oldest_processes({space}) == {}, 30)
     first.communicate()
 
 
 def test_a_namespace_that_is_not_there_is_none() -> None:
-    assert liveness.network("/nonexistent") is None
-    assert liveness.inhabitants({(0, 0)}) == {}
+    assert liveness.netns_id("/nonexistent") is None
+    assert liveness.oldest_processes({(0, 0)}) == {}

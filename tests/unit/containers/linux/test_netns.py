@@ -58,26 +58,26 @@ def address(text: str, scope: int = 0, flags: int = 0) -> bytes:
 def test_only_addresses_of_global_scope_that_work_are_read() -> None:
     link_local, failed = address("fe80::1", scope=253), address("fd00::1", flags=0x08)
     data = address("10.0.0.7") + link_local + failed + address("fd00::7")
-    assert list(netns.parse(data)) == [(3, "10.0.0.7"), (3, "fd00::7")]
-    assert not netns.over(data)
-    assert netns.over(data + struct.pack("=IHHIIi", 20, 3, 2, 1, 0, 0))
+    assert list(netns.parse_addresses(data)) == [(3, "10.0.0.7"), (3, "fd00::7")]
+    assert not netns.is_last_message(data)
+    assert netns.is_last_message(data + struct.pack("=IHHIIi", 20, 3, 2, 1, 0, 0))
 
 
 def test_a_refusal_of_the_kernel_is_an_error() -> None:
     with pytest.raises(PermissionError):
-        netns.over(struct.pack("=IHHIIi", 20, 2, 2, 1, 0, -1))
+        netns.is_last_message(struct.pack("=IHHIIi", 20, 2, 2, 1, 0, -1))
 
 
 def test_loopback_and_what_comes_twice_is_left_out_and_ipv4_comes_first() -> None:
-    assert netns.order(iter(["fd00::7", "127.0.0.1", "10.0.0.7", "::1", "10.0.0.7"])) == ["10.0.0.7", "fd00::7"]
+    assert netns.usable_addresses(iter(["fd00::7", "127.0.0.1", "10.0.0.7", "::1", "10.0.0.7"])) == ["10.0.0.7", "fd00::7"]
 
 
 @given(st.binary(max_size=200))
 def test_bytes_that_are_no_list_are_read_to_an_end(data: bytes) -> None:
-    list(netns.parse(data))
-    list(netns.parse(address("10.0.0.7") + data))
+    list(netns.parse_addresses(data))
+    list(netns.parse_addresses(address("10.0.0.7") + data))
 
 
 def test_towards_this_host_itself_there_is_no_address_of_our_own() -> None:
-    assert netns.own_address("127.0.0.1", 8500) is None
-    assert netns.own_address("", 8500) is None
+    assert netns.source_address("127.0.0.1", 8500) is None
+    assert netns.source_address("", 8500) is None

@@ -23,7 +23,7 @@ def process(code: str = "import signal; signal.pause()") -> subprocess.Popen[byt
 
 async def test_a_death_is_told_once() -> None:
     child, told = process(), asyncio.Event()
-    watch = pidfd.Watch(child.pid, told.set)
+    watch = pidfd.ProcessWatch(child.pid, told.set)
     child.kill()
     async with asyncio.timeout(30):
         await told.wait()
@@ -34,7 +34,7 @@ async def test_a_death_is_told_once() -> None:
 
 async def test_who_is_not_waited_for_any_longer_is_not_told_of() -> None:
     child, told = process(), asyncio.Event()
-    pidfd.Watch(child.pid, told.set).close()
+    pidfd.ProcessWatch(child.pid, told.set).close()
     child.kill()
     child.wait()
     await asyncio.sleep(0.05)
@@ -44,15 +44,15 @@ async def test_who_is_not_waited_for_any_longer_is_not_told_of() -> None:
 async def test_a_process_that_is_gone_cannot_be_watched() -> None:
     child = process("")
     child.wait()
-    with pytest.raises(pidfd.Gone):
-        pidfd.Watch(child.pid, lambda: None)
+    with pytest.raises(pidfd.ProcessGone):
+        pidfd.ProcessWatch(child.pid, lambda: None)
 
 
 async def test_who_has_ended_is_gone_although_nobody_asked_how_yet() -> None:
     child = process("")
     os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
-    with pytest.raises(pidfd.Gone):
-        pidfd.Watch(child.pid, lambda: None)
+    with pytest.raises(pidfd.ProcessGone):
+        pidfd.ProcessWatch(child.pid, lambda: None)
     child.wait()
 
 
@@ -92,9 +92,9 @@ def test_a_listener_of_this_pid_namespace_is_known(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(tmp_path / "s"))
         listener.listen()
-        assert pidfd.see_processes_of(str(tmp_path / "s"))
+        assert pidfd.shares_pid_namespace(str(tmp_path / "s"))
     with pytest.raises(OSError, match="refused"):
-        pidfd.see_processes_of(str(tmp_path / "s"))
+        pidfd.shares_pid_namespace(str(tmp_path / "s"))
 
 
 OTHERS, OURS = "a" * 64, "b" * 64
@@ -118,15 +118,15 @@ def test_a_younger_process_in_the_group_of_another_container_has_a_reused_pid(
 ) -> None:
     read = Path.read_text
     monkeypatch.setattr(Path, "read_text", lambda self: groups if self.name == "cgroup" else read(self))
-    assert pidfd.foreign(os.getpid(), OURS, started_at) is foreign
+    assert pidfd.is_pid_reused(os.getpid(), OURS, started_at) is foreign
 
 
 def test_of_a_process_that_is_gone_nobody_knows() -> None:
-    assert not pidfd.foreign(2**22 + 1, OURS, LONG_AGO)
+    assert not pidfd.is_pid_reused(2**22 + 1, OURS, LONG_AGO)
 
 
 def test_a_process_began_before_now_and_after_the_boot() -> None:
-    assert 0 <= time.time() - pidfd._began(os.getpid()) < 24 * 3600
+    assert 0 <= time.time() - pidfd._start_timestamp(os.getpid()) < 24 * 3600
 
 
 @pytest.mark.parametrize(
@@ -140,20 +140,20 @@ def test_a_process_began_before_now_and_after_the_boot() -> None:
     ],
 )
 def test_control_groups_of_containers_bear_their_id(group: str, container: bool) -> None:
-    assert pidfd._container_of(group) is container
+    assert pidfd._is_container_cgroup(group) is container
 
 
 def test_the_counter_of_kills_is_looked_for_in_both_versions_of_control_groups() -> None:
     groups = "5:cpu,memory:/docker/x\n3:pids:/docker/x\n0::/system.slice/x\n"
-    assert list(map(str, oom.candidates(groups))) == [
+    assert list(map(str, oom.counter_paths(groups))) == [
         "/sys/fs/cgroup/memory/docker/x/memory.oom_control",
         "/sys/fs/cgroup/system.slice/x/memory.events",
     ]
-    assert oom.candidates("0::/\nnonsense\n") == []
+    assert oom.counter_paths("0::/\nnonsense\n") == []
 
 
 def test_where_nobody_counts_nobody_knows() -> None:
-    kills = oom.Kills(2**22 + 1)
+    kills = oom.OomKillCounter(2**22 + 1)
     assert kills.count() is None
     kills.close()
     kills.close()

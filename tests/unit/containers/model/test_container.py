@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.containers.model.container import Binding, Malformed, Network, death_text, of_inspection, signal_number
+from discovery.containers.model.container import Binding, MalformedInspection, Network, format_exit, parse_inspection, signal_number
 from harness.containers.samples import ID, container, inspection
 
 CHECKS = [{"End": "2026-01-01T00:00:00Z"}, {"End": "2026-01-01T01:00:01.234567891+01:00"}]
@@ -26,7 +26,7 @@ def test_a_running_container_is_read_whole() -> None:
             "Ports": {"80/tcp": [{"HostIp": "0.0.0.0", "HostPort": "8080"}], "9000/tcp": None},
         },
     )
-    assert (found.short, found.name, found.labels, found.life) == (ID[:12], "web-1", {"a": "b"}, ("t", 5))
+    assert (found.short_id, found.name, found.labels, found.incarnation) == (ID[:12], "web-1", {"a": "b"}, ("t", 5))
     assert found.alive
     assert not found.healthy
     assert found.checked_at == datetime(2026, 1, 1, 0, 0, 1, 234567, tzinfo=UTC).timestamp()
@@ -64,8 +64,8 @@ def test_the_infra_container_of_a_pod_is_known() -> None:
 
 
 def test_a_shared_network_names_whose_it_is() -> None:
-    assert container(HostConfig={"NetworkMode": f"container:{ID}"}).shares == ID
-    assert container().shares == ""
+    assert container(HostConfig={"NetworkMode": f"container:{ID}"}).network_owner == ID
+    assert container().network_owner == ""
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_a_shared_network_names_whose_it_is() -> None:
     ],
 )
 def test_a_death_is_told_in_words(code: int | None, oom: bool, text: str) -> None:
-    assert death_text(code, oom=oom) == text
+    assert format_exit(code, oom=oom) == text
 
 
 @pytest.mark.parametrize(
@@ -94,8 +94,8 @@ def test_signals_are_written_in_several_ways(word: Any, number: int) -> None:
 
 
 def test_an_answer_without_an_id_is_no_container() -> None:
-    with pytest.raises(Malformed):
-        of_inspection("/run/d.sock", {"Name": "x"})
+    with pytest.raises(MalformedInspection):
+        parse_inspection("/run/d.sock", {"Name": "x"})
 
 
 JSON = st.recursive(
@@ -107,9 +107,9 @@ JSON = st.recursive(
 
 @given(st.sampled_from(["Name", "State", "Config", "HostConfig", "NetworkSettings"]), JSON)
 def test_nonsense_in_any_part_is_read_as_nothing_there(part: str, value: object) -> None:
-    assert of_inspection("/run/d.sock", inspection(**{part: value})).id == ID
+    assert parse_inspection("/run/d.sock", inspection(**{part: value})).id == ID
 
 
 @given(st.sampled_from(["Networks", "Ports"]), st.dictionaries(st.text(max_size=5), JSON, max_size=3))
 def test_nonsense_among_networks_and_ports_too(part: str, value: object) -> None:
-    assert of_inspection("/run/d.sock", inspection(NetworkSettings={part: value})).id == ID
+    assert parse_inspection("/run/d.sock", inspection(NetworkSettings={part: value})).id == ID

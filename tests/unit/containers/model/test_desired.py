@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from discovery.containers.model import address
-from discovery.containers.model.desired import Claim, Options, judge
+from discovery.containers.model.desired import Claim, Options, desired_state
 from harness.containers.samples import ID, container
 
 OPTIONS = Options("h1", address.Options(host_address="10.9.9.9"))
@@ -18,8 +18,8 @@ TWO = {
 
 def claim(labels: dict[str, str] | None = None, options: Options = OPTIONS, **changes: Any) -> Claim:
     """The one claim of a container without faults."""
-    verdict = judge(container(labels, **changes), options)
-    assert verdict.faults == ()
+    verdict = desired_state(container(labels, **changes), options)
+    assert verdict.errors == ()
     [found] = verdict.claims
     return found
 
@@ -30,9 +30,9 @@ def addresses(labels: dict[str, str] | None = None, options: Options = OPTIONS, 
 
 def fault(labels: dict[str, str] | None = None, options: Options = OPTIONS, **changes: Any) -> tuple[str, str]:
     """Label and rule of the one fault of a container that claims nothing."""
-    verdict = judge(container(labels, **changes), options)
+    verdict = desired_state(container(labels, **changes), options)
     assert verdict.claims == ()
-    [found] = verdict.faults
+    [found] = verdict.errors
     return found.field, found.rule
 
 
@@ -147,7 +147,7 @@ def test_a_label_may_give_the_id() -> None:
 
 
 def test_the_infra_container_of_a_pod_claims_nothing() -> None:
-    assert judge(container(Name="/x-infra"), OPTIONS).claims == ()
+    assert desired_state(container(Name="/x-infra"), OPTIONS).claims == ()
 
 
 def test_a_fault_in_labels_claims_nothing() -> None:
@@ -176,4 +176,4 @@ def test_how_it_is_decides_its_status(state: dict[str, Any], labels: dict[str, s
 
 
 def test_who_was_told_to_stop_is_draining() -> None:
-    assert judge(container(), OPTIONS, stopping=True).claims[0].status == "draining"
+    assert desired_state(container(), OPTIONS, stopping=True).claims[0].status == "draining"

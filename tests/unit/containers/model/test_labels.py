@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.containers.model.labels import BadLabels, Wanted, wanted
+from discovery.containers.model.labels import InvalidLabels, ServiceSpec, parse_service
 from discovery.core import validation
 from discovery.errors import FieldError
 from discovery.model import Port
@@ -19,24 +19,24 @@ WEB = {"discovery.service": "web"}
 def faults(**labels: str) -> dict[str, str]:
     """The labels at fault with their rules; ``port_http`` is ``discovery.port.http``."""
     given = {"discovery." + name.replace("_", ".", 1): text for name, text in labels.items()}
-    with pytest.raises(BadLabels) as caught:
-        wanted(WEB | given)
-    return {fault.field: fault.rule for fault in caught.value.faults}
+    with pytest.raises(InvalidLabels) as caught:
+        parse_service(WEB | given)
+    return {fault.field: fault.rule for fault in caught.value.errors}
 
 
 @pytest.mark.parametrize("labels", [{}, {"com.example": "1"}, {"discovery.port.http": "80"}, {"discovery": "web"}])
 def test_without_a_service_it_is_none_of_ours(labels: dict[str, str]) -> None:
-    assert wanted(labels) is None
+    assert parse_service(labels) is None
 
 
 def test_the_service_alone_is_enough() -> None:
-    made = wanted(WEB | {"maintainer": "x"})
-    assert made == Wanted("web")
+    made = parse_service(WEB | {"maintainer": "x"})
+    assert made == ServiceSpec("web")
     assert made.body(("10.0.0.7",)) == {"addresses": ["10.0.0.7"], "ports": []}
 
 
 def test_everything_that_can_be_said() -> None:
-    made = wanted(
+    made = parse_service(
         {
             "discovery.service": "Web",
             "discovery.namespace": "shop",
@@ -126,12 +126,12 @@ texts = st.one_of(st.text(max_size=40), st.integers().map(str), st.ip_addresses(
 
 @given(st.dictionaries(names.map("discovery.".__add__), texts))
 def test_whatever_the_labels_are_the_answer_is_faults_or_what_the_registry_takes(labels: dict[str, str]) -> None:
-    made: Wanted | None = None
+    made: ServiceSpec | None = None
     faults: tuple[FieldError, ...] = ()
     try:
-        made = wanted(labels)
-    except BadLabels as problem:
-        faults = problem.faults or (FieldError("none", "was named"),)
+        made = parse_service(labels)
+    except InvalidLabels as problem:
+        faults = problem.errors or (FieldError("none", "was named"),)
     assert all(fault.field.startswith("discovery.") for fault in faults)
     if made is not None:
         assert validation.instance(made.instance("c0ffee", ("10.0.0.7",))) == []

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.containers.model.labels import BadLabels, Wanted, wanted
-from discovery.containers.model.services import read
+from discovery.containers.model.labels import InvalidLabels, ServiceSpec, parse_service
+from discovery.containers.model.services import parse_services
 from discovery.errors import FieldError
 from discovery.model import Port
 
@@ -15,24 +15,24 @@ HTTP = Port("http", 8080)
 
 
 def faults(labels: dict[str, str]) -> dict[str, str]:
-    with pytest.raises(BadLabels) as caught:
-        read(labels)
-    return {fault.field: fault.rule for fault in caught.value.faults}
+    with pytest.raises(InvalidLabels) as caught:
+        parse_services(labels)
+    return {fault.field: fault.rule for fault in caught.value.errors}
 
 
 def test_one_service_is_read_as_the_one_grammar_says() -> None:
     labels = {"discovery.service": "web", "discovery.port.http": "8080", "com.example": "x"}
-    assert read(labels) == (wanted(labels),)
+    assert parse_services(labels) == (parse_service(labels),)
 
 
 def test_services_by_comma_differ_in_nothing_else() -> None:
-    web, admin = read({"discovery.service": "web, admin", "discovery.port.http": "8080"})
+    web, admin = parse_services({"discovery.service": "web, admin", "discovery.port.http": "8080"})
     assert (web.service, admin.service) == ("web", "admin")
     assert web.ports == admin.ports == (HTTP,)
 
 
 def test_a_further_service_has_settings_of_its_own_over_the_common_ones() -> None:
-    web, admin = read(
+    web, admin = parse_services(
         {
             "discovery.service": "web",
             "discovery.port.http": "8080",
@@ -46,22 +46,22 @@ def test_a_further_service_has_settings_of_its_own_over_the_common_ones() -> Non
             "discovery.2.meta.b": "2",
         }
     )
-    assert web == Wanted("web", "shop", ports=(Port(None, 9999), HTTP), tags=("v2",), meta=(("a", "1"),))
+    assert web == ServiceSpec("web", "shop", ports=(Port(None, 9999), HTTP), tags=("v2",), meta=(("a", "1"),))
     assert admin.ports == (Port("admin", 9000),)
     assert (admin.namespace, admin.tags, admin.meta) == ("shop", ("internal",), (("a", "1"), ("b", "2")))
 
 
 def test_numbered_services_need_no_first_one_and_come_in_the_order_of_their_numbers() -> None:
-    assert [one.service for one in read({"discovery.service.10": "b", "discovery.service.9": "a"})] == ["a", "b"]
+    assert [one.service for one in parse_services({"discovery.service.10": "b", "discovery.service.9": "a"})] == ["a", "b"]
 
 
 def test_the_agents_namespace_counts_for_who_names_none() -> None:
-    assert read({"discovery.service": "web"}, "shop")[0].namespace == "shop"
-    assert read({"discovery.service": "web", "discovery.namespace": "x"}, "shop")[0].namespace == "x"
+    assert parse_services({"discovery.service": "web"}, "shop")[0].namespace == "shop"
+    assert parse_services({"discovery.service": "web", "discovery.namespace": "x"}, "shop")[0].namespace == "x"
 
 
 def test_without_a_label_of_ours_nothing_is_offered() -> None:
-    assert read({"maintainer": "x", "discoveryservice": "y"}) == ()
+    assert parse_services({"maintainer": "x", "discoveryservice": "y"}) == ()
 
 
 @pytest.mark.parametrize(
@@ -102,12 +102,12 @@ TEXTS = st.one_of(st.sampled_from(["web", "a,b", "8080", "10s", "", "host", "ign
 
 @given(st.dictionaries(NAMES.map("discovery.".__add__), TEXTS, max_size=6))
 def test_whatever_labels_say_it_is_an_offer_or_a_fault_with_a_label_of_theirs(labels: dict[str, str]) -> None:
-    found: tuple[Wanted, ...] = ()
+    found: tuple[ServiceSpec, ...] = ()
     bad: tuple[FieldError, ...] = ()
     try:
-        found = read(labels)
-    except BadLabels as refused:
-        bad = refused.faults
+        found = parse_services(labels)
+    except InvalidLabels as refused:
+        bad = refused.errors
     assert bool(bad) == (bool(labels) and not found)
     assert all(fault.field in labels or fault.field == "discovery.service" for fault in bad)
     assert len({(one.namespace, one.service) for one in found}) == len(found)

@@ -6,21 +6,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery import limits
-from discovery.dns.forward.cache import STALE_TTL_S, ForwardCache, Key
+from discovery.dns.forward.cache import STALE_TTL_S, ForwardCache, CacheKey
 from discovery.dns.protocol import codes, name
-from discovery.dns.protocol.sections import Answer, RRSet
+from discovery.dns.protocol.sections import Response, RRSet
 
 
-def key(text: str = "www.example.com", **fields: object) -> Key:
-    return Key(name.from_text(text), codes.A, False, False, ())._replace(**fields)  # type: ignore[arg-type]
+def key(text: str = "www.example.com", **fields: object) -> CacheKey:
+    return CacheKey(name.from_text(text), codes.A, False, False, ())._replace(**fields)  # type: ignore[arg-type]
 
 
-def answer(*ttls: int, rcode: int = codes.NOERROR, records: int = 1) -> Answer:
+def answer(*ttls: int, rcode: int = codes.NOERROR, records: int = 1) -> Response:
     data = [bytes((0, 4, 10, 0, 0, at)) for at in range(records)]
-    return Answer(rcode, [RRSet(codes.A, ttl, data) for ttl in ttls], authoritative=False)
+    return Response(rcode, [RRSet(codes.A, ttl, data) for ttl in ttls], authoritative=False)
 
 
-def ttls(found: Answer | None) -> list[int] | None:
+def ttls(found: Response | None) -> list[int] | None:
     return None if found is None else [rrset.ttl for rrset in found.answer]
 
 
@@ -50,7 +50,7 @@ def test_long_ttls_are_cut_and_those_of_denials_shorter() -> None:
     cache = ForwardCache()
     cache.put(key(), answer(10**9), 10**9, now=0.0)
     assert ttls(cache.get(key(), 0.0)) == [limits.DNS_FORWARD_TTL_S_MAX]
-    alias = Answer(answer=[RRSet(codes.CNAME, 10**9, [b"\0\1\0"])], authoritative=False)
+    alias = Response(answer=[RRSet(codes.CNAME, 10**9, [b"\0\1\0"])], authoritative=False)
     for denial in (answer(rcode=codes.NXDOMAIN), answer(), alias):
         cache.put(key(), denial, 10**9, now=0.0)
         assert cache.get(key(), limits.DNS_FORWARD_DENIAL_TTL_S_MAX - 0.1) is not None
@@ -70,31 +70,31 @@ def test_what_may_not_be_kept_ends_what_was_known_all_the_same() -> None:
     cache = ForwardCache()
     cache.put(key(), answer(300), 300, now=0.0)
     cache.put(key(), answer(0), 0, now=1000.0)
-    assert cache.stale(key(), 1001.0) is None
+    assert cache.get_stale(key(), 1001.0) is None
     assert cache.bytes == 0
 
 
 def test_what_has_run_out_is_told_on_request_marked_and_for_a_short_time() -> None:
     cache = ForwardCache()
     cache.put(key(), answer(5), 5, now=0.0)
-    stale = cache.stale(key(), 10.0)
+    stale = cache.get_stale(key(), 10.0)
     assert ttls(stale) == [min(5, STALE_TTL_S)]
     assert stale is not None
     assert stale.ede == codes.EDE_STALE
-    assert cache.stale(key(), 5.0 + limits.DNS_FORWARD_STALE_S_MAX) is None
-    fresh = cache.stale(key(), 1.0)
+    assert cache.get_stale(key(), 5.0 + limits.DNS_FORWARD_STALE_S_MAX) is None
+    fresh = cache.get_stale(key(), 1.0)
     assert fresh is not None
     assert fresh.ede is None
     cache.put(key(), answer(rcode=codes.NXDOMAIN), 5, now=0.0)
-    assert (cache.stale(key(), 10.0) or fresh).ede == codes.EDE_STALE_NXDOMAIN
+    assert (cache.get_stale(key(), 10.0) or fresh).ede == codes.EDE_STALE_NXDOMAIN
 
 
 def test_a_failure_is_remembered_for_a_moment() -> None:
     cache = ForwardCache()
-    cache.fail(key(), 0.0)
+    cache.put_failure(key(), 0.0)
     assert cache.has_failed(key(), 0.5)
     assert not cache.has_failed(key(), limits.DNS_FORWARD_FAILURE_S)
-    cache.fail(key(), 2.0)
+    cache.put_failure(key(), 2.0)
     cache.put(key(), answer(5), 5, now=2.1)
     assert not cache.has_failed(key(), 2.2)
 
@@ -113,7 +113,7 @@ def test_it_never_holds_more_than_it_may_and_the_longest_unused_goes_first(
     steps: list[tuple[int, int, int]],
 ) -> None:
     cache = ForwardCache(entries_max=10, bytes_max=20_000)
-    used: list[Key] = []
+    used: list[CacheKey] = []
     for name_number, records, ttl in steps:
         one = key(f"n{name_number}.example")
         cache.put(one, answer(ttl, records=records), ttl, now=0.0)

@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 
 from discovery import limits
 from discovery.dns.forward import message
-from discovery.dns.forward.cache import ForwardCache, Key
-from discovery.dns.forward.forward_flight import STALE_S, Attempt
-from discovery.dns.forward.forwarder import FORGERIES_MAX, RETRY_S, STAGGER_S, Forwarder
+from discovery.dns.forward.cache import ForwardCache, CacheKey
+from discovery.dns.forward.forward_flight import SERVE_STALE_AFTER_S, Attempt
+from discovery.dns.forward.forwarder import MISMATCHES_MAX, RETRY_S, STAGGER_S, Forwarder
 from discovery.dns.forward.upstreams import FAILURES_MAX, Pool, Upstream
 from discovery.dns.protocol import codes, name
-from discovery.dns.protocol.sections import Answer
+from discovery.dns.protocol.sections import Response
 from harness.fakes.dns_upstream import reply_to
 
 OWN = b"ourselves"[:8]
@@ -31,7 +31,7 @@ class World:
         self.now = 1000.0
         self.open: list[Attempt] = []
         self.sent: list[tuple[str, bool, float]] = []
-        self.told: list[Answer] = []
+        self.told: list[Response] = []
         self.can_send = True
         self.tries = 0
         self.servers = [Upstream(f"10.0.0.{number + 1}", 53) for number in range(servers)]
@@ -43,18 +43,18 @@ class World:
         self.tries += 1
         if self.can_send:
             self.open.append(attempt)
-            self.sent.append((attempt.upstream.host, attempt.stream, round(self.now - 1000.0, 3)))
+            self.sent.append((attempt.upstream.host, attempt.tcp, round(self.now - 1000.0, 3)))
         return self.can_send
 
     def stop(self, attempt: Attempt) -> None:
         if attempt in self.open:
             self.open.remove(attempt)
 
-    def ask(self, text: str = "www.example.com", client: str = "a", **fields: Any) -> Answer | None:
+    def ask(self, text: str = "www.example.com", client: str = "a", **fields: Any) -> Response | None:
         labels = name.from_text(text)
-        key = Key(labels, codes.A, False, False, ())
-        asked = fields.pop("asked", name.wire(labels) + b"\0\1\0\1")
-        return self.core.ask(key, fields.pop("path", []), asked, client, self.now, self.told.append)
+        key = CacheKey(labels, codes.A, False, False, ())
+        asked = fields.pop("asked", name.to_wire(labels) + b"\0\1\0\1")
+        return self.core.resolve(key, fields.pop("path", []), asked, client, self.now, self.told.append)
 
     def run(self, seconds: float) -> None:
         end = self.now + seconds
@@ -63,7 +63,7 @@ class World:
         self.core.tick(self.now)
 
     def reply(self, attempt: Attempt, *records: str, **fields: Any) -> None:
-        packet = bytes(reply_to(attempt.sent.packet, *records, **fields).pack())
+        packet = bytes(reply_to(attempt.query.packet, *records, **fields).pack())
         self.core.received(attempt, packet, self.now)
 
 
@@ -75,7 +75,7 @@ def test_the_next_server_is_asked_when_the_first_is_silent_and_the_first_answer_
     world.reply(world.open[1], RECORD)
     assert [answer.rcode for answer in world.told] == [codes.NOERROR]
     assert world.open == []
-    assert (world.servers[0].failures, world.servers[1].failures) == (1, 0)
+    assert (world.servers[0].consecutive_failures, world.servers[1].consecutive_failures) == (1, 0)
 
 
 def test_a_late_answer_of_the_first_counts_too() -> None:
@@ -84,7 +84,7 @@ def test_a_late_answer_of_the_first_counts_too() -> None:
     world.run(STAGGER_S)
     world.reply(world.open[0], RECORD)
     assert len(world.told) == 1
-    assert world.servers[0].failures == 0
+    assert world.servers[0].consecutive_failures == 0
 
 
 def test_a_silent_lone_server_is_asked_again_and_in_the_end_nobody_answered() -> None:
@@ -92,10 +92,10 @@ def test_a_silent_lone_server_is_asked_again_and_in_the_end_nobody_answered() ->
     world.ask()
     world.run(limits.DNS_FORWARD_S_MAX)
     assert [at for _, _, at in world.sent] == [0.0, RETRY_S, 2 * RETRY_S, 3 * RETRY_S]
-    assert [(answer.rcode, answer.ede) for answer in world.told] == [(codes.SERVFAIL, codes.EDE_NOBODY_REACHED)]
+    assert [(answer.rcode, answer.ede) for answer in world.told] == [(codes.SERVFAIL, codes.EDE_NO_REACHABLE_AUTHORITY)]
     assert world.open == []
     assert len(world.core) == 0
-    assert world.servers[0].failures == 1  # one question, one failure, however often it was sent
+    assert world.servers[0].consecutive_failures == 1  # one question, one failure, however often it was sent
 
 
 def test_when_all_fail_at_once_nobody_waits() -> None:
@@ -133,7 +133,7 @@ def test_servfail_of_one_is_an_answer_of_the_next() -> None:
 
 def plain(attempt: Attempt, rcode: str) -> bytes:
     """The refusal of a server that knows no EDNS: it has no OPT record."""
-    answer = reply_to(attempt.sent.packet, rcode=rcode)
+    answer = reply_to(attempt.query.packet, rcode=rcode)
     answer.ar = []
     return bytes(answer.pack())
 
@@ -143,8 +143,8 @@ def test_a_server_that_refuses_in_plain_words_is_asked_in_plain_words(rcode: str
     world = World()
     world.ask()
     world.core.received(world.open[0], plain(world.open[0], rcode), world.now)
-    assert [(attempt.upstream, attempt.sent.edns) for attempt in world.open] == [(world.servers[0], False)]
-    assert not world.servers[0].takes_edns(world.now)
+    assert [(attempt.upstream, attempt.query.edns) for attempt in world.open] == [(world.servers[0], False)]
+    assert not world.servers[0].use_edns(world.now)
     world.reply(world.open[0], RECORD)
     assert [answer.rcode for answer in world.told] == [codes.NOERROR]
 
@@ -154,8 +154,8 @@ def test_a_refusal_in_edns_is_no_reason_to_ask_without(rcode: str) -> None:
     world = World()
     world.ask()
     world.reply(world.open[0], rcode=rcode)
-    assert [(attempt.upstream, attempt.sent.edns) for attempt in world.open] == [(world.servers[1], True)]
-    assert world.servers[0].takes_edns(world.now)
+    assert [(attempt.upstream, attempt.query.edns) for attempt in world.open] == [(world.servers[1], True)]
+    assert world.servers[0].use_edns(world.now)
 
 
 def test_many_who_ask_are_told_once_each_and_one_question_is_sent() -> None:
@@ -170,13 +170,13 @@ def test_many_who_ask_are_told_once_each_and_one_question_is_sent() -> None:
 
 
 def test_one_that_cannot_be_told_keeps_it_from_nobody_else(caplog: pytest.LogCaptureFixture) -> None:
-    def raises(answer: Answer) -> None:
+    def raises(answer: Response) -> None:
         raise ValueError("a name that no message holds")
 
     world = World()
-    key = Key(name.from_text("www.example.com"), codes.A, False, False, ())
+    key = CacheKey(name.from_text("www.example.com"), codes.A, False, False, ())
     world.ask(client="first")
-    assert world.core.ask(key, [], b"", "second", world.now, raises) is None
+    assert world.core.resolve(key, [], b"", "second", world.now, raises) is None
     world.ask(client="third")
     world.reply(world.open[0], RECORD)
     assert len(world.told) == 2
@@ -187,15 +187,15 @@ def test_one_that_cannot_be_told_keeps_it_from_nobody_else(caplog: pytest.LogCap
 def test_forgeries_are_counted_and_too_many_move_the_question_to_tcp() -> None:
     world = World()
     world.ask()
-    good = bytes(reply_to(world.open[0].sent.packet, RECORD).pack())
+    good = bytes(reply_to(world.open[0].query.packet, RECORD).pack())
     forged = bytes((good[0] ^ 1,)) + good[1:]
-    for _ in range(FORGERIES_MAX):
+    for _ in range(MISMATCHES_MAX):
         assert world.told == []
         world.core.received(world.open[0], forged, world.now)
     assert [stream for _, stream, _ in world.sent] == [False, True]
     world.reply(world.open[0], RECORD)
     assert len(world.told) == 1
-    assert world.servers[0].mismatched == FORGERIES_MAX
+    assert world.servers[0].mismatches == MISMATCHES_MAX
 
 
 def test_an_answer_in_other_letters_is_not_taken_but_asked_for_over_tcp() -> None:
@@ -225,7 +225,7 @@ def test_what_was_known_is_told_after_a_while_and_the_question_goes_on() -> None
     world.reply(world.open[0], RECORD.replace(" 60 ", " 1 "))
     world.run(2.0)
     assert world.ask() is None
-    world.run(STALE_S)
+    world.run(SERVE_STALE_AFTER_S)
     assert [answer.ede for answer in world.told] == [None, codes.EDE_STALE]
     assert len(world.core) == 1
     world.reply(world.open[-1], RECORD)
@@ -254,7 +254,7 @@ def test_a_server_that_is_down_is_asked_last_and_looked_after_until_it_answers()
     world = World()
     first, second = world.servers
     for number in range(FAILURES_MAX):
-        first.mean_s, second.mean_s = 0.0, 1.0
+        first.rtt_s, second.rtt_s = 0.0, 1.0
         world.ask(f"n{number}.example.com")
         world.run(STAGGER_S)
         attempt = next(one for one in world.open if one.upstream is second)
@@ -266,12 +266,12 @@ def test_a_server_that_is_down_is_asked_last_and_looked_after_until_it_answers()
     world.reply(world.open[-1], RECORD)
     for _ in range(4):
         world.run(60.0)
-    probes = [attempt for attempt in world.open if attempt.flight is None]
+    probes = [attempt for attempt in world.open if attempt.pending is None]
     asked = [host for host, _, _ in world.sent].count(first.host)
     assert 5 <= asked <= 60  # at growing intervals, at most 30 s
     while not probes:
         world.run(1.0)
-        probes = [attempt for attempt in world.open if attempt.flight is None]
+        probes = [attempt for attempt in world.open if attempt.pending is None]
     world.reply(probes[0], rcode="REFUSED")  # any answer shows that it lives
     assert not first.is_down
 
@@ -280,7 +280,7 @@ def test_a_server_that_nothing_can_be_sent_to_is_looked_after_no_more_often() ->
     world = World(servers=1)
     world.can_send = False
     for number in range(FAILURES_MAX):
-        world.servers[0].fails(world.now, number)
+        world.servers[0].record_failure(world.now, number)
     for _ in range(600):
         world.now += 0.1
         world.core.tick(world.now)
@@ -302,7 +302,7 @@ def test_a_path_that_a_client_made_up_spoils_nobody_elses_answer() -> None:
     assert world.ask(path=[b"made up!"], client="evil") is None
     assert world.ask(client="good") is None
     first, second = world.open
-    assert [message.path(one.sent.packet) for one in (first, second)] == [[b"made up!", OWN], [OWN]]
+    assert [message.read_path(one.query.packet) for one in (first, second)] == [[b"made up!", OWN], [OWN]]
     world.reply(first, rcode="SERVFAIL")  # of a server of ours that takes itself for a part of the circle
     assert [answer.rcode for answer in world.told] == [codes.SERVFAIL]
     assert world.ask(client="another") is None, "nothing is remembered of it"
@@ -331,10 +331,10 @@ def test_a_client_cannot_have_one_question_open_many_times() -> None:
 def test_our_own_letters_give_a_loop_away() -> None:
     world = World()
     world.ask()
-    found = world.ask(asked=world.open[0].sent.question)
+    found = world.ask(asked=world.open[0].query.question)
     assert found is not None
     assert world.core.loops == 1
-    assert world.ask(asked=name.wire(name.from_text("www.example.com")) + b"\0\1\0\1") is None
+    assert world.ask(asked=name.to_wire(name.from_text("www.example.com")) + b"\0\1\0\1") is None
 
 
 @pytest.mark.parametrize("bits", [0, -1], ids=["all lower", "all upper"])
@@ -343,7 +343,7 @@ def test_letters_that_came_out_alike_are_no_loop(bits: int) -> None:
     world = World()
     world.core._random = lambda count: bits & (1 << count) - 1
     assert world.ask("abcdefgh.com") is None
-    ours = world.open[0].sent.question
+    ours = world.open[0].query.question
     assert ours[:-4] in (ours[:-4].lower(), ours[:-4].upper())
     assert world.ask("abcdefgh.com", asked=ours) is None
     assert world.core.loops == 0
@@ -354,7 +354,7 @@ def test_letters_that_came_out_alike_are_drawn_again() -> None:
     drawn = iter([0, 0, 0b0110 << 16, 0])
     world.core._random = lambda count: next(drawn) if count > 32 else 1
     world.ask("abcdefgh.com")
-    assert world.open[0].sent.question.startswith(b"\x08aBCdefgh\3com")
+    assert world.open[0].query.question.startswith(b"\x08aBCdefgh\3com")
 
 
 def test_who_asks_much_leaves_room_for_who_comes_after() -> None:
@@ -390,7 +390,7 @@ def test_who_asks_behind_the_end_is_told_at_once() -> None:
     world.core.close(world.now)
     told = [world.ask(text) for text in ("new.example.com", "www.example.com", "young.example.com")]
     assert [(answer.rcode, answer.ede) for answer in told if answer is not None] == [
-        (codes.SERVFAIL, codes.EDE_NOBODY_REACHED), (codes.NOERROR, codes.EDE_STALE), (codes.NOERROR, None),
+        (codes.SERVFAIL, codes.EDE_NO_REACHABLE_AUTHORITY), (codes.NOERROR, codes.EDE_STALE), (codes.NOERROR, None),
     ]  # fmt: skip
     assert world.open == []
     assert len(world.core) == 0
@@ -420,12 +420,12 @@ def test_whatever_happens_everybody_is_told_once_in_time_and_nothing_stays_open(
     world.run(limits.DNS_FORWARD_S_MAX)
     assert len(world.told) == asked - at_once
     assert world.core.waiting == len(world.core) == 0
-    assert all(attempt.flight is None for attempt in world.open)
+    assert all(attempt.pending is None for attempt in world.open)
 
 
 def broken(change: Callable[[bytes], bytes]) -> Callable[[World, Attempt], None]:
     def happen(world: World, attempt: Attempt) -> None:
-        packet = bytes(reply_to(attempt.sent.packet, RECORD).pack())
+        packet = bytes(reply_to(attempt.query.packet, RECORD).pack())
         world.core.received(attempt, change(packet), world.now)
 
     return happen

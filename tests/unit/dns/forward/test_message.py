@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.dns.forward import message
-from discovery.dns.forward.message import Malformed, Sent
+from discovery.dns.forward.message import MalformedResponse, UpstreamQuery
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol import message as wire
 from discovery.dns.protocol.name import Labels
@@ -21,12 +21,12 @@ LABELS = st.lists(st.binary(min_size=1, max_size=20).map(bytes.lower), max_size=
 PATH = [b"12345678", b"abcdefgh"]
 
 
-def sent(labels: Labels = NAME, rtype: int = codes.A, bits: int = 0x5A5A_1234, **options: object) -> Sent:
+def sent(labels: Labels = NAME, rtype: int = codes.A, bits: int = 0x5A5A_1234, **options: object) -> UpstreamQuery:
     fields = {"dnssec_ok": False, "checking_off": False, "edns": True, "path": PATH, **options}
-    return message.question(labels, rtype, bits=bits, **fields)  # type: ignore[arg-type]
+    return message.build_query(labels, rtype, bits=bits, **fields)  # type: ignore[arg-type]
 
 
-def reply(question: Sent, *records: str, **fields: object) -> bytes:
+def reply(question: UpstreamQuery, *records: str, **fields: object) -> bytes:
     return bytes(reply_to(question.packet, *records, **fields).pack())  # type: ignore[arg-type]
 
 
@@ -41,21 +41,21 @@ def test_a_question_is_one_that_we_would_answer_ourselves(
     assert query.flags & wire.RD
     assert bool(query.flags & wire.CD) == checking_off
     assert (query.edns is not None) == edns
-    assert message.path(asked.packet) == (PATH if edns else [])
+    assert message.read_path(asked.packet) == (PATH if edns else [])
     if query.edns is not None:
-        assert (query.edns.size, query.edns.dnssec_ok) == (message.SIZE, dnssec_ok)
+        assert (query.edns.size, query.edns.dnssec_ok) == (message.UDP_PAYLOAD_SIZE, dnssec_ok)
 
 
 @given(st.binary(max_size=60), st.integers(0, 2**300))
 def test_letters_change_their_case_and_nothing_else(text: bytes, bits: int) -> None:
-    assert message.mixed_case(text.lower(), bits).lower() == text.lower()
+    assert message.randomize_case(text.lower(), bits).lower() == text.lower()
 
 
 def test_what_is_drawn_is_the_id_and_the_case_of_every_letter() -> None:
     drawn = [sent(bits=random.Random(seed).getrandbits(288)) for seed in range(64)]
     assert len({one.ident for one in drawn}) > 60
     assert len({one.question for one in drawn}) > 60
-    for at, byte in enumerate(name.wire(NAME)):
+    for at, byte in enumerate(name.to_wire(NAME)):
         assert len({one.question[at] for one in drawn}) == (2 if bytes((byte,)).isalpha() else 1)
 
 
@@ -78,7 +78,7 @@ def test_an_answer_to_anything_else_does_not_match(change: object) -> None:
     question = sent()
     good = reply(question, "www.example.com. 9 IN A 192.0.2.1")
     assert message.matches(question, good)
-    assert message.has_our_case(question, good)
+    assert message.case_matches(question, good)
     assert not message.matches(question, change(good))  # type: ignore[operator]
 
 
@@ -87,7 +87,7 @@ def test_an_answer_in_other_letters_matches_but_for_the_case() -> None:
     good = reply(question)
     other = good[:12] + good[12:28].swapcase() + good[28:]
     assert message.matches(question, other)
-    assert not message.has_our_case(question, other)
+    assert not message.case_matches(question, other)
 
 
 def test_names_in_record_data_are_written_out_and_in_lower_case_where_only_we_had_other_letters() -> None:
@@ -99,12 +99,12 @@ def test_names_in_record_data_are_written_out_and_in_lower_case_where_only_we_ha
         "example.com. 60 IN SRV 1 2 3 host.example.com.",
         'example.com. 60 IN TXT "text"',
     )
-    read = message.read(question, reply(question, *records))
+    read = message.parse_response(question, reply(question, *records))
     data = {rrset.rtype: rrset.data[0][2:] for rrset in read.sections[0]}
-    assert data[codes.CNAME] == name.wire(name.from_text("x.example.com"))
-    assert data[15] == b"\0\5" + name.wire(name.from_text("mail.example.com"))
-    assert data[codes.SRV] == b"\0\1\0\2\0\3" + name.wire(name.from_text("host.example.com"))
-    assert data[codes.SOA].startswith(name.wire(name.from_text("ns.example.com")))
+    assert data[codes.CNAME] == name.to_wire(name.from_text("x.example.com"))
+    assert data[15] == b"\0\5" + name.to_wire(name.from_text("mail.example.com"))
+    assert data[codes.SRV] == b"\0\1\0\2\0\3" + name.to_wire(name.from_text("host.example.com"))
+    assert data[codes.SOA].startswith(name.to_wire(name.from_text("ns.example.com")))
     assert data[codes.TXT] == b"\4text"
     assert {rrset.owner for rrset in read.sections[0]} == {None}
 
@@ -136,31 +136,31 @@ SOA = "example.com. 300 IN SOA ns.example.com. root.example.com. 1 2 3 4 60"
 )
 def test_how_long_an_answer_holds(records: list[str], fields: dict[str, object], ttl: int) -> None:
     question = sent()
-    assert message.read(question, reply(question, *records, **fields)).ttl == ttl
+    assert message.parse_response(question, reply(question, *records, **fields)).ttl == ttl
 
 
 def test_who_neither_answers_nor_denies_nor_resolves_is_no_help() -> None:
     question = sent()
-    assert message.read(question, reply(question, ra=0)).unhelpful
-    assert not message.read(question, reply(question, ra=0, aa=1)).unhelpful
-    assert not message.read(question, reply(question, "www.example.com. 1 IN A 192.0.2.1", ra=0)).unhelpful
+    assert message.parse_response(question, reply(question, ra=0)).lame
+    assert not message.parse_response(question, reply(question, ra=0, aa=1)).lame
+    assert not message.parse_response(question, reply(question, "www.example.com. 1 IN A 192.0.2.1", ra=0)).lame
 
 
 def test_pointers_that_go_round_are_no_answer() -> None:
     question = sent()
     start = reply(question)[:6] + b"\0\1\0\0\0\0" + question.question
     for owner in (b"\xc0" + bytes((len(start),)), b"\xc0\xff", b"\1a\xc0" + bytes((len(start),)), b"\x80a", b"\x3fabc"):
-        with pytest.raises(Malformed):
-            message.read(question, start + owner + b"\0\1\0\1\0\0\0\1\0\4\1\2\3\4")
-    with pytest.raises(Malformed):
-        message.read(question, start + b"\xc0\x0c\0\1\0\1\0\0\0\1\0\5\1\2\3\4\5")  # five bytes of address
+        with pytest.raises(MalformedResponse):
+            message.parse_response(question, start + owner + b"\0\1\0\1\0\0\0\1\0\4\1\2\3\4")
+    with pytest.raises(MalformedResponse):
+        message.parse_response(question, start + b"\xc0\x0c\0\1\0\1\0\0\0\1\0\5\1\2\3\4\5")  # five bytes of address
 
 
-def read_or_refuse(question: Sent, packet: bytes) -> None:
+def read_or_refuse(question: UpstreamQuery, packet: bytes) -> None:
     if message.matches(question, packet):
         try:
-            read = message.read(question, packet)
-        except Malformed:
+            read = message.parse_response(question, packet)
+        except MalformedResponse:
             return
         assert 0 <= read.ttl < 2**31
 
@@ -184,21 +184,21 @@ def test_no_broken_answer_is_too_much(data: st.DataObject) -> None:
 
 @given(st.binary(max_size=300))
 def test_no_bytes_are_too_much_to_look_for_a_path_in(packet: bytes) -> None:
-    assert all(len(one) == message.PATH_ID_BYTES for one in message.path(packet))
+    assert all(len(one) == message.PATH_ID_BYTES for one in message.read_path(packet))
 
 
 @given(st.binary(max_size=60))
 def test_whatever_a_client_says_its_path_is_we_ask_well_formed_questions(made_up: bytes) -> None:
     asked = dnslib.DNSRecord.question("example.com")
     asked.add_ar(dnslib.EDNS0(opts=[dnslib.EDNSOption(message.PATH_OPTION, made_up)]))
-    path = message.path(bytes(asked.pack()))
+    path = message.read_path(bytes(asked.pack()))
     ours = sent(path=[*path, b"12345678"]).packet
     assert wire.read(ours) is not None
-    assert message.path(ours) == [*path, b"12345678"]
+    assert message.read_path(ours) == [*path, b"12345678"]
 
 
 def test_the_path_of_a_question_with_other_options_is_found() -> None:
     asked = dnslib.DNSRecord.question("example.com")
     options = [dnslib.EDNSOption(10, b"cookie!!"), dnslib.EDNSOption(message.PATH_OPTION, b"12345678")]
     asked.add_ar(dnslib.EDNS0(opts=options))
-    assert message.path(bytes(asked.pack())) == [b"12345678"]
+    assert message.read_path(bytes(asked.pack())) == [b"12345678"]

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.dns.forward import policy as forward_policy
-from discovery.dns.forward.policy import Policy, Routes
+from discovery.dns.forward.policy import ForwardPolicy, Routes
 from discovery.dns.lookup import answer as answers
 from discovery.dns.protocol import codes, message, name
 from discovery.dns.protocol.name import Labels
@@ -15,7 +15,7 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import FORWARD_CLIENTS, Settings
 from discovery.model import Service
-from harness.fakes.dns_case import Registry, instance, question
+from harness.fakes.dns_case import Registry, instance, query_packet
 
 LABEL = st.sampled_from(
     [b"a", b"web", b"default", b"svc", b"cluster", b"local", b"com", b"arpa", b"in-addr", b"10", b"7"]
@@ -32,11 +32,11 @@ def zone(suffix: str = "cluster.local") -> Zone:
     return registry.zone(zone=suffix)
 
 
-def policy(*zones: str, suffix: str = "cluster.local") -> Policy:
-    return Policy(zone(suffix).origin, Routes([name.from_text(one) for one in zones]), FORWARD_CLIENTS)
+def policy(*zones: str, suffix: str = "cluster.local") -> ForwardPolicy:
+    return ForwardPolicy(zone(suffix).origin, Routes([name.from_text(one) for one in zones]), FORWARD_CLIENTS)
 
 
-def target(asked: Policy, text: str, rtype: int = codes.A, suffix: str = "cluster.local") -> str | None:
+def target(asked: ForwardPolicy, text: str, rtype: int = codes.A, suffix: str = "cluster.local") -> str | None:
     labels = name.from_text(text)
     found = asked.target(labels, rtype, answers.resolve(zone(suffix), labels, rtype))
     return None if found is None else name.to_text(found)
@@ -101,9 +101,9 @@ def test_what_stands_above_our_zone_is_asked_for_elsewhere_but_not_denied() -> N
 )
 def test_before_the_first_sync_no_reverse_name_is_denied(text: str, wanted: str | None) -> None:
     host = Responder(Settings(), "")  # has no catalogue yet
-    query = message.read(question(text, "PTR", rd=True))
+    query = message.read(query_packet(text, "PTR", rd=True))
     assert query is not None
-    own = host.own(query)
+    own = host.resolve_locally(query)
     assert (own.rcode, own.ede) == (codes.SERVFAIL, codes.EDE_NOT_READY)
     found = policy(".", "168.192.in-addr.arpa").target(query.labels, codes.PTR, own)
     assert (None if found is None else name.to_text(found)) == wanted
@@ -134,17 +134,17 @@ def test_names_that_only_look_special_have_them(text: str) -> None:
 
 
 def test_localhost_is_this_host_and_other_special_names_are_nowhere() -> None:
-    assert forward_policy.special(name.from_text("a.localhost"), codes.A).answer[0].data == [b"\0\4\x7f\0\0\1"]
-    assert forward_policy.special((b"localhost",), codes.AAAA).answer[0].data == [b"\0\x10" + bytes(15) + b"\1"]
-    assert forward_policy.special((b"localhost",), codes.TXT).answer == []
-    assert forward_policy.special(name.from_text("a.onion"), codes.A).rcode == codes.NXDOMAIN
+    assert forward_policy.special_use_response(name.from_text("a.localhost"), codes.A).answer[0].data == [b"\0\4\x7f\0\0\1"]
+    assert forward_policy.special_use_response((b"localhost",), codes.AAAA).answer[0].data == [b"\0\x10" + bytes(15) + b"\1"]
+    assert forward_policy.special_use_response((b"localhost",), codes.TXT).answer == []
+    assert forward_policy.special_use_response(name.from_text("a.onion"), codes.A).rcode == codes.NXDOMAIN
 
 
 @given(st.lists(LABEL, max_size=6).map(tuple), st.sets(st.lists(LABEL, max_size=4).map(tuple)))
 def test_the_longest_zone_wins(labels: Labels, zones: set[Labels]) -> None:
     holding = [one for one in zones if labels[len(labels) - len(one) :] == one and len(one) <= len(labels)]
     longest = max(holding, key=len, default=None)
-    expected = None if longest == () and forward_policy.is_special(labels) else longest
+    expected = None if longest == () and forward_policy.is_special_use(labels) else longest
     assert Routes(zones).zone(labels) == expected
 
 
@@ -153,7 +153,7 @@ def test_no_name_of_the_zone_ever_leaves(below: Labels, rtype: int) -> None:
     labels = (*below, b"cluster", b"local")
     answer = answers.resolve(zone(), labels, rtype)
     found = policy(".", "com", "10.in-addr.arpa").target(labels, rtype, answer)
-    assert found is None or not answers.is_inside(zone().origin, found)
+    assert found is None or not answers.is_in_zone(zone().origin, found)
 
 
 @pytest.mark.parametrize(
@@ -171,9 +171,9 @@ def test_only_loopback_and_private_networks_may_ask(host: str, may: bool) -> Non
 
 
 def test_what_one_host_may_ask_is_counted_together() -> None:
-    assert forward_policy.share("10.0.0.1") != forward_policy.share("10.0.0.2")
-    assert forward_policy.share("fd00::1") == forward_policy.share("fd00::2:3%eth0")
-    assert forward_policy.share("fd00::1") != forward_policy.share("fd00:0:0:1::1")
+    assert forward_policy.quota_key("10.0.0.1") != forward_policy.quota_key("10.0.0.2")
+    assert forward_policy.quota_key("fd00::1") == forward_policy.quota_key("fd00::2:3%eth0")
+    assert forward_policy.quota_key("fd00::1") != forward_policy.quota_key("fd00:0:0:1::1")
 
 
 def test_the_settings_of_a_worker_without_forwarding_name_nobody() -> None:

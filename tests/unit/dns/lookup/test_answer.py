@@ -315,7 +315,7 @@ def test_a_chain_of_eight_aliases_ends_in_an_address_after_seven_and_stops_at_ei
 
 def test_a_loop_of_aliases_ends() -> None:
     server = responder(chain(1, "a0.default.svc.cluster.local"))
-    reply = server.message(b"\0\1\0\0\0\1\0\0\0\0\0\0\2a0\7default\3svc\7cluster\5local\0\0\1\0\1")
+    reply = server.handle_message(b"\0\1\0\0\0\1\0\0\0\0\0\0\2a0\7default\3svc\7cluster\5local\0\0\1\0\1")
     assert reply is not None
     assert reply[3] & 15 == 0
 

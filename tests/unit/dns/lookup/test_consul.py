@@ -14,7 +14,7 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance, Port, Service
-from harness.fakes.dns_case import Case, Registry, check, content, instance, question, responder
+from harness.fakes.dns_case import Case, Registry, check, content, instance, query_packet, responder
 
 SETTINGS = Settings(consul_zone="consul", ns_addresses=("192.0.2.53",), udp_max=4096)
 SOA = "consul. 1 IN SOA ns.consul. hostmaster.consul. 7 7200 1800 86400 1"
@@ -184,7 +184,7 @@ def test_the_node_resolves_the_same_from_its_store(case: Case) -> None:
 def test_without_the_option_the_zone_is_not_ours() -> None:
     host = responder(catalogue(), Settings())
     check(host, Case("web.service.consul A", rcode="REFUSED", authoritative=False))
-    assert all(view.tagged is None for view in host.catalogue._services.values())  # type: ignore[union-attr]
+    assert all(view.tagged is None for view in host.catalog._services.values())  # type: ignore[union-attr]
 
 
 # Ready answers against composed ones
@@ -209,7 +209,7 @@ NAMES = [
     "no.web.service",
     "q.query",
 ]
-QUESTIONS = [question(f"{name}.consul", rtype, edns=4096) for name in NAMES for rtype in ("A", "AAAA", "SRV")]
+QUESTIONS = [query_packet(f"{name}.consul", rtype, edns=4096) for name in NAMES for rtype in ("A", "AAAA", "SRV")]
 
 
 @settings(max_examples=60, deadline=None)
@@ -227,8 +227,8 @@ def test_what_is_ready_is_what_would_be_composed_from_the_catalogue_of_now(steps
         else:
             _change(registry, zone, step)
         for packet in asked:
-            expected = content(responder(registry, SETTINGS).datagram(packet))
-            assert all(content(host.datagram(packet)) == expected for _ in range(3))
+            expected = content(responder(registry, SETTINGS).handle_datagram(packet))
+            assert all(content(host.handle_datagram(packet)) == expected for _ in range(3))
     assert not host.errors
 
 
@@ -243,8 +243,8 @@ def _change(registry: Registry, zone: Zone, step: object) -> None:
 
 def test_ready_answers_serve_these_names_too() -> None:
     host = responder(catalogue(), SETTINGS)
-    packet = question("v1.web.service.consul")
-    assert len({host.datagram(packet) for _ in range(5)}) == 1
+    packet = query_packet("v1.web.service.consul")
+    assert len({host.handle_datagram(packet) for _ in range(5)}) == 1
     assert host.cache_hits == 4
 
 
@@ -264,11 +264,11 @@ def test_whatever_is_asked_below_the_zone_is_answered_and_only_names_that_exist_
     host = responder(catalogue(), SETTINGS)
     name = b"".join(bytes((len(one),)) + one for one in (*below, b"consul")) + b"\0"
     packet = b"\0\1\0\0\0\1\0\0\0\0\0\0" + name + dnslib.QTYPE.reverse[rtype].to_bytes(2, "big") + b"\0\1"
-    reply = host.datagram(packet)
+    reply = host.handle_datagram(packet)
     assert reply is not None, to_text(tuple(below))
     assert not host.errors
     assert reply[3] & 15 in (0, 3)
     if reply[3] & 15 == 3:
         assert not len(host._cache)
-        assert host.datagram(packet) == host._guarded(packet) == reply, "now the shape is known"
-        assert host.answered()[3] == 3
+        assert host.handle_datagram(packet) == host._general_path_guarded(packet) == reply, "now the shape is known"
+        assert host.responses_by_rcode()[3] == 3

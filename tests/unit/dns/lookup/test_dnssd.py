@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.dns.lookup.dnssd import TEXT_BYTES_MAX, text_of
+from discovery.dns.lookup.dnssd import TXT_BYTES_MAX, txt_rdata
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import Settings
 from discovery.model import Port, Service
-from harness.fakes.dns_case import Case, Registry, check, instance, question, responder
+from harness.fakes.dns_case import Case, Registry, check, instance, query_packet, responder
 
 NS = "default.svc.cluster.local."
 SOA = "cluster.local. 1 IN SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 1"
@@ -88,7 +88,7 @@ def test_what_browsers_ask(case: Case) -> None:
 
 
 def pointers(server: Responder, name: str) -> set[str]:
-    reply = server.datagram(question(name, "PTR", edns=1232))
+    reply = server.handle_datagram(query_packet(name, "PTR", edns=1232))
     assert reply is not None
     return {str(rr.target) for rrset in dns.message.from_wire(reply).answer for rr in rrset}
 
@@ -98,7 +98,7 @@ def test_a_browser_finds_every_instance_from_the_namespace_alone() -> None:
     found = set()
     for kind in pointers(server, f"_services._dns-sd._udp.{NS}"):
         for name in pointers(server, kind):
-            reply = server.message(question(name, "SRV"))
+            reply = server.handle_message(query_packet(name, "SRV"))
             assert reply is not None
             (rrset,) = dns.message.from_wire(reply).answer
             found |= {(name.split(".")[0], rr.port) for rr in rrset}
@@ -108,7 +108,7 @@ def test_a_browser_finds_every_instance_from_the_namespace_alone() -> None:
 def test_instances_come_and_go_at_once() -> None:
     """Also under questions that many ask, whose answers are kept ready."""
     server = responder(catalogue())
-    zone = server.catalogue
+    zone = server.catalog
     for number in range(20):
         spec = instance(f"new{number}", "n", "10.1.0.1", ports={"http": 80})
         assert len(pointers(server, f"_http._tcp.{NS}")) == 2
@@ -122,7 +122,7 @@ def test_a_second_service_of_a_type_is_seen_where_one_alone_was_told() -> None:
     kind = "_http._tcp.other.svc.cluster.local."
     for _ in range(3):
         assert pointers(server, kind) == {"far-0._http._tcp.far.other.svc.cluster.local."}
-    server.catalogue.put_instance(  # type: ignore[union-attr]
+    server.catalog.put_instance(  # type: ignore[union-attr]
         instance("near", "n", "10.0.4.1", ports={"http": 1}, namespace="other")
     )
     assert len(pointers(server, kind)) == 2
@@ -142,8 +142,8 @@ def test_of_many_instances_as_many_as_an_answer_holds_are_told_in_turn() -> None
 @settings(max_examples=200, deadline=None)
 @given(st.lists(st.tuples(st.text(max_size=40), st.text(max_size=300)), max_size=64))
 def test_meta_becomes_a_txt_record_of_whole_pairs(pairs: list[tuple[str, str]]) -> None:
-    data = text_of(pairs)
-    assert 1 <= len(data) <= TEXT_BYTES_MAX
+    data = txt_rdata(pairs)
+    assert 1 <= len(data) <= TXT_BYTES_MAX
     strings = dns.rdata.from_wire("IN", "TXT", data, 0, len(data)).strings
     whole = {f"{key}={value}".encode() for key, value in pairs}
     assert strings == (b"",) or set(strings) <= whole

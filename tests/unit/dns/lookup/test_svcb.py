@@ -13,7 +13,7 @@ from discovery.dns.protocol import codes, presentation
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import Settings
 from discovery.model import Port, Service
-from harness.fakes.dns_case import Registry, instance, question, responder
+from harness.fakes.dns_case import Registry, instance, query_packet, responder
 
 WEB = "web.default.svc.cluster.local"
 BOTH = {"https": 8443, "http": 8080}
@@ -32,7 +32,7 @@ def catalogue() -> Registry:
 
 
 def ask(server: Responder, name: str, rtype: str) -> dns.message.Message:
-    reply = server.message(question(name, rtype))
+    reply = server.handle_message(query_packet(name, rtype))
     assert reply is not None
     return dns.message.from_wire(reply)
 
@@ -103,10 +103,10 @@ def test_no_more_records_than_answers_hold() -> None:
 def test_a_change_is_seen_in_the_next_answer() -> None:
     server = responder(catalogue())
     for _ in range(12):
-        assert server.datagram(question(WEB, "HTTPS")) is not None
-    server.catalogue.put_instance(instance("web", "web-1", "10.0.0.2", ports={"https": 1}))  # type: ignore[union-attr]
+        assert server.handle_datagram(query_packet(WEB, "HTTPS")) is not None
+    server.catalog.put_instance(instance("web", "web-1", "10.0.0.2", ports={"https": 1}))  # type: ignore[union-attr]
     for _ in range(12):
-        reply = server.datagram(question(WEB, "HTTPS"))
+        reply = server.handle_datagram(query_packet(WEB, "HTTPS"))
         assert reply is not None
         assert any('port="1"' in rr.to_text() for rr in dns.message.from_wire(reply).answer[0])
 
@@ -123,5 +123,5 @@ def test_whatever_meta_says_the_record_is_well_formed(alpn: str, priority: int, 
 
 
 def test_text_is_that_of_the_rfc() -> None:
-    made = svcb.record(2, b"\1a\0", [b"h2", b"h3"], 443, [b"\0\4\x0a\0\0\1", b"\0\x10" + bytes(15) + b"\1"])
+    made = svcb.encode(2, b"\1a\0", [b"h2", b"h3"], 443, [b"\0\4\x0a\0\0\1", b"\0\x10" + bytes(15) + b"\1"])
     assert presentation.rdata(codes.HTTPS, made[2:]) == "2 a. alpn=h2,h3 port=443 ipv4hint=10.0.0.1 ipv6hint=::1"

@@ -10,16 +10,16 @@ from collections.abc import Callable, Iterator
 import dns.update
 import pytest
 
-from discovery.dns.forward.handler import Front
-from discovery.dns.primary.handler import Signed
-from discovery.dns.primary.journal import Recorded
+from discovery.dns.forward.handler import DeferringServer
+from discovery.dns.primary.handler import TsigHandler
+from discovery.dns.primary.journal import JournaledZone
 from discovery.dns.protocol import codes, tsig
 from discovery.dns.transport.loop import Loop
 from discovery.dns.transport.tcp import TcpServer
 from discovery.dns.zone.catalog import Origin
 from discovery.dns.zone.settings import Settings
 from discovery.security.tsig_keyfile import Key
-from harness.fakes.dns_case import Registry, instance, question, responder
+from harness.fakes.dns_case import Registry, instance, query_packet, responder
 from harness.fakes.dns_worker import framed
 from tests.unit.dns.test_fuzz import Breeder
 
@@ -34,21 +34,21 @@ class Bench:
     """A worker's way from bytes to bytes; updates are taken down instead of applied."""
 
     def __init__(self) -> None:
-        self.zone = Recorded(Origin(ZONE, SETTINGS))
-        self.zone.record()
+        self.zone = JournaledZone(Origin(ZONE, SETTINGS))
+        self.zone.start_journal()
         for number in range(3):
             self.zone.put_instance(instance("web", f"w{number}", f"10.0.0.{number}", ports={"http": 80}))
             self.zone.serial += 1
         self.responder = responder(Registry(), SETTINGS)
         self.responder.install(self.zone)
         self.updates: list[str] = []
-        self.signed = Signed(
+        self.signed = TsigHandler(
             self.responder, KEYS, ZONE, lambda: self.zone, time.monotonic, time.time, None, self.update, ["writer"]
         )
-        self.front = Front(self.signed)
+        self.front = DeferringServer(self.signed)
         self.loop = Loop()
-        self.tcp = TcpServer(self.loop, self.responder.message, time.monotonic)
-        self.tcp.later = self.signed.later
+        self.tcp = TcpServer(self.loop, self.responder.handle_message, time.monotonic)
+        self.tcp.defer = self.signed.handle_stream
         listener = socket.create_server(("127.0.0.1", 0))
         self.place = listener.getsockname()
         self.tcp.listen(listener.detach())
@@ -90,7 +90,7 @@ def _bench() -> Iterator[Bench]:
 
 
 def signed(packet: bytes, key: str) -> bytes:
-    return tsig.request(packet, KEYS[key], int(time.time()))
+    return tsig.sign_request(packet, KEYS[key], int(time.time()))
 
 
 def added() -> bytes:
@@ -101,7 +101,7 @@ def added() -> bytes:
 
 def since(serial: int) -> bytes:
     """An IXFR (RFC 1995 section 3)."""
-    packet = question(ZONE, "IXFR")
+    packet = query_packet(ZONE, "IXFR")
     numbers = struct.pack("!IIIII", serial, 0, 0, 0, 0)
     return packet[:8] + b"\0\1" + packet[10:] + b"\xc0\x0c\0\6\0\1\0\0\0\0\0\x16\0\0" + numbers
 
@@ -128,7 +128,7 @@ def test_only_who_may_write_is_heard_however_he_dresses_it(bench: Bench) -> None
 def test_no_packet_with_a_good_signature_is_too_much(bench: Bench) -> None:
     """Whoever has a key may still send anything: bred packets, updates and transfers among them."""
     breeder = Breeder(7)
-    breeder.kept += [added(), question(ZONE, "AXFR"), since(2)]
+    breeder.kept += [added(), query_packet(ZONE, "AXFR"), since(2)]
     for number in range(4000):
         plain = breeder.packet()
         can_be_signed = len(plain) >= HEADER_BYTES and plain[10:12] != b"\xff\xff"  # one record more is to be counted
@@ -140,7 +140,7 @@ def test_no_packet_with_a_good_signature_is_too_much(bench: Bench) -> None:
     assert bench.responder.errors == 0
 
 
-class Broken(Recorded):
+class Broken(JournaledZone):
     """A zone with a defect."""
 
     def keys(self) -> list[tuple[str, str]]:
@@ -148,7 +148,7 @@ class Broken(Recorded):
 
 
 def test_a_defect_in_a_transfer_costs_that_transfer_only(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
-    transfer = signed(question(ZONE, "AXFR"), "reader")
+    transfer = signed(query_packet(ZONE, "AXFR"), "reader")
     whole, bench.zone = bench.zone, Broken(Origin(ZONE, SETTINGS))
     assert bench.over_tcp(transfer) == b""
     assert "a zone transfer failed" in caplog.text

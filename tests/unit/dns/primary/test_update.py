@@ -18,7 +18,7 @@ from discovery.dns.zone.settings import Settings
 from discovery.model import Check, Checks, Instance, InstanceRecord, Port, Service
 from harness.fakes.dns_case import Registry, instance
 
-ORIGIN = records.whole("cluster.local", Settings())
+ORIGIN = records.transfer_origin("cluster.local", Settings())
 HOST, WEB, HTTP = "web-0.web.default.svc", "web.default.svc", "_http._tcp.web.default.svc"
 
 
@@ -49,7 +49,7 @@ def registered(asked: dns.update.UpdateMessage, *there: Instance | Service) -> I
 
 
 def refused(asked: dns.update.UpdateMessage, *there: Instance | Service) -> int:
-    with pytest.raises(update.Refused) as refusal:
+    with pytest.raises(update.UpdateRejected) as refusal:
         planned(asked, *there)
     return refusal.value.rcode
 
@@ -141,7 +141,7 @@ def test_what_conditions_are_about_besides_the_instance_itself(
 
 
 def looked_at(asked: dns.update.UpdateMessage, *there: Instance | Service) -> tuple[tuple[str, str, str], ...]:
-    return update.looked_at(update.read(asked.to_wire(), ORIGIN.labels), ORIGIN, Held().put(*there))
+    return update.dependencies(update.read(asked.to_wire(), ORIGIN.labels), ORIGIN, Held().put(*there))
 
 
 INSTANCES = st.builds(
@@ -170,7 +170,7 @@ def test_that_something_exists_rests_on_one_instance_if_that_alone_gives_it(
     asked = message()
     asked.present(*condition)
     asked.add(HOST, 5, "A", "10.0.0.7")
-    with contextlib.suppress(update.Refused):
+    with contextlib.suppress(update.UpdateRejected):
         planned(asked, *there, *settings)
         ((*_, id),) = looked_at(asked, *there, *settings)
         planned(asked, *(one for one in there if id in ("", one.id)), *settings)
@@ -188,7 +188,7 @@ def test_that_something_exists_rests_on_who_was_left_alone_for_longest() -> None
     asked.present(WEB, "A")
     asked.add(HOST, 5, "A", "10.0.0.7")
     there = Aged().put(*(instance("web", f"{one}", "fd00::1" if one == 9 else f"10.0.0.{one}") for one in range(1, 10)))
-    assert update.looked_at(update.read(asked.to_wire(), ORIGIN.labels), ORIGIN, there) == (("default", "web", "8"),)
+    assert update.dependencies(update.read(asked.to_wire(), ORIGIN.labels), ORIGIN, there) == (("default", "web", "8"),)
 
 
 @pytest.mark.parametrize(
@@ -315,5 +315,5 @@ def test_any_bytes_are_understood_or_refused(data: st.DataObject) -> None:
     for _ in range(data.draw(st.integers(1, 4))):
         packet[data.draw(st.integers(0, len(packet) - 1))] = data.draw(st.integers(0, 255))
     cut = bytes(packet[: data.draw(st.integers(12, len(packet)))])
-    with contextlib.suppress(update.Refused):
+    with contextlib.suppress(update.UpdateRejected):
         update.plan(update.read(cut, ORIGIN.labels), ORIGIN, Held().put(instance("web", "web-0", "10.0.0.7")))

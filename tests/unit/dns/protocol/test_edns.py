@@ -86,14 +86,14 @@ def test_a_cookie_is_the_same_by_every_way_of_moving_datagrams(client: tuple[obj
     host = server()
     plain, behind_control = (ask(host, packet(COOKIE), one) for one in (client, ([], client)))
     assert told(plain) == told(behind_control)
-    stream = host.message(packet(COOKIE), str(client[0]))
+    stream = host.handle_message(packet(COOKIE), str(client[0]))
     assert stream is not None
     assert told(dns.message.from_wire(stream)) == told(plain)
 
 
 def test_how_long_a_connection_may_be_idle_is_told_over_tcp_alone() -> None:
     asked = packet(b"\0\x0b\0\0")
-    reply = server().message(asked, "192.0.2.7", 10.0)
+    reply = server().handle_message(asked, "192.0.2.7", 10.0)
     assert reply is not None
     assert told(dns.message.from_wire(reply)) == {11: (100).to_bytes(2, "big")}
     assert told(ask(server(), asked)) == {}
@@ -126,7 +126,7 @@ COMPLIANCE = {
 @pytest.mark.parametrize(("asked", "rcode", "flags", "answered"), COMPLIANCE.values(), ids=COMPLIANCE)
 def test_compliance(asked: bytes, rcode: int, flags: int, answered: bool) -> None:
     host = server()
-    for reply in (host.serve([(asked, CLIENT)])[0][0], host.message(asked, CLIENT[0], 10.0)):
+    for reply in (host.serve([(asked, CLIENT)])[0][0], host.handle_message(asked, CLIENT[0], 10.0)):
         assert reply is not None
         message = dns.message.from_wire(reply)
         assert (message.rcode(), message.edns, message.ednsflags & 0xFFFF) == (rcode, 0, flags)
@@ -138,10 +138,10 @@ def test_compliance(asked: bytes, rcode: int, flags: int, answered: bool) -> Non
 def test_who_is_refused_gets_an_opt_for_his_opt() -> None:
     tsig = b"\0" + struct.pack("!HHIH", codes.TSIG, 255, 0, 0)
     signed = struct.pack("!HHHHHH", 1, 0, 1, 0, 0, 2) + QUESTION + packet()[12 + len(QUESTION) :] + tsig
-    message = dns.message.from_wire(server().datagram(signed) or b"")
+    message = dns.message.from_wire(server().handle_datagram(signed) or b"")
     assert (message.rcode(), message.edns) == (codes.NOTAUTH, 0)
     broken = packet(b"\0\3\0\xff")
-    assert dns.message.from_wire(server().datagram(broken) or b"").edns == -1, "illegible: none"
+    assert dns.message.from_wire(server().handle_datagram(broken) or b"").edns == -1, "illegible: none"
 
 
 options = st.lists(

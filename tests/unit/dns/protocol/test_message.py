@@ -15,10 +15,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery.dns.protocol import codes, message
-from discovery.dns.protocol.sections import Answer, RRSet
+from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import Settings
-from harness.fakes.dns_case import Registry, instance, question, responder
+from harness.fakes.dns_case import Registry, instance, query_packet, responder
 
 WEB = b"\3web\7default\3svc\7cluster\5local\0"
 A_IN = b"\0\1\0\1"
@@ -59,10 +59,10 @@ REFUSED = [
 
 @pytest.mark.parametrize(("data", "rcode"), [row[1:] for row in REFUSED], ids=[row[0] for row in REFUSED])
 def test_what_is_no_question_of_ours_gets_a_bare_code(data: bytes, rcode: int) -> None:
-    with pytest.raises(message.Refused) as refused:
+    with pytest.raises(message.QueryRejected) as refused:
         message.read(data)
     assert refused.value.rcode == rcode
-    reply = message.refusal(data, rcode)
+    reply = message.error_response(data, rcode)
     assert len(reply) == 12
     header = dnslib.DNSRecord.parse(reply).header
     assert (header.id, header.qr, header.rcode) == (4711, 1, rcode)
@@ -96,7 +96,7 @@ def test_lowering_a_name_leaves_type_and_size_alone() -> None:
 @settings(max_examples=500)
 @given(st.binary(max_size=600))
 def test_any_bytes_are_read_refused_or_dropped(data: bytes) -> None:
-    with contextlib.suppress(message.Refused):
+    with contextlib.suppress(message.QueryRejected):
         message.read(data)
 
 
@@ -105,7 +105,7 @@ def test_a_hundred_thousand_random_and_mutated_packets_never_raise() -> None:
     server = responder(registry)
     rng = random.Random(20_261_124)
     names = ["web.default.svc.cluster.local", "_http._tcp.web.default.svc.cluster.local", "1.0.0.10.in-addr.arpa", "x"]
-    seeds = [question(n, t, edns=e) for n in names for t in ("A", "SRV", "PTR", "ANY") for e in (None, 1232)]
+    seeds = [query_packet(n, t, edns=e) for n in names for t in ("A", "SRV", "PTR", "ANY") for e in (None, 1232)]
     answered = 0
     for number in range(100_000):
         if number % 4 == 0:
@@ -115,7 +115,7 @@ def test_a_hundred_thousand_random_and_mutated_packets_never_raise() -> None:
             for _ in range(rng.randrange(1, 6)):
                 mutated[rng.randrange(len(mutated))] = rng.randrange(256)
             data = bytes(mutated[: rng.randrange(len(mutated) + 1)]) if rng.random() < 0.2 else bytes(mutated)
-        reply = server.datagram(data)
+        reply = server.handle_datagram(data)
         if reply is not None:
             answered += 1
             assert 12 <= len(reply) <= 1232
@@ -160,7 +160,7 @@ def test_an_answer_fits_is_whole_and_two_libraries_read_it(
     query = message.read(packet(flags=0x0100))
     assert query is not None
     opt = OPT if with_opt else b""
-    reply = message.compose(query, Answer(answer=answer, authority=authority, additional=additional), size, opt)
+    reply = message.encode(query, Response(answer=answer, authority=authority, additional=additional), size, opt)
     assert len(reply) <= size
     ours = dnslib.DNSRecord.parse(reply)
     theirs = dns.message.from_wire(reply, raise_on_truncation=False)
@@ -189,8 +189,8 @@ def test_an_answer_fits_where_no_pointer_reaches_its_names(records: int, complet
     before = RRSet(codes.A, 5, [b"\0\4" + number.to_bytes(4, "big") for number in range(1100)])
     owner = (b"\x3c" + b"h" * 60) * 4 + b"\0"
     behind = RRSet(codes.AAAA, 5, [b"\0\x10" + number.to_bytes(16, "big") for number in range(records)], owner)
-    answer = Answer(answer=[before], additional=[behind]) if complete else Answer(answer=[before, behind])
-    reply = message.compose(query, answer, message.TCP_BYTES_MAX)
+    answer = Response(answer=[before], additional=[behind]) if complete else Response(answer=[before, behind])
+    reply = message.encode(query, answer, message.TCP_BYTES_MAX)
     assert len(reply) <= message.TCP_BYTES_MAX
     parsed = dnslib.DNSRecord.parse(reply)
     fits = records <= 150
@@ -207,8 +207,8 @@ class Server:
     def ask(self, rtype: str = "A", edns: int | None = None, stream: bool = False) -> tuple[int, bool, int, int]:
         """Records in ANSWER, TC, records in ADDITIONAL without OPT, bytes."""
         name = "web.default.svc.cluster.local" if rtype == "A" else "_http._tcp.web.default.svc.cluster.local"
-        data = question(name, rtype, edns=edns)
-        reply = self.server.message(data) if stream else self.server.datagram(data)
+        data = query_packet(name, rtype, edns=edns)
+        reply = self.server.handle_message(data) if stream else self.server.handle_datagram(data)
         assert reply is not None
         parsed = dnslib.DNSRecord.parse(reply)
         extra = [record for record in parsed.ar if record.rtype != codes.OPT]
@@ -280,7 +280,7 @@ def test_all_of_many_instances_get_their_turn_at_the_head_of_an_answer() -> None
     server = server_of(300).server
     firsts = set()
     for _ in range(9000):
-        reply = server.datagram(question("web.default.svc.cluster.local"))
+        reply = server.handle_datagram(query_packet("web.default.svc.cluster.local"))
         assert reply is not None
         firsts.add(reply[12 + len(WEB + A_IN) + 12 :][:4])  # behind header, question, and the first record's head
     assert len(firsts) == 300
@@ -293,7 +293,7 @@ def test_who_has_no_tcp_finds_all_instances_within_a_few_cut_answers(qtype: str,
     name = "web.default.svc.cluster.local"
     seen = set()
     for _ in range(questions):
-        reply = server.datagram(question(name if qtype == "A" else f"_http._tcp.{name}", qtype))
+        reply = server.handle_datagram(query_packet(name if qtype == "A" else f"_http._tcp.{name}", qtype))
         assert reply is not None
         seen |= {str(record.rdata) for record in dnslib.DNSRecord.parse(reply).rr}
     assert len(seen) == 60
@@ -307,11 +307,11 @@ def test_the_longest_names_of_all_still_get_a_record_within_512_bytes() -> None:
     )
     server = responder(registry, zone=zone)
     name = f"_{'p' * 15}._tcp.{service}.{namespace}.svc.{zone}"
-    reply = server.datagram(question(name, "SRV"))
+    reply = server.handle_datagram(query_packet(name, "SRV"))
     assert reply is not None
     assert len(dnslib.DNSRecord.parse(reply).rr) == 1
     assert len(reply) <= 512
     target = f"{host}.{service}.{namespace}.svc.{zone}"
-    reply = server.datagram(question(target, "A"))
+    reply = server.handle_datagram(query_packet(target, "A"))
     assert reply is not None
     assert len(dnslib.DNSRecord.parse(reply).rr) == 1

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.dns.lookup.answer import is_inside
+from discovery.dns.lookup.answer import is_in_zone
 from discovery.dns.protocol import name
-from discovery.dns.protocol.name import BadName, Kind, Place
+from discovery.dns.protocol.name import BadName, Kind, ParsedName
 from discovery.dns.zone.catalog import Origin
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance, is_label
@@ -19,7 +19,7 @@ LABELS = st.lists(LABEL, max_size=20).map(tuple).filter(lambda labels: sum(map(l
 
 @given(LABELS, st.binary(max_size=5))
 def test_a_name_survives_the_wire_with_anything_around_it(labels: tuple[bytes, ...], around: bytes) -> None:
-    packet = around + name.wire(labels) + around
+    packet = around + name.to_wire(labels) + around
     assert name.read(packet, len(around)) == (labels, len(packet) - len(around))
     assert name.skip(packet, len(around)) == len(packet) - len(around)
 
@@ -51,14 +51,14 @@ def test_a_question_cannot_carry(packet: bytes, why: str) -> None:
 
 def test_a_name_of_255_octets_is_the_longest() -> None:
     labels = (b"a" * 63, b"b" * 63, b"c" * 63, b"d" * 61)
-    assert name.read(name.wire(labels), 0) == (labels, 255)
+    assert name.read(name.to_wire(labels), 0) == (labels, 255)
     with pytest.raises(BadName, match="255"):
-        name.read(name.wire((*labels[:3], b"d" * 62)), 0)
+        name.read(name.to_wire((*labels[:3], b"d" * 62)), 0)
 
 
 def test_only_letters_of_the_name_are_lowered_never_a_length() -> None:
     label = b"A" * 57  # its length is the digit "9"; 65 and more, letters, cannot be lengths
-    assert name.read(name.wire((label,)), 0)[0] == (label.lower(),)
+    assert name.read(name.to_wire((label,)), 0)[0] == (label.lower(),)
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_only_letters_of_the_name_are_lowered_never_a_length() -> None:
     ],
 )
 def test_the_zone_ends_a_name_only_on_label_boundaries(labels: tuple[bytes, ...], inside: bool) -> None:
-    assert is_inside(Origin("cluster.local", Settings()), labels) is inside
+    assert is_in_zone(Origin("cluster.local", Settings()), labels) is inside
 
 
 @pytest.mark.parametrize(
@@ -103,35 +103,35 @@ def test_text_escapes_what_is_not_plain() -> None:
 
 
 PLACES = {
-    "": Place(Kind.APEX),
-    "dns-version": Place(Kind.VERSION),
-    "ns.dns": Place(Kind.NAME_SERVER),
-    "dns": Place(Kind.ALWAYS),
-    "svc": Place(Kind.ALWAYS),
-    "default.svc": Place(Kind.NAMESPACE, b"default"),
-    "web.default.svc": Place(Kind.SERVICE, b"default", b"web"),
-    "web-0.web.default.svc": Place(Kind.HOST, b"default", b"web", host=b"web-0"),
-    "_tcp.web.default.svc": Place(Kind.PROTOCOL, b"default", b"web", protocol=b"tcp"),
-    "_http._tcp.web.default.svc": Place(Kind.PORT, b"default", b"web", protocol=b"tcp", port=b"http"),
-    "http._tcp.web.default.svc": name.NOWHERE,
-    "_http.tcp.web.default.svc": name.NOWHERE,
-    "a._http._tcp.web.default.svc": Place(Kind.BROWSE_INSTANCE, b"default", b"web", b"a", b"tcp", b"http"),
-    "a._http._tcp._web.default.svc": name.NOWHERE,
-    "a._http.tcp.web.default.svc": name.NOWHERE,
-    "a.b._http._tcp.web.default.svc": name.NOWHERE,
-    "_tcp.default.svc": Place(Kind.BROWSE_PROTOCOL, b"default", protocol=b"tcp"),
-    "_http._tcp.default.svc": Place(Kind.BROWSE_TYPE, b"default", protocol=b"tcp", port=b"http"),
-    "http._tcp.default.svc": name.NOWHERE,
-    "_services._dns-sd._udp.default.svc": Place(Kind.BROWSE_META, b"default", host=b"_services"),
-    "_services._dns-sd._tcp.default.svc": name.NOWHERE,
-    "a.ns.dns": name.NOWHERE,
-    "default.pod": name.NOWHERE,
-    "web": name.NOWHERE,
+    "": ParsedName(Kind.APEX),
+    "dns-version": ParsedName(Kind.VERSION),
+    "ns.dns": ParsedName(Kind.NAME_SERVER),
+    "dns": ParsedName(Kind.EMPTY_NON_TERMINAL),
+    "svc": ParsedName(Kind.EMPTY_NON_TERMINAL),
+    "default.svc": ParsedName(Kind.NAMESPACE, b"default"),
+    "web.default.svc": ParsedName(Kind.SERVICE, b"default", b"web"),
+    "web-0.web.default.svc": ParsedName(Kind.HOST, b"default", b"web", host=b"web-0"),
+    "_tcp.web.default.svc": ParsedName(Kind.PROTOCOL, b"default", b"web", protocol=b"tcp"),
+    "_http._tcp.web.default.svc": ParsedName(Kind.PORT, b"default", b"web", protocol=b"tcp", port=b"http"),
+    "http._tcp.web.default.svc": name.NONEXISTENT,
+    "_http.tcp.web.default.svc": name.NONEXISTENT,
+    "a._http._tcp.web.default.svc": ParsedName(Kind.BROWSE_INSTANCE, b"default", b"web", b"a", b"tcp", b"http"),
+    "a._http._tcp._web.default.svc": name.NONEXISTENT,
+    "a._http.tcp.web.default.svc": name.NONEXISTENT,
+    "a.b._http._tcp.web.default.svc": name.NONEXISTENT,
+    "_tcp.default.svc": ParsedName(Kind.BROWSE_PROTOCOL, b"default", protocol=b"tcp"),
+    "_http._tcp.default.svc": ParsedName(Kind.BROWSE_TYPE, b"default", protocol=b"tcp", port=b"http"),
+    "http._tcp.default.svc": name.NONEXISTENT,
+    "_services._dns-sd._udp.default.svc": ParsedName(Kind.BROWSE_META, b"default", host=b"_services"),
+    "_services._dns-sd._tcp.default.svc": name.NONEXISTENT,
+    "a.ns.dns": name.NONEXISTENT,
+    "default.pod": name.NONEXISTENT,
+    "web": name.NONEXISTENT,
 }
 
 
 @pytest.mark.parametrize(("below", "place"), PLACES.items())
-def test_places_in_the_grammar(below: str, place: Place) -> None:
+def test_places_in_the_grammar(below: str, place: ParsedName) -> None:
     assert name.parse(name.from_text(below)) == place
 
 

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from discovery.dns.protocol import codes, edns, padding
 from discovery.dns.protocol import message as wire
 from discovery.dns.protocol.message import Query
-from discovery.dns.protocol.sections import Answer, RRSet
-from harness.fakes.dns_case import question
+from discovery.dns.protocol.sections import Response, RRSet
+from harness.fakes.dns_case import query_packet
 
-QUESTION = question("web.default.svc.cluster.local")
+QUESTION = query_packet("web.default.svc.cluster.local")
 
 
 def address(ttl: int, count: int = 1) -> RRSet:
@@ -25,17 +25,17 @@ def soa(ttl: int, minimum: int) -> RRSet:
     return RRSet(codes.SOA, ttl, [b"\0\x16\0\0" + bytes(16) + minimum.to_bytes(4, "big")])
 
 
-def reply(answer: Answer, *, with_opt: bool = True, options: bytes = b"") -> bytes:
+def reply(answer: Response, *, with_opt: bool = True, options: bytes = b"") -> bytes:
     query = wire.read(QUESTION)
     assert isinstance(query, Query)
     opt = edns.write(1232, answer.rcode, False, None, options) if with_opt else b""
-    return wire.compose(query, answer, wire.TCP_BYTES_MAX, opt)
+    return wire.encode(query, answer, wire.TCP_BYTES_MAX, opt)
 
 
 @given(st.integers(1, 250), st.binary(max_size=600))
 def test_a_padded_reply_says_the_same_in_whole_blocks(count: int, nsid: bytes) -> None:
-    plain = reply(Answer(answer=[address(5, count)]), options=edns.option(edns.NSID, nsid))
-    padded = padding.padded(plain)
+    plain = reply(Response(answer=[address(5, count)]), options=edns.option(edns.NSID, nsid))
+    padded = padding.pad(plain)
     assert len(padded) % padding.BLOCK_BYTES == 0
     assert 4 <= len(padded) - len(plain) < padding.BLOCK_BYTES + 4
     before, after = dns.message.from_wire(plain), dns.message.from_wire(padded)
@@ -47,44 +47,44 @@ def test_a_padded_reply_says_the_same_in_whole_blocks(count: int, nsid: bytes) -
 
 @given(st.integers(65535 - 2 * padding.BLOCK_BYTES, 65535))
 def test_no_reply_is_padded_beyond_what_a_frame_holds(size: int) -> None:
-    bare = len(reply(Answer()))
-    plain = reply(Answer(), options=edns.option(edns.NSID, bytes(size - bare - 4)))
+    bare = len(reply(Response()))
+    plain = reply(Response(), options=edns.option(edns.NSID, bytes(size - bare - 4)))
     assert len(plain) == size
-    padded = padding.padded(plain)
+    padded = padding.pad(plain)
     assert len(plain) <= len(padded) <= wire.TCP_BYTES_MAX
     dnslib.DNSRecord.parse(padded)
 
 
 def test_a_reply_without_opt_or_with_a_signature_behind_it_stays() -> None:
-    for plain in (reply(Answer(answer=[address(5)]), with_opt=False), reply(Answer(), with_opt=False)):
-        assert padding.padded(plain) == plain
-    signed = dnslib.DNSRecord.parse(reply(Answer()))
+    for plain in (reply(Response(answer=[address(5)]), with_opt=False), reply(Response(), with_opt=False)):
+        assert padding.pad(plain) == plain
+    signed = dnslib.DNSRecord.parse(reply(Response()))
     signed.add_ar(dnslib.RR("key", codes.TSIG, 255, 0, dnslib.RD(b"mac")))
     packed = bytes(signed.pack())
-    assert padding.padded(packed) == packed
+    assert padding.pad(packed) == packed
 
 
 @pytest.mark.parametrize(
     ("answer", "fresh_s"),
     [
-        (Answer(answer=[address(5)]), 5),
-        (Answer(answer=[RRSet(codes.CNAME, 3, [b"\0\1\0"]), address(5)]), 3),
-        (Answer(answer=[address(5)], authority=[soa(1, 1)]), 5),
-        (Answer(codes.NXDOMAIN, authority=[soa(30, 1)]), 1),
-        (Answer(authority=[soa(2, 60)]), 2),
-        (Answer(codes.NXDOMAIN), 0),
-        (Answer(codes.SERVFAIL, answer=[address(5)]), 0),
-        (Answer(codes.REFUSED), 0),
-        (Answer(answer=[address(5)], truncated=True), 0),
+        (Response(answer=[address(5)]), 5),
+        (Response(answer=[RRSet(codes.CNAME, 3, [b"\0\1\0"]), address(5)]), 3),
+        (Response(answer=[address(5)], authority=[soa(1, 1)]), 5),
+        (Response(codes.NXDOMAIN, authority=[soa(30, 1)]), 1),
+        (Response(authority=[soa(2, 60)]), 2),
+        (Response(codes.NXDOMAIN), 0),
+        (Response(codes.SERVFAIL, answer=[address(5)]), 0),
+        (Response(codes.REFUSED), 0),
+        (Response(answer=[address(5)], truncated=True), 0),
     ],
 )
-def test_a_reply_is_fresh_as_long_as_its_records(answer: Answer, fresh_s: int) -> None:
-    assert padding.fresh_s(reply(answer)) == fresh_s
+def test_a_reply_is_fresh_as_long_as_its_records(answer: Response, fresh_s: int) -> None:
+    assert padding.max_age_s(reply(answer)) == fresh_s
 
 
 def test_transfers_are_told_from_questions() -> None:
-    assert padding.is_transfer(question("cluster.local", "AXFR"))
-    assert padding.is_transfer(question("cluster.local", "IXFR"))
+    assert padding.is_transfer(query_packet("cluster.local", "AXFR"))
+    assert padding.is_transfer(query_packet("cluster.local", "IXFR"))
     assert not padding.is_transfer(QUESTION)
 
 

@@ -46,7 +46,7 @@ def asked(
 def opened(packet: bytes, keys: tsig.Keys = KEYS, shift_s: int = 0) -> tsig.Signer:
     record = tsig.split(packet)
     assert record is not None
-    return keys.open_request(record, now() + shift_s)
+    return keys.verify(record, now() + shift_s)
 
 
 def answer_to(query: dns.message.Message, rcode: dns.rcode.Rcode = dns.rcode.NOERROR) -> bytes:
@@ -100,7 +100,7 @@ def test_what_does_not_hold_is_refused_in_the_words_of_the_protocol(
     ask: Callable[[], dns.message.Message], shift_s: int, error: int
 ) -> None:
     query = ask()
-    with pytest.raises(tsig.Refused) as refused:
+    with pytest.raises(tsig.VerificationFailed) as refused:
         opened(query.wire, shift_s=shift_s)
     assert refused.value.error == error
     signed = refused.value.signer.sign(answer_to(query, dns.rcode.NOTAUTH), now() + shift_s, error)
@@ -119,7 +119,7 @@ def test_what_does_not_hold_is_refused_in_the_words_of_the_protocol(
 def test_a_shortened_mac_is_no_forgery_but_too_little_for_us() -> None:
     record = tsig.split(asked().wire)
     assert record is not None
-    for size, expected in ((16, tsig.Refused), (15, tsig.Malformed), (0, tsig.Malformed)):
+    for size, expected in ((16, tsig.VerificationFailed), (15, tsig.MalformedTsig), (0, tsig.MalformedTsig)):
         short = tsig.append(record.message, tsig.Record(*_with(record, record.mac[:size])))
         with pytest.raises(expected):
             opened(short)
@@ -132,9 +132,9 @@ def _with(record: tsig.Record, mac: bytes) -> list[object]:
 
 
 def holds(packet: bytes) -> bool:
-    with contextlib.suppress(tsig.Malformed, tsig.Refused):
+    with contextlib.suppress(tsig.MalformedTsig, tsig.VerificationFailed):
         if (record := tsig.split(packet)) is not None:
-            KEYS.open_request(record, now())
+            KEYS.verify(record, now())
             return True
     return False
 
@@ -154,26 +154,26 @@ TSIG_AT = PACKET.index(b"\x08transfer")
 @given(st.binary(max_size=200))
 def test_any_bytes_are_read_or_refused(noise: bytes) -> None:
     for packet in (PACKET[:12] + noise, PACKET[:TSIG_AT] + noise, noise.rjust(12, b"\1")):
-        with contextlib.suppress(tsig.Malformed):
+        with contextlib.suppress(tsig.MalformedTsig):
             tsig.split(packet)
 
 
 def test_a_message_without_a_signature_has_none() -> None:
     plain = dns.message.make_query("web.default.svc.cluster.local", "A").to_wire()
     assert tsig.split(plain) is None
-    assert not tsig.is_signed(plain[2:])
-    assert tsig.is_signed(PACKET[2:])
+    assert not tsig.may_be_signed(plain[2:])
+    assert tsig.may_be_signed(PACKET[2:])
 
 
 def test_a_signature_that_is_not_last_is_malformed() -> None:
     opt = b"\0\0\x29\x04\xd0\0\0\0\0\0\0"
     packet = PACKET[:11] + b"\2" + PACKET[12:] + opt
-    with pytest.raises(tsig.Malformed):
+    with pytest.raises(tsig.MalformedTsig):
         tsig.split(packet)
 
 
 def test_our_own_requests_hold_elsewhere() -> None:
     query = dns.message.make_query("cluster.local", "SOA")
-    signed = tsig.request(query.to_wire(), KEY, now())
+    signed = tsig.sign_request(query.to_wire(), KEY, now())
     assert dns.message.from_wire(signed, keyring=ring()).had_tsig
     assert codes.TSIG == 250

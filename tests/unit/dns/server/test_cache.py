@@ -7,14 +7,14 @@ from hypothesis import strategies as st
 
 from discovery.dns.protocol import message
 from discovery.dns.server import cache
-from discovery.dns.server.cache import AnswerCache
+from discovery.dns.server.cache import ResponseCache
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Origin, Zone
-from discovery.dns.zone.instance import ALL_OF_IT
+from discovery.dns.zone.instance import ENTIRE_SERVICE
 from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.settings import Settings
 from discovery.model import Service
-from harness.fakes.dns_case import Registry, content, instance, question, responder
+from harness.fakes.dns_case import Registry, content, instance, query_packet, responder
 
 WEB = "web.default.svc.cluster.local"
 ORIGIN = Origin("cluster.local", Settings())
@@ -88,16 +88,16 @@ def test_a_cached_answer_is_the_one_that_would_be_made_now(steps: list[tuple[obj
                 fresh.install(zone)
         for name in NAMES:
             for rtype in ("A", "AAAA", "SRV"):
-                asked = question(name, rtype, edns=1232)
-                expected = content(fresh.message(asked))
-                assert content(cached.datagram(asked)) == expected
-                assert content(cached.datagram(asked)) == expected
+                asked = query_packet(name, rtype, edns=1232)
+                expected = content(fresh.handle_message(asked))
+                assert content(cached.handle_datagram(asked)) == expected
+                assert content(cached.handle_datagram(asked)) == expected
 
 
 def test_a_hit_is_taken_from_the_cache() -> None:
     server = responder(Registry().put(instance("web", "w0", "10.0.0.1")))
     for ident in range(10):
-        reply = server.datagram(question(WEB, ident=ident))
+        reply = server.handle_datagram(query_packet(WEB, ident=ident))
         assert reply is not None
         assert int.from_bytes(reply[:2], "big") == ident
     assert server.cache_hits == 9
@@ -107,20 +107,20 @@ def test_a_flood_of_names_types_sizes_and_flags_stores_next_to_nothing() -> None
     registry = Registry().put(*(instance("web", f"w{n}", f"10.0.0.{n}") for n in range(3)))
     server = responder(registry)
     for number in range(2000):
-        server.datagram(question(f"x{number}.default.svc.cluster.local"))
-        server.datagram(question(f"x{number}.example.com"))
-        server.datagram(question(f"x{number}"))
-        server.datagram(question(f"{number % 250}.0.0.10.in-addr.arpa", "PTR"))
-        server.datagram(question(WEB, edns=number + 513))
-        mixed = bytearray(question(WEB))
+        server.handle_datagram(query_packet(f"x{number}.default.svc.cluster.local"))
+        server.handle_datagram(query_packet(f"x{number}.example.com"))
+        server.handle_datagram(query_packet(f"x{number}"))
+        server.handle_datagram(query_packet(f"{number % 250}.0.0.10.in-addr.arpa", "PTR"))
+        server.handle_datagram(query_packet(WEB, edns=number + 513))
+        mixed = bytearray(query_packet(WEB))
         mixed[13:16] = bytes(byte ^ (0x20 if number >> bit & 1 else 0) for bit, byte in enumerate(b"web"))
-        server.datagram(bytes(mixed))
-        typed = bytearray(question(WEB))
+        server.handle_datagram(bytes(mixed))
+        typed = bytearray(query_packet(WEB))
         typed[-4:-2] = (number + 1000).to_bytes(2, "big")
-        server.datagram(bytes(typed))
-        flagged = bytearray(question(WEB))
+        server.handle_datagram(bytes(typed))
+        flagged = bytearray(query_packet(WEB))
         flagged[3] = number & 0xFF
-        server.datagram(bytes(flagged))
+        server.handle_datagram(bytes(flagged))
     assert len(server._cache) < 30
 
 
@@ -133,7 +133,7 @@ def change(source: ServiceView) -> None:
     source.put(instance("web", "w0", f"10.0.0.{len(source.published) + 1}"))
 
 
-def ready(held: AnswerCache, key: bytes) -> bytes | None:
+def ready(held: ResponseCache, key: bytes) -> bytes | None:
     """The next ready reply, as the server takes it."""
     turn = held.ready.get(key)
     if turn is None:
@@ -141,12 +141,12 @@ def ready(held: AnswerCache, key: bytes) -> bytes | None:
     try:
         return turn()
     except StopIteration:
-        held.worn(key)
+        held.remove(key)
         return None
 
 
 def test_it_begins_anew_when_it_is_full() -> None:
-    held = AnswerCache(bytes_max=10_000)
+    held = ResponseCache(bytes_max=10_000)
     for number in range(1000):
         held.put(b"%d" % number, view(), 1, b"x" * 100)
         assert held._bytes <= 10_000 + 800
@@ -155,7 +155,7 @@ def test_it_begins_anew_when_it_is_full() -> None:
 
 
 def test_a_small_set_is_kept_in_every_rotation_and_a_large_one_is_dealt_anew() -> None:
-    held, small = AnswerCache(), view()
+    held, small = ResponseCache(), view()
     for number in range(3):
         assert ready(held, b"k") is None
         held.put(b"k", small, 3, b"%d" % number)
@@ -168,8 +168,8 @@ def test_a_small_set_is_kept_in_every_rotation_and_a_large_one_is_dealt_anew() -
         hits = 0
         while ready(held, b"big") is not None:
             hits += 1
-        assert hits == cache.USES_OF_LARGE
-    assert held._keys[big] == {ALL_OF_IT: {b"big"}}, "dealt anew, remembered once"
+        assert hits == cache.LARGE_SET_USES
+    assert held._keys_by_view[big] == {ENTIRE_SERVICE: {b"big"}}, "dealt anew, remembered once"
 
 
 def test_what_depends_on_more_than_one_service_is_not_kept() -> None:
@@ -177,12 +177,12 @@ def test_what_depends_on_more_than_one_service_is_not_kept() -> None:
     server = responder(Registry().put(instance("web", "w0", "10.0.0.1"), external("alias", WEB)))
     for name in ("alias.default.svc.cluster.local", "cluster.local", "ns.dns.cluster.local", "1.0.0.10.in-addr.arpa"):
         for rtype in ("A", "PTR", "SOA"):
-            server.datagram(question(name, rtype))
+            server.handle_datagram(query_packet(name, rtype))
     assert len(server._cache) == 0
 
 
 def test_a_change_of_the_service_drops_what_was_made_from_it_and_nothing_else() -> None:
-    held, source, other = AnswerCache(), view(), view()
+    held, source, other = ResponseCache(), view(), view()
     held.put(b"k", source, 1, b"x")
     held.put(b"half", source, 2, b"one rotation of two")
     held.put(b"o", other, 1, b"z")
@@ -195,7 +195,7 @@ def test_a_change_of_the_service_drops_what_was_made_from_it_and_nothing_else() 
     change(other)
     assert len(held) == 0
     assert held._bytes == 0
-    assert held._keys == {}
+    assert held._keys_by_view == {}
 
 
 def test_a_change_leaves_alone_what_was_made_from_other_parts_of_the_service() -> None:
@@ -205,41 +205,41 @@ def test_a_change_leaves_alone_what_was_made_from_other_parts_of_the_service() -
     server = Responder(Settings())
     server.install(zone)
     touched = [
-        question(WEB),
-        question(f"w0.{WEB}"),
-        question(f"w0.{WEB}", "AAAA"),
-        question(f"_http._tcp.{WEB}", "SRV"),
+        query_packet(WEB),
+        query_packet(f"w0.{WEB}"),
+        query_packet(f"w0.{WEB}", "AAAA"),
+        query_packet(f"_http._tcp.{WEB}", "SRV"),
     ]
-    alone = [question(WEB, "AAAA"), *(question(f"w{n}.{WEB}", rtype) for n in (1, 2) for rtype in ("A", "AAAA"))]
+    alone = [query_packet(WEB, "AAAA"), *(query_packet(f"w{n}.{WEB}", rtype) for n in (1, 2) for rtype in ("A", "AAAA"))]
     for packet in (touched + alone) * 2:
-        server.datagram(packet)
+        server.handle_datagram(packet)
     assert len(server._cache) == len(touched + alone)
     zone.put_instance(instance("web", "w0", "10.0.0.9", ports={"http": 80}))
     assert len(server._cache) == len(alone)
     hits = server.cache_hits
     for packet in alone:
-        server.datagram(packet)
+        server.handle_datagram(packet)
     assert server.cache_hits == hits + len(alone)
 
 
 def test_names_that_come_and_go_leave_nothing_behind() -> None:
     server = responder(Registry().put(instance("web", "stays", "10.0.0.1")))
-    zone = server.catalogue
+    zone = server.catalog
     assert isinstance(zone, Zone)
     for number in range(300):
         zone.put_instance(instance("web", f"w{number}", "10.0.0.2"))
         for name in (WEB, f"w{number}.{WEB}", f"stays.{WEB}"):
             for rtype in ("A", "AAAA"):
-                server.datagram(question(name, rtype))
+                server.handle_datagram(query_packet(name, rtype))
         zone.drop_instance("default", "web", f"w{number}")
-    (held,) = server._cache._keys.values()
+    (held,) = server._cache._keys_by_view.values()
     assert sum(map(len, held.values())) == len(server._cache) <= 6
     zone.drop_instance("default", "web", "stays")
-    assert (server._cache._keys, server._cache._bytes, len(server._cache)) == ({}, 0, 0)
+    assert (server._cache._keys_by_view, server._cache._bytes, len(server._cache)) == ({}, 0, 0)
 
 
 def test_a_cache_that_was_cleared_is_told_nothing_any_more() -> None:
-    held, source = AnswerCache(), view()
+    held, source = ResponseCache(), view()
     held.put(b"k", source, 1, b"x")
     held.clear()
     assert source.on_change is None
@@ -249,7 +249,7 @@ def test_a_cache_that_was_cleared_is_told_nothing_any_more() -> None:
 
 
 def test_a_negative_answer_carries_the_serial_of_the_moment() -> None:
-    held, source = AnswerCache(), view()
+    held, source = ResponseCache(), view()
     for opt in (b"", b"O" * 11):
         held.serial = b"old!"
         held.put_negative(b"k" + opt, source, b"before" + b"old!" + bytes(16) + opt, len(opt))
@@ -262,18 +262,18 @@ def test_a_negative_answer_carries_the_serial_of_the_moment() -> None:
 
 def test_bits_of_the_opt_record_without_meaning_make_no_entry_each() -> None:
     server = responder(Registry().put(instance("web", "w0", "10.0.0.1")))
-    packet = bytearray(question(WEB, edns=1232))
+    packet = bytearray(query_packet(WEB, edns=1232))
     for number in range(1, 300):
         packet[-3:-2] = (number & 0x7F).to_bytes(1, "big")  # the Z bits of its flags
-        server.datagram(bytes(packet))
+        server.handle_datagram(bytes(packet))
     assert len(server._cache) <= 1
-    assert len(server._quick._shapes) <= 1
+    assert len(server._fast_path._templates) <= 1
 
 
 def test_questions_that_many_ask() -> None:
-    common = message.read(question(WEB, rd=True))
+    common = message.read(query_packet(WEB, rd=True))
     assert common is not None
-    assert cache.is_common(common)
-    odd = message.read(question(WEB, edns=1231))
+    assert cache.is_cacheable(common)
+    odd = message.read(query_packet(WEB, edns=1231))
     assert odd is not None
-    assert not cache.is_common(odd)
+    assert not cache.is_cacheable(odd)

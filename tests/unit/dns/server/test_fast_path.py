@@ -22,7 +22,7 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance, Port, Service
-from harness.fakes.dns_case import Registry, instance, question, responder
+from harness.fakes.dns_case import Registry, instance, query_packet, responder
 
 WEB = "web.default.svc.cluster.local"
 ZONE = b"\7cluster\5local\0"
@@ -47,7 +47,7 @@ class Slots:
         for start, packet in zip(self.starts, packets, strict=True):
             self.memory[start - 2 : start - 2 + len(packet)] = packet
 
-    def is_cut(self, slot: int) -> bool:
+    def is_truncated(self, slot: int) -> bool:
         return slot in self.cut
 
     def client(self, slot: int) -> bytes:
@@ -67,7 +67,7 @@ def served(server: Responder, packets: Sequence[bytes]) -> list[bytes | None]:
 
 def general(server: Responder, packet: bytes) -> bytes | None:
     """What reading, resolving and composing makes of it."""
-    return server._guarded(packet)
+    return server._general_path_guarded(packet)
 
 
 def forgetful(server: Responder) -> Responder:
@@ -165,7 +165,7 @@ def test_composed_in_slices_or_in_general_an_answer_has_the_same_bytes(
 
 
 USUAL = [
-    question(name, rtype, edns=edns)
+    query_packet(name, rtype, edns=edns)
     for name in (
         WEB, WEB.replace("web", "db"), WEB.replace("web", "vip"), f"W0.{WEB}", f"same.{WEB}", f"_http._tcp.{WEB}"
     )
@@ -210,7 +210,7 @@ def test_what_is_ready_is_what_would_be_composed_now(registry: Registry, steps: 
     asked: dict[bytes, None] = {}
     for number, step in enumerate(steps):
         for server in (fast, slow):
-            known = server.catalogue
+            known = server.catalog
             assert known is not None
             if isinstance(step, Instance):
                 known.put_instance(step)  # type: ignore[attr-defined]
@@ -233,13 +233,13 @@ def test_what_is_ready_is_what_would_be_composed_now(registry: Registry, steps: 
 @settings(max_examples=60, deadline=None)
 def test_a_name_called_absent_does_not_exist(labels: list[bytes], registry: Registry) -> None:
     zone = registry.zone()
-    if fast_path.is_absent(zone, labels):
+    if fast_path.is_nxdomain(zone, labels):
         host = responder(registry)
         packet = b"\0\1\0\0\0\1\0\0\0\0\0\0" + wire_name(labels) + ZONE + b"\0\1\0\1"
         reply = general(host, packet)
         assert reply is not None
         assert reply[3] & 15 == codes.NXDOMAIN or len(wire_name(labels)) > 240
-        assert parse(tuple(labels)).kind not in (Kind.APEX, Kind.VERSION, Kind.NAME_SERVER, Kind.ALWAYS)
+        assert parse(tuple(labels)).kind not in (Kind.APEX, Kind.VERSION, Kind.NAME_SERVER, Kind.EMPTY_NON_TERMINAL)
 
 
 # Dangers, one by one
@@ -267,9 +267,9 @@ def test_behind_a_label_the_end_of_a_name_that_was_seen_before_says_no_more_than
     fast, slow = forgetful(responder(registry)), responder(registry)
     for label in (b"\3web", b"\3web", first, first):
         for namespace in (b"\7default", b"\5other"):
-            packet = question(".")[:12] + label + namespace + b"\3svc" + ZONE + b"\0\1\0\1"
+            packet = query_packet(".")[:12] + label + namespace + b"\3svc" + ZONE + b"\0\1\0\1"
             assert served(fast, [packet]) == [general(slow, packet)]
-    assert list(fast._quick._namespaces.values()) == [b"default"], "only those that exist"
+    assert list(fast._fast_path._namespaces.values()) == [b"default"], "only those that exist"
 
 
 @pytest.mark.parametrize(
@@ -282,26 +282,26 @@ def test_what_was_said_of_a_name_holds_for_its_like_but_not_for_those_that_exist
     """Once a name as long was denied, only the letters of the next are looked at."""
     registry = Registry().put(instance("web", "w0", "10.0.0.1"), instance("sip", "s0", "10.0.0.2"))
     fast, slow = forgetful(responder(registry)), responder(registry)
-    other = bytearray(question("zzz.default.svc.cluster.local", edns=edns))
+    other = bytearray(query_packet("zzz.default.svc.cluster.local", edns=edns))
     for serial in (5, 6):
         for server in (fast, slow):
-            server.catalogue.serial = serial  # type: ignore[union-attr, misc]
+            server.catalog.serial = serial  # type: ignore[union-attr, misc]
         for _ in range(3):  # its shape is learned, its namespace, and what is said
             assert served(fast, [bytes(other)]) == [general(slow, bytes(other))]
-        assert len(fast._quick.denials) == 1
+        assert len(fast._fast_path.nxdomain_cache) == 1
         packet = other[:12] + bytes((len(label),)) + label + other[16:]
         assert served(fast, [bytes(packet)]) == [general(slow, bytes(packet))]
-    assert fast.answered() == slow.answered()
+    assert fast.responses_by_rcode() == slow.responses_by_rcode()
 
 
 def test_denials_are_bounded_whatever_is_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(nxdomain_cache, "DENIALS_MAX", 8)
+    monkeypatch.setattr(nxdomain_cache, "ENTRIES_MAX", 8)
     server = responder(crowd(1))
     for size in range(1, 60):
         for namespace in ("default", f"n{size}"):
             for _ in range(3):
-                assert served(server, [question(f"{'x' * size}.{namespace}.svc.cluster.local")])[0] is not None
-    assert 0 < len(server._quick.denials) <= 8
+                assert served(server, [query_packet(f"{'x' * size}.{namespace}.svc.cluster.local")])[0] is not None
+    assert 0 < len(server._fast_path.nxdomain_cache) <= 8
 
 
 def test_random_case_lowers_the_name_alone() -> None:
@@ -322,7 +322,7 @@ def test_a_set_is_dealt_in_every_order_from_the_first_answer_on() -> None:
     )
     host = responder(registry)
     for rtype, name in (("A", WEB), ("AAAA", WEB), ("SRV", f"_http._tcp.{WEB}")):
-        replies = served(host, [question(name, rtype, edns=1232)] * 9)[1:]  # the first one makes the shape known
+        replies = served(host, [query_packet(name, rtype, edns=1232)] * 9)[1:]  # the first one makes the shape known
         firsts = [answers(reply)[0] for reply in replies]
         assert firsts[:4] == firsts[4:]
         assert len(set(firsts)) == 4
@@ -333,14 +333,14 @@ def test_random_case_costs_no_entry_and_rotates() -> None:
     host = responder(crowd(3))
     replies = []
     for number in range(64):
-        asked = bytearray(question(WEB))
+        asked = bytearray(query_packet(WEB))
         for bit in range(6):
             asked[13 + bit * 2] ^= 0x20 if number >> bit & 1 and 97 <= asked[13 + bit * 2] <= 122 else 0
         replies += served(host, [bytes(asked)])
         assert (replies[-1] or b"")[12 : len(asked)] == asked[12:]
     assert len(host._cache) == 1
     assert {answers(reply)[0] for reply in replies} == {"10.0.0.0", "10.0.0.1", "10.0.0.2"}
-    assert host.folded > 50
+    assert host.lowercase_hits > 50
 
 
 @pytest.mark.parametrize(
@@ -358,7 +358,7 @@ def test_random_case_costs_no_entry_and_rotates() -> None:
 )
 def test_the_zone_is_found_on_label_boundaries_and_names_end_where_they_end(name: bytes) -> None:
     fast, slow = forgetful(responder(crowd(3))), responder(crowd(3))
-    served(fast, [question(f"x.{WEB}")])  # the shape is known
+    served(fast, [query_packet(f"x.{WEB}")])  # the shape is known
     packet = b"\0\7\0\0\0\1\0\0\0\0\0\0" + name + b"\0\1\0\1"
     assert served(fast, [packet] * 2) == [general(slow, packet)] * 2
 
@@ -369,7 +369,7 @@ def test_the_zone_is_found_on_label_boundaries_and_names_end_where_they_end(name
 def test_each_shape_of_a_question_has_its_own_limit_in_every_rotation(
     edns: int | None, room: int, records: int
 ) -> None:
-    asked = question(WEB, edns=edns)
+    asked = query_packet(WEB, edns=edns)
     for count in (records - 1, records, records + 1, 2 * records):
         replies = served(responder(crowd(count), Settings(max_answers=1000)), [asked] * 100)
         for reply in replies:
@@ -382,8 +382,8 @@ def test_each_shape_of_a_question_has_its_own_limit_in_every_rotation(
 
 def test_a_message_cut_by_its_slot_gets_no_answer() -> None:
     host = responder(crowd(1))
-    cut = question(WEB, edns=1232)[:-2] + struct.pack("!H", 4065 - 11 + 4 - 4)
-    slots = Slots([question(WEB), cut + bytes(limits.DNS_UDP_BYTES_MAX - len(cut)), question(WEB)])
+    cut = query_packet(WEB, edns=1232)[:-2] + struct.pack("!H", 4065 - 11 + 4 - 4)
+    slots = Slots([query_packet(WEB), cut + bytes(limits.DNS_UDP_BYTES_MAX - len(cut)), query_packet(WEB)])
     slots.cut = {1}
     assert host.serve_slots(slots, 3) == 1
     assert [bool(reply) for reply in slots.replies()] == [True, False, True]
@@ -392,54 +392,54 @@ def test_a_message_cut_by_its_slot_gets_no_answer() -> None:
 
 def test_a_batch_is_counted_as_one_by_one() -> None:
     asked = [
-        question(WEB),
+        query_packet(WEB),
         b"",
-        question(WEB)[:5],
-        question("gone." + WEB),
-        question("x.example"),
+        query_packet(WEB)[:5],
+        query_packet("gone." + WEB),
+        query_packet("x.example"),
         b"\0\1\x80" + bytes(9),
     ]
     batch, single = responder(crowd(2)), responder(crowd(2))
     for _ in range(5):
         served(batch, asked)
         for packet in asked:
-            single.datagram(packet)
+            single.handle_datagram(packet)
     for host in (batch, single):
         assert (host.queries, host.dropped) == (30, 15)
-        assert host.answered() == {codes.NOERROR: 5, codes.NXDOMAIN: 5, codes.REFUSED: 5}
+        assert host.responses_by_rcode() == {codes.NOERROR: 5, codes.NXDOMAIN: 5, codes.REFUSED: 5}
     assert batch.cache_hits == single.cache_hits > 0
 
 
 def test_a_flood_of_shapes_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fast_path, "SHAPES_MAX", 20)
+    monkeypatch.setattr(fast_path, "TEMPLATES_MAX", 20)
     host = responder(crowd(2))
     for rtype in codes.TYPES:
         for flags in (0, 0x100, 0x120, 0x130):
-            packet = bytearray(question(WEB, rtype))
+            packet = bytearray(query_packet(WEB, rtype))
             packet[2:4] = flags.to_bytes(2, "big")
-            host.datagram(bytes(packet))
-            assert len(host._quick._shapes) <= 20
+            host.handle_datagram(bytes(packet))
+            assert len(host._fast_path._templates) <= 20
 
 
 def test_namespaces_that_come_and_go_are_not_remembered_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fast_path, "NAMESPACES_MAX", 8)
     server = responder(Registry())
-    zone = server.catalogue
+    zone = server.catalog
     assert isinstance(zone, Zone)
     for number in range(50):
         zone.put_instance(Instance(f"n{number}", "web", "w0", ("10.0.0.1",)))
         for _ in range(2):
-            assert served(server, [question(f"nope.n{number}.svc.cluster.local")])[0] is not None
+            assert served(server, [query_packet(f"nope.n{number}.svc.cluster.local")])[0] is not None
         zone.drop_instance(f"n{number}", "web", "w0")
-    assert 0 < len(server._quick._namespaces) <= 8
+    assert 0 < len(server._fast_path._namespaces) <= 8
 
 
 def test_a_bug_in_the_fast_way_costs_one_servfail(caplog: pytest.LogCaptureFixture) -> None:
     host = responder(crowd(2))
-    host._quick.answer = lambda *rest: 1 // 0  # type: ignore[method-assign, assignment, return-value]
-    for reply in served(host, [question(WEB)] * 3):
+    host._fast_path.respond = lambda *rest: 1 // 0  # type: ignore[method-assign, assignment, return-value]
+    for reply in served(host, [query_packet(WEB)] * 3):
         assert reply is not None
-        assert (reply[:2], reply[3] & 15) == (question(WEB)[:2], codes.SERVFAIL)
+        assert (reply[:2], reply[3] & 15) == (query_packet(WEB)[:2], codes.SERVFAIL)
     assert host.errors == 3
 
 
@@ -480,4 +480,4 @@ def test_packets_of_the_corpus_and_their_mutants_get_what_the_general_way_gives(
     for packet in [*kept, *kept, *noise, *mutants]:
         assert served(fast, [packet]) == [general(slow, packet)], packet.hex()
     assert fast.errors == slow.errors == 0
-    assert len(fast._quick._shapes) <= fast_path.SHAPES_MAX
+    assert len(fast._fast_path._templates) <= fast_path.TEMPLATES_MAX

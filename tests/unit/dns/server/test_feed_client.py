@@ -10,14 +10,14 @@ import dnslib
 import pytest
 
 from discovery.dns.protocol import codes
-from discovery.dns.server.feed_client import View
+from discovery.dns.server.feed_client import FeedClient
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
 from discovery.dns.zone.catalog import Origin
 from discovery.dns.zone.settings import Settings
 from discovery.feed import frames as feed
 from discovery.model import InstanceRecord, Service
-from harness.fakes.dns_case import Registry, content, instance, instance_record, question, record_of, responder
+from harness.fakes.dns_case import Registry, content, instance, instance_record, query_packet, service_record, responder
 from harness.fakes.dns_worker import FeedNode
 
 NAME = "web.default.svc.cluster.local"
@@ -45,7 +45,7 @@ class Bench:
         self.loop = Loop()
         self.node = FeedNode(path)
         self.responder = Responder(Settings())
-        self.view = View(self.loop, str(path), 3, Origin("cluster.local", Settings()), self.responder, self.clock)
+        self.view = FeedClient(self.loop, str(path), 3, Origin("cluster.local", Settings()), self.responder, self.clock)
 
     def pump(self, times: int = 3) -> None:
         """Let the worker's loop turn."""
@@ -65,14 +65,14 @@ class Bench:
             feed.Items(specs),
             feed.End(revision),
         )
-        assert self.node.take(feed.Ack).revision == revision
+        assert self.node.receive(feed.Ack).revision == revision
 
     def say(self, *frames: feed.FromNode) -> None:
         self.node.send(*frames)
         self.pump()
 
     def addresses(self, service: str = "web") -> set[str]:
-        reply = self.responder.datagram(question(f"{service}.default.svc.cluster.local"))
+        reply = self.responder.handle_datagram(query_packet(f"{service}.default.svc.cluster.local"))
         assert reply is not None
         return {str(record.rdata) for record in dnslib.DNSRecord.parse(reply).rr}
 
@@ -107,7 +107,7 @@ def test_a_worker_says_who_it_is_and_serves_what_it_is_told(bench: Bench) -> Non
 def test_settings_of_services_come_and_go(bench: Bench) -> None:
     bench.connect()
     bench.sync()
-    bench.say(feed.Changes(11, 11, (feed.PutService(record_of(Service("default", "vip", "virtual", ("10.9.0.1",)))),)))
+    bench.say(feed.Changes(11, 11, (feed.PutService(service_record(Service("default", "vip", "virtual", ("10.9.0.1",)))),)))
     assert bench.addresses("vip") == {"10.9.0.1"}
     bench.say(feed.Changes(12, 12, (feed.DropService("default", "vip"),)))
     assert bench.addresses("vip") == set()
@@ -119,14 +119,14 @@ def test_a_whole_view_takes_the_place_of_the_present_one_at_its_end_and_not_befo
     bench.say(feed.Begin("h", 20, 20), feed.Items((WEB_B,)))
     assert bench.addresses() == {"10.0.0.1"}
     bench.say(feed.End(20))
-    assert bench.node.take(feed.Ack).revision == 20
+    assert bench.node.receive(feed.Ack).revision == 20
     assert bench.addresses() == {"10.0.0.2"}
 
 
 def test_a_worker_resumes_after_the_node_came_back(bench: Bench) -> None:
     bench.connect()
     bench.sync(WEB)
-    bench.view.join()
+    bench.view.mark_bound()
     bench.node.hang_up()
     bench.pump()
     assert not bench.view.connected
@@ -135,9 +135,9 @@ def test_a_worker_resumes_after_the_node_came_back(bench: Bench) -> None:
     hello = bench.connect()
     assert (hello.history, hello.revision, hello.bound) == ("h", 10, True)
     bench.say(feed.Resume("h", 10))
-    assert bench.node.take(feed.Ack).revision == 10
+    assert bench.node.receive(feed.Ack).revision == 10
     bench.say(feed.Changes(11, 11, (feed.PutInstance(WEB_B),)))
-    assert bench.node.take(feed.Ack).revision == 11
+    assert bench.node.receive(feed.Ack).revision == 11
     assert bench.addresses() == {"10.0.0.1", "10.0.0.2"}
 
 
@@ -213,7 +213,7 @@ def test_changes_that_came_before_are_acknowledged_and_left_alone(bench: Bench) 
     bench.connect()
     bench.sync(WEB)
     bench.say(feed.Changes(10, 10, (feed.DropInstance("default", "web", "a"),)))
-    assert bench.node.take(feed.Ack).revision == 10
+    assert bench.node.receive(feed.Ack).revision == 10
     assert bench.addresses() == {"10.0.0.1"}
 
 
@@ -244,7 +244,7 @@ def test_no_answer_is_older_than_the_last_acknowledged_change(bench: Bench) -> N
     bench.connect()
     bench.sync(*map(instance_record, registry.specs.values()))
     names = [NAME, f"_http._tcp.{NAME}", *(f"w{n}.{NAME}" for n in range(4)), f"same.{NAME}", f"_tcp.{NAME}"]
-    asked = [question(name, rtype, edns=1232) for name in names for rtype in ("A", "AAAA", "SRV")]
+    asked = [query_packet(name, rtype, edns=1232) for name in names for rtype in ("A", "AAAA", "SRV")]
     for revision in range(11, 160):
         number = draw.randrange(4)
         if draw.random() < 0.3:
@@ -262,9 +262,9 @@ def test_no_answer_is_older_than_the_last_acknowledged_change(bench: Bench) -> N
         assert bench.node.has_acknowledged(revision)
         fresh = responder(registry)
         for packet in asked:
-            expected = content(fresh.message(packet))
+            expected = content(fresh.handle_message(packet))
             for _ in range(2):
-                assert content(bench.responder.datagram(packet)) == expected, f"revision {revision}, {change}"
+                assert content(bench.responder.handle_datagram(packet)) == expected, f"revision {revision}, {change}"
 
 
 def test_a_big_change_is_applied_in_slices_and_shown_to_be_pending_between_them(bench: Bench) -> None:
@@ -382,16 +382,16 @@ def test_revisions_that_touch_no_service_move_ours_by_the_state(bench: Bench) ->
     bench.say(feed.State(leader=True, stale_ms=0, revision=0))
     assert bench.view.revision == 15
     bench.say(feed.Changes(16, 16, (feed.PutInstance(WEB_B),)))
-    assert bench.node.take(feed.Ack).revision == 16
+    assert bench.node.receive(feed.Ack).revision == 16
 
 
 def test_joining_the_port_and_counters_are_told(bench: Bench) -> None:
     bench.connect()
     bench.sync(WEB)
-    bench.view.join()
-    bench.node.take(feed.Bound)
+    bench.view.mark_bound()
+    bench.node.receive(feed.Bound)
     bench.view.report((feed.Sample("dns_queries_total", (), 5),))
-    assert bench.node.take(feed.Stats).samples[0].value == 5
+    assert bench.node.receive(feed.Stats).samples[0].value == 5
 
 
 def test_a_node_that_takes_nothing_is_left(bench: Bench) -> None:
@@ -412,7 +412,7 @@ def test_who_cannot_be_told_what_became_of_his_update_ends_nothing(bench: Bench)
     bench.connect()
     bench.sync(WEB)
     bench.view.update(b"x", b"mac", "key", fail)
-    bench.say(feed.Updated(bench.node.take(feed.Update).id, codes.NOERROR))
+    bench.say(feed.Updated(bench.node.receive(feed.Update).id, codes.NOERROR))
     assert bench.view.connected
 
 

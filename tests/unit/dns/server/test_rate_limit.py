@@ -20,18 +20,18 @@ from discovery.dns.protocol import message as wire
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.protocol.message import Query
 from discovery.dns.server import rate_limit as limiter_module
-from discovery.dns.server.rate_limit import Limited, Limiter, Verdict
+from discovery.dns.server.rate_limit import RateLimitedServer, RateLimiter, Action
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import RATE_EXEMPT, Settings
-from harness.fakes.dns_case import Registry, instance, question
+from harness.fakes.dns_case import Registry, instance, query_packet
 
 WEB = "web.default.svc.cluster.local"
-ASKED = question(WEB, edns=1232, rd=True)
-PLAIN = question(WEB)
+ASKED = query_packet(WEB, edns=1232, rd=True)
+PLAIN = query_packet(WEB)
 FAR = ("198.51.100.7", 5353)
 NOW = 1_700_000_000
 Batch = list[tuple[bytes, tuple[str, int]]]
-Serve = Callable[[Limited, Batch], Batch]
+Serve = Callable[[RateLimitedServer, Batch], Batch]
 
 
 class Clock:
@@ -42,11 +42,11 @@ class Clock:
         return self.now
 
 
-def server(rate: int = 10, slip: int = 2, exempt: tuple[str, ...] = RATE_EXEMPT) -> tuple[Limited, Clock]:
+def server(rate: int = 10, slip: int = 2, exempt: tuple[str, ...] = RATE_EXEMPT) -> tuple[RateLimitedServer, Clock]:
     clock = Clock()
     responder = Responder(Settings(), "", Cookies(b"secret"), lambda: NOW)
     responder.install(Registry().put(*(instance("web", f"w{n}", f"10.0.0.{n}") for n in range(20))).zone())
-    return Limited(responder, responder, Limiter(rate, slip, exempt, clock)), clock
+    return RateLimitedServer(responder, responder, RateLimiter(rate, slip, exempt, clock)), clock
 
 
 def with_cookie(cookie: bytes) -> bytes:
@@ -67,14 +67,14 @@ class Slots:
         for start, (packet, _) in zip(self.starts, batch, strict=True):
             self.memory[start - 2 : start - 2 + len(packet)] = packet
 
-    def is_cut(self, slot: int) -> bool:
+    def is_truncated(self, slot: int) -> bool:
         return False
 
     @property
     def address_bytes(self) -> int:
         return len(self._clients[0])
 
-    def beginnings(self, count: int) -> list[int]:
+    def address_prefixes(self, count: int) -> list[int]:
         self.looked_at += range(count)
         return [int.from_bytes(client[:8], sys.byteorder) for client in self._clients[:count]]
 
@@ -90,7 +90,7 @@ class Memory(bytearray):
         return bytes(super().__getitem__(at)) if isinstance(at, slice) else super().__getitem__(at)  # type: ignore[call-overload]
 
 
-def in_slots(host: Limited, batch: Batch) -> Batch:
+def in_slots(host: RateLimitedServer, batch: Batch) -> Batch:
     slots = Slots(batch)
     slots.memory = Memory(slots.memory)
     silent = host.serve_slots(cast(Any, slots), len(batch))
@@ -120,7 +120,7 @@ def test_beyond_the_limit_every_second_gets_tc_and_the_others_nothing(serve: Ser
 
 
 def test_a_brief_answer_repeats_the_question_and_is_no_longer_than_it(serve: Serve) -> None:
-    for asked in (ASKED, PLAIN, question(WEB.upper(), edns=512)):
+    for asked in (ASKED, PLAIN, query_packet(WEB.upper(), edns=512)):
         host, _ = server(rate=1, slip=1)
         replies = serve(host, [(asked, FAR)] * 3)
         brief = dns.message.from_wire(replies[-1][0])
@@ -133,7 +133,7 @@ def test_a_brief_answer_repeats_the_question_and_is_no_longer_than_it(serve: Ser
 
 def test_who_asks_too_much_learns_too_that_others_are_asked_here(serve: Serve) -> None:
     host, _ = server(rate=1, slip=1)
-    host._responder.offered = wire.RA
+    host._responder.ra_flag = wire.RA
     for asked in (ASKED, PLAIN):
         *_, (reply, _) = serve(host, [(asked, FAR)] * 3)
         brief = dns.message.from_wire(reply)
@@ -204,17 +204,17 @@ def test_who_asks_too_much_gets_no_complaint_and_responses_none_ever(serve: Serv
 
 def test_memory_is_bounded_under_a_flood_of_made_up_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "DNS_RATE_COUNTS_MAX", 256)
-    limiter = Limiter(1, 2, (), Clock())
+    limiter = RateLimiter(1, 2, (), Clock())
     for number in range(20_000):
-        limiter.judge(number.to_bytes(4, "little"))
+        limiter.check(number.to_bytes(4, "little"))
     assert len(limiter._counts) <= 256
 
 
 def test_a_made_up_address_costs_a_few_comparisons_of_integers(monkeypatch: pytest.MonkeyPatch) -> None:
-    limiter = Limiter(1, 2, RATE_EXEMPT, Clock())
+    limiter = RateLimiter(1, 2, RATE_EXEMPT, Clock())
     monkeypatch.setattr("ipaddress.ip_address", lambda value: pytest.fail("an object for each address"))
-    verdicts = [limiter.judge(number.to_bytes(4, "big")) for number in range(1 << 31, (1 << 31) + 1000)]
-    assert 1 <= verdicts.count(Verdict.ANSWER) <= 4  # networks, two of which may share a count
+    verdicts = [limiter.check(number.to_bytes(4, "big")) for number in range(1 << 31, (1 << 31) + 1000)]
+    assert 1 <= verdicts.count(Action.ANSWER) <= 4  # networks, two of which may share a count
 
 
 @given(
@@ -230,10 +230,10 @@ def test_a_made_up_address_costs_a_few_comparisons_of_integers(monkeypatch: pyte
 def test_exempt_is_who_is_in_a_network_that_is(networks: list[tuple[Any, int]], address: Any, prefix: int) -> None:
     around = f"{address}/{min(prefix, address.max_prefixlen)}"
     for texts in ([f"{host}/{size}" for host, size in networks], [around]):
-        limiter = Limiter(1, 0, texts, Clock())
-        limiter.judge(address.packed)
+        limiter = RateLimiter(1, 0, texts, Clock())
+        limiter.check(address.packed)
         inside = any(address in ipaddress.ip_network(text, strict=False) for text in texts)
-        assert (limiter.judge(address.packed) is Verdict.ANSWER) == inside
+        assert (limiter.check(address.packed) is Action.ANSWER) == inside
 
 
 def test_who_is_exempt_takes_nothing_from_his_neighbours(serve: Serve) -> None:
@@ -252,13 +252,13 @@ def test_what_is_beyond_the_limit_is_parsed_once_and_only_when_something_may_com
 ) -> None:
     host, _ = server(rate=10, slip=slip)
     seen: list[bytes] = []
-    read = limiter_module._read
+    read = limiter_module._parse
 
     def counting(packet: bytes) -> Query | None:
         seen.append(packet)
         return read(packet)
 
-    monkeypatch.setattr(limiter_module, "_read", counting)
+    monkeypatch.setattr(limiter_module, "_parse", counting)
     serve(host, [(asked, FAR)] * 30)
     assert len(seen) == parsed
 
@@ -287,10 +287,10 @@ def test_both_ways_of_moving_datagrams_limit_alike(batches: list[list[tuple[byte
 @given(st.lists(st.integers(1, 40), max_size=20), st.integers(1, 20))
 def test_a_network_gets_no_more_than_twice_the_limit_in_a_second(bursts: list[int], rate: int) -> None:
     """What came before anybody was counted is not counted."""
-    limiter = Limiter(rate, 0, (), Clock())
+    limiter = RateLimiter(rate, 0, (), Clock())
     answered = 0
     for burst in bursts:
         busy = limiter.is_busy(burst)
-        verdicts = [limiter.judge(b"\xc6\x33\x64\x07") if busy else Verdict.ANSWER for _ in range(burst)]
-        answered += verdicts.count(Verdict.ANSWER)
+        verdicts = [limiter.check(b"\xc6\x33\x64\x07") if busy else Action.ANSWER for _ in range(burst)]
+        answered += verdicts.count(Action.ANSWER)
     assert answered <= 2 * rate

@@ -10,7 +10,7 @@ import pytest
 from discovery.dns.protocol import codes
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import Settings
-from harness.fakes.dns_case import Registry, instance, question, responder
+from harness.fakes.dns_case import Registry, instance, query_packet, responder
 
 WEB = "web.default.svc.cluster.local"
 QUESTION = b"\3web\7default\3svc\7cluster\5local\0\0\1\0\1"
@@ -56,7 +56,7 @@ def ede(reply: bytes | None) -> list[int]:
 def test_flags(asked: int, told: int) -> None:
     host = server()
     for _ in range(5):  # composed, then from the cache
-        reply = host.datagram(packet(asked))
+        reply = host.handle_datagram(packet(asked))
         assert reply is not None
         assert struct.unpack_from("!HH", reply) == (99, told)
 
@@ -65,14 +65,14 @@ def test_letter_case_is_given_back_as_it_came() -> None:
     host = server()
     for body in (QUESTION, QUESTION.upper(), b"\3wEb\7DEfault\3svC\7clusTer\5LOCal\0\0\1\0\1"):
         for _ in range(4):
-            reply = host.datagram(packet(body=body))
+            reply = host.handle_datagram(packet(body=body))
             assert reply is not None
             assert reply[12 : 12 + len(body)] == body
             assert len(parsed(reply).rr) == 3
 
 
 def test_type_https_of_a_lower_case_name_is_not_type_97() -> None:
-    reply = server().datagram(packet(body=QUESTION[:-3] + b"\x41\0\1"))
+    reply = server().handle_datagram(packet(body=QUESTION[:-3] + b"\x41\0\1"))
     assert reply is not None
     assert parsed(reply).q.qtype == 65
     assert parsed(reply).header.rcode == codes.NOERROR
@@ -81,20 +81,20 @@ def test_type_https_of_a_lower_case_name_is_not_type_97() -> None:
 
 def test_only_who_sends_opt_gets_opt() -> None:
     host = server()
-    assert parsed(host.datagram(packet())).ar == []
-    reply = parsed(host.datagram(packet(opt=opt(4096))))
+    assert parsed(host.handle_datagram(packet())).ar == []
+    reply = parsed(host.handle_datagram(packet(opt=opt(4096))))
     assert [(record.rtype, record.rclass) for record in reply.ar] == [(codes.OPT, 1232)]
 
 
 def test_dnssec_ok_is_copied() -> None:
     for flags in (0x8000, 0):
-        reply = server().datagram(packet(opt=opt(flags=flags)))
+        reply = server().handle_datagram(packet(opt=opt(flags=flags)))
         assert reply is not None
         assert parsed(reply).ar[0].ttl == flags
 
 
 def test_a_later_version_of_edns_is_refused_with_ours() -> None:
-    reply = parsed(server().datagram(packet(opt=opt(version=1))))
+    reply = parsed(server().handle_datagram(packet(opt=opt(version=1))))
     assert reply.header.rcode == 0
     assert reply.ar[0].ttl >> 24 == 1, "BADVERS is 16: one in the upper bits"
     assert reply.ar[0].ttl >> 16 & 0xFF == 0
@@ -106,7 +106,7 @@ def test_options_that_we_do_not_know_change_nothing(options: bytes) -> None:
     """A cookie where there are none, keepalive over UDP, something new, padding."""
     host = server()
     for _ in range(4):
-        reply = parsed(host.datagram(packet(0x0120, opt(options=options))))
+        reply = parsed(host.handle_datagram(packet(0x0120, opt(options=options))))
         assert len(reply.rr) == 3
         assert reply.ar[0].rdata == []
 
@@ -115,42 +115,42 @@ def test_stale_is_told_to_clients_with_edns_at_once_and_no_longer_than_it_lasts(
     host = server()
     asked = packet(opt=opt())
     for _ in range(5):
-        assert ede(host.datagram(asked)) == []
+        assert ede(host.handle_datagram(asked)) == []
     host.stale = True
     for _ in range(5):
-        assert ede(host.datagram(asked)) == [codes.EDE_STALE]
-        assert parsed(host.datagram(packet())).ar == []
-        assert len(parsed(host.datagram(asked)).rr) == 3
+        assert ede(host.handle_datagram(asked)) == [codes.EDE_STALE]
+        assert parsed(host.handle_datagram(packet())).ar == []
+        assert len(parsed(host.handle_datagram(asked)).rr) == 3
     host.stale = False
-    assert ede(host.datagram(asked)) == []
+    assert ede(host.handle_datagram(asked)) == []
 
 
 def test_before_the_first_sync_nothing_is_denied() -> None:
     host = Responder(Settings())
     for name in (WEB, "gone.default.svc.cluster.local", "web", "cluster.local"):
-        reply = host.datagram(question(name, edns=1232))
+        reply = host.handle_datagram(query_packet(name, edns=1232))
         assert parsed(reply).header.rcode == codes.SERVFAIL
         assert ede(reply) == [codes.EDE_NOT_READY]
-    assert parsed(host.message(question(WEB))).header.rcode == codes.SERVFAIL
+    assert parsed(host.handle_message(query_packet(WEB))).header.rcode == codes.SERVFAIL
 
 
 def test_what_is_not_ours_says_so() -> None:
     host = server()
-    reply = host.datagram(question("example.com", edns=1232))
+    reply = host.handle_datagram(query_packet("example.com", edns=1232))
     assert (parsed(reply).header.rcode, ede(reply)) == (codes.REFUSED, [codes.EDE_NOT_AUTHORITATIVE])
-    reply = host.datagram(question("web", edns=1232))
+    reply = host.handle_datagram(query_packet("web", edns=1232))
     assert (parsed(reply).header.rcode, ede(reply)) == (codes.NXDOMAIN, [codes.EDE_NOT_AUTHORITATIVE])
 
 
 @pytest.mark.parametrize("rtype", ["AXFR", "IXFR"])
 def test_transfers_are_refused(rtype: str) -> None:
-    for ask in (server().datagram, server().message):
-        reply = parsed(ask(question("cluster.local", rtype)))
+    for ask in (server().handle_datagram, server().handle_message):
+        reply = parsed(ask(query_packet("cluster.local", rtype)))
         assert (reply.header.rcode, reply.rr) == (codes.REFUSED, [])
 
 
 def chaos(name: bytes, rtype: int = codes.TXT, rclass: int = codes.CH) -> dnslib.DNSRecord:
-    return parsed(server().datagram(packet(body=name + struct.pack("!HH", rtype, rclass))))
+    return parsed(server().handle_datagram(packet(body=name + struct.pack("!HH", rtype, rclass))))
 
 
 def test_class_chaos_tells_version_and_node() -> None:
@@ -169,10 +169,10 @@ def test_other_classes_are_refused(rclass: int) -> None:
 
 def test_a_bug_of_ours_costs_one_servfail_and_not_the_worker(caplog: pytest.LogCaptureFixture) -> None:
     host = server()
-    host.catalogue = object()  # type: ignore[assignment]
+    host.catalog = object()  # type: ignore[assignment]
     host._cache.get = lambda key, serial: None  # type: ignore[method-assign]
-    host.catalogue = type("Broken", (), {"serial": 1})()
-    replies = [host.message(packet()) for _ in range(100)]
+    host.catalog = type("Broken", (), {"serial": 1})()
+    replies = [host.handle_message(packet()) for _ in range(100)]
     assert {parsed(reply).header.rcode for reply in replies} == {codes.SERVFAIL}
     assert host.errors == 100
     assert len(caplog.records) == 7, "logged at powers of two only"
@@ -197,5 +197,5 @@ def test_a_and_aaaa_asked_in_pairs_rotate_all_the_same() -> None:
     firsts = {"A": set(), "AAAA": set()}
     for _ in range(4):
         for rtype, seen in firsts.items():
-            seen.add(str(parsed(host.datagram(question(WEB, rtype))).rr[0].rdata))
+            seen.add(str(parsed(host.handle_datagram(query_packet(WEB, rtype))).rr[0].rdata))
     assert {len(seen) for seen in firsts.values()} == {2}

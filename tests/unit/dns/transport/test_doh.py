@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.dns.transport import doh
-from harness.fakes.dns_case import question
+from harness.fakes.dns_case import query_packet
 
-MESSAGE = question("web.default.svc.cluster.local")
+MESSAGE = query_packet("web.default.svc.cluster.local")
 messages = st.binary(min_size=12, max_size=600)
 
 
@@ -30,10 +30,10 @@ def post(content_type: str = doh.MEDIA_TYPE, path: str = doh.PATH) -> dict[str, 
 
 @given(messages)
 def test_what_is_sent_either_way_is_what_is_read(message: bytes) -> None:
-    assert doh.question(get(f"/dns-query?dns={text(message)}"), b"") == message
-    assert doh.question(get(f"/dns-query?ct=x&dns={text(message)}"), b"") == message
-    assert doh.question(post(), message) == message
-    assert doh.question(post("Application/DNS-Message; charset=x"), message) == message
+    assert doh.extract_query(get(f"/dns-query?dns={text(message)}"), b"") == message
+    assert doh.extract_query(get(f"/dns-query?ct=x&dns={text(message)}"), b"") == message
+    assert doh.extract_query(post(), message) == message
+    assert doh.extract_query(post("Application/DNS-Message; charset=x"), message) == message
 
 
 @pytest.mark.parametrize(
@@ -59,11 +59,11 @@ def test_what_is_sent_either_way_is_what_is_read(message: bytes) -> None:
     ],
 )
 def test_others_are_told_what_is_wrong(headers: dict[str, str], body: bytes, status: int, words: str) -> None:
-    with pytest.raises(doh.Unfit) as unfit:
-        doh.question(headers, body)
+    with pytest.raises(doh.InvalidRequest) as unfit:
+        doh.extract_query(headers, body)
     assert unfit.value.status == status
     assert words in str(unfit.value)
-    refusal = doh.refusal(unfit.value)
+    refusal = doh.error_response(unfit.value)
     assert dict(refusal.headers)[":status"] == str(status)
     assert dict(refusal.headers)["content-length"] == str(len(refusal.body))
     assert words.encode() in refusal.body
@@ -72,5 +72,5 @@ def test_others_are_told_what_is_wrong(headers: dict[str, str], body: bytes, sta
 @given(st.dictionaries(st.sampled_from([":method", ":path", "content-type"]), st.text()), st.text(), st.binary())
 def test_whatever_comes_is_a_question_or_refused(headers: dict[str, str], query: str, body: bytes) -> None:
     for asked in (headers, get(f"/dns-query?dns={query}"), post(query)):
-        with contextlib.suppress(doh.Unfit):
-            assert len(doh.question(asked, body)) >= 12
+        with contextlib.suppress(doh.InvalidRequest):
+            assert len(doh.extract_query(asked, body)) >= 12

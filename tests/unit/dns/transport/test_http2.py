@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from discovery import limits
 from discovery.dns.transport import doh, http2
-from discovery.dns.transport.doh import Response
-from discovery.dns.transport.http2 import Http2, Left
+from discovery.dns.transport.doh import HttpResponse
+from discovery.dns.transport.http2 import Http2Session, ConnectionEnded
 
 POST = [(":method", "POST"), (":scheme", "https"), (":authority", "a"), (":path", doh.PATH)]
 
@@ -29,7 +29,7 @@ class Pair:
         self.client.initiate_connection()
         if window != 65535:
             self.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: window})
-        self.server = Http2()
+        self.server = Http2Session()
         self.requests: list[http2.Request] = []
         self.bodies: dict[int, bytes] = {}
         self.ended: set[int] = set()
@@ -61,9 +61,9 @@ def test_requests_come_whole_in_whatever_parts_their_bytes_do(bodies: list[bytes
     streams = [pair.ask(body) for body in bodies]
     pair.exchange(part)
     assert [(one.stream, bytes(one.body)) for one in pair.requests] == list(zip(streams, bodies, strict=True))
-    assert not pair.server.unfinished
+    assert not pair.server.has_partial_request
     for request in reversed(pair.requests):
-        pair.server.respond(request.stream, Response([(":status", "200")], bytes(request.body)[::-1]))
+        pair.server.respond(request.stream, HttpResponse([(":status", "200")], bytes(request.body)[::-1]))
     pair.hear()
     assert pair.ended == set(streams)
     assert [pair.bodies.get(stream, b"") for stream in streams] == [body[::-1] for body in bodies]
@@ -75,7 +75,7 @@ def test_an_answer_waits_until_the_client_has_room_for_it(window: int, size: int
     stream = pair.ask(b"?")
     pair.exchange()
     body = bytes(size)
-    pair.server.respond(stream, Response([(":status", "200")], body))
+    pair.server.respond(stream, HttpResponse([(":status", "200")], body))
     pair.hear()
     assert len(pair.bodies[stream]) == min(window, size, 65535)
     if stream not in pair.ended:
@@ -93,7 +93,7 @@ def test_a_body_that_is_no_message_any_more_is_kept_no_longer() -> None:
     for _ in range(20):
         pair.client.send_data(stream, bytes(16000))
         pair.exchange()
-    assert pair.server.unfinished
+    assert pair.server.has_partial_request
     pair.client.end_stream(stream)
     pair.exchange()
     assert [len(request.body) for request in pair.requests] == [65536]
@@ -101,7 +101,7 @@ def test_a_body_that_is_no_message_any_more_is_kept_no_longer() -> None:
 
 def test_many_unfinished_bodies_end_the_connection() -> None:
     pair = Pair()
-    with pytest.raises(Left):  # noqa: PT012 -- whenever it is too much
+    with pytest.raises(ConnectionEnded):  # noqa: PT012 -- whenever it is too much
         for _ in range(limits.DNS_HTTPS_STREAMS_MAX):
             stream = pair.client.get_next_available_stream_id()
             pair.client.send_headers(stream, POST)
@@ -116,7 +116,7 @@ def test_who_leaves_his_answers_unread_gets_no_more_of_them() -> None:
         pair.ask(b"")
         pair.exchange()
         for request in pair.requests:
-            pair.server.respond(request.stream, Response([(":status", "200")], bytes(60000)))
+            pair.server.respond(request.stream, HttpResponse([(":status", "200")], bytes(60000)))
         pair.requests.clear()
     assert len(pair.ended) == 10 - 1 - limits.DNS_TCP_OUTSTANDING_BYTES_MAX // 60000
 
@@ -126,7 +126,7 @@ def test_a_request_that_was_given_up_is_left_alone() -> None:
     stream = pair.ask(b"?")
     pair.client.reset_stream(stream)
     pair.exchange()
-    pair.server.respond(stream, Response([(":status", "200")], b"late"))
+    pair.server.respond(stream, HttpResponse([(":status", "200")], b"late"))
     pair.hear()
     assert pair.bodies == {}
 
@@ -135,23 +135,23 @@ def test_too_many_questions_at_once_end_the_connection() -> None:
     pair = Pair()
     for _ in range(limits.DNS_HTTPS_STREAMS_MAX + 1):
         pair.ask(b"?")
-    with pytest.raises(Left):
+    with pytest.raises(ConnectionEnded):
         pair.exchange()
-    assert pair.server.farewell()
+    assert pair.server.goaway()
 
 
 def test_who_speaks_http_1_is_told_so_in_his_manner() -> None:
-    server = Http2()
-    with pytest.raises(Left):
+    server = Http2Session()
+    with pytest.raises(ConnectionEnded):
         server.receive(b"GET /dns-query HTTP/1.1\r\n\r\n")
-    assert server.farewell().startswith(b"HTTP/1.1 505 ")
+    assert server.goaway().startswith(b"HTTP/1.1 505 ")
 
 
 def test_a_frame_without_end_is_not_waited_for() -> None:
     pair = Pair()
     pair.exchange()
     pair.server.receive(b"\xff\xff\xff\0\0\0\0\0\1")
-    with pytest.raises(Left):  # noqa: PT012 -- whenever it is too much
+    with pytest.raises(ConnectionEnded):  # noqa: PT012 -- whenever it is too much
         for _ in range(100):
             pair.server.receive(bytes(1000))
 
@@ -160,7 +160,7 @@ def test_a_goodbye_ends_the_connection() -> None:
     pair = Pair()
     pair.exchange()
     pair.client.close_connection()
-    with pytest.raises(Left):
+    with pytest.raises(ConnectionEnded):
         pair.exchange()
 
 
@@ -171,7 +171,7 @@ def test_a_connection_that_has_ended_leaves_nothing_to_the_collector() -> None:
     left = weakref.ref(pair.server._h2)
     gc.disable()
     try:
-        pair.server.farewell()
+        pair.server.goaway()
         del pair
         assert left() is None
     finally:
@@ -185,7 +185,7 @@ def test_nonsense_is_taken_or_ends_the_connection(data: bytes, polite: bool) -> 
         pair.exchange()
     try:
         for request in pair.server.receive(data):
-            pair.server.respond(request.stream, Response([(":status", "200")], b""))
-    except Left:
+            pair.server.respond(request.stream, HttpResponse([(":status", "200")], b""))
+    except ConnectionEnded:
         pass
-    pair.server.farewell()
+    pair.server.goaway()

@@ -21,10 +21,10 @@ from discovery.dns.transport.loop import READ, Loop
 from discovery.dns.transport.mmsg import SLOT_BYTES, Slots
 from discovery.dns.transport.udp import BatchedExchange, PlainExchange, UdpSocket
 from discovery.dns.zone.settings import Settings
-from harness.fakes.dns_case import Registry, instance, question, responder
+from harness.fakes.dns_case import Registry, instance, query_packet, responder
 
 WEB = "web.default.svc.cluster.local"
-COOKIE_QUESTION = question(WEB, edns=1232)[:-2] + b"\0\x0c\0\x0a\0\x08abcdefgh"
+COOKIE_QUESTION = query_packet(WEB, edns=1232)[:-2] + b"\0\x0c\0\x0a\0\x08abcdefgh"
 WAYS = pytest.mark.parametrize("batched", [True, False], ids=["batched", "plain"])
 
 
@@ -81,7 +81,7 @@ def client(opened: list[Any], sock: UdpSocket, host: str = "127.0.0.1") -> Clien
 
 
 def test_it_works_here() -> None:
-    assert mmsg.works(), "every Linux with a 64-bit libc; else all tests below judge the plain way only"
+    assert mmsg.is_supported(), "every Linux with a 64-bit libc; else all tests below judge the plain way only"
 
 
 @WAYS
@@ -90,8 +90,8 @@ def test_a_batch_goes_back_to_those_who_asked(opened: list[Any], host: str, batc
     sock = listen(opened, host, batched)
     clients = [client(opened, sock, host) for _ in range(5)]
     for number, one in enumerate(clients):
-        one.ask(*(question(WEB, ident=100 * number + again) for again in range(4)))
-    assert sock.exchange.turn() == 20
+        one.ask(*(query_packet(WEB, ident=100 * number + again) for again in range(4)))
+    assert sock.exchange.run_batch() == 20
     for number, one in enumerate(clients):
         idents = [struct.unpack_from("!H", one.take()[0])[0] for _ in range(4)]
         assert idents == [100 * number + again for again in range(4)]
@@ -108,10 +108,10 @@ def test_a_defect_costs_the_batch_it_is_met_in_and_not_the_worker(
     one = client(opened, sock)
     with monkeypatch.context() as patch:
         patch.setattr(sock.exchange, "_serve", fail)
-        one.ask(question(WEB, ident=1))
+        one.ask(query_packet(WEB, ident=1))
         sock._on_event(READ)
     assert sock.errors == 1
-    one.ask(question(WEB, ident=2))
+    one.ask(query_packet(WEB, ident=2))
     sock._on_event(READ)
     assert one.take()[0][:2] == b"\0\2"
 
@@ -119,11 +119,11 @@ def test_a_defect_costs_the_batch_it_is_met_in_and_not_the_worker(
 @pytest.mark.parametrize(("host", "beginning"), [("127.0.0.1", b"\x7f\0\0\1"), ("::1", bytes(8))])
 def test_a_slot_knows_how_the_address_of_its_client_begins(opened: list[Any], host: str, beginning: bytes) -> None:
     sock = listen(opened, host, batched=True)
-    client(opened, sock, host).ask(*[question(WEB)] * 3)
-    assert sock.exchange.turn() == 3
+    client(opened, sock, host).ask(*[query_packet(WEB)] * 3)
+    assert sock.exchange.run_batch() == 3
     assert isinstance(sock.exchange, BatchedExchange)
     slots = sock.exchange._slots
-    assert slots.beginnings(3) == [int.from_bytes(beginning, sys.byteorder)] * 3
+    assert slots.address_prefixes(3) == [int.from_bytes(beginning, sys.byteorder)] * 3
     assert slots.client(2).startswith(beginning)
     assert len(slots.client(2)) == slots.address_bytes
 
@@ -137,8 +137,8 @@ def test_a_wildcard_answers_from_the_address_that_was_asked(
     sock = listen(opened, wildcard, batched)
     one = client(opened, sock, asked)
     for _ in range(3):
-        one.ask(question(WEB), question(WEB))
-        assert sock.exchange.turn() == 2
+        one.ask(query_packet(WEB), query_packet(WEB))
+        assert sock.exchange.run_batch() == 2
         assert [one.take()[1] for _ in range(2)] == [(asked, sock.sock.getsockname()[1])] * 2
 
 
@@ -146,11 +146,11 @@ def test_a_wildcard_answers_from_the_address_that_was_asked(
 def test_what_gets_no_answer_leaves_no_trace_in_the_batch(opened: list[Any], batched: bool) -> None:
     sock = listen(opened, "127.0.0.1", batched)
     one = client(opened, sock)
-    silent = [b"", b"\0", question(WEB)[:11], b"\0\1\x80\0" + question(WEB)[4:], bytes(SLOT_BYTES + 1)]
+    silent = [b"", b"\0", query_packet(WEB)[:11], b"\0\1\x80\0" + query_packet(WEB)[4:], bytes(SLOT_BYTES + 1)]
     for position in range(5):
-        asked = [*silent[:position], question(WEB, ident=position), *silent[position:], question(WEB, ident=99)]
+        asked = [*silent[:position], query_packet(WEB, ident=position), *silent[position:], query_packet(WEB, ident=99)]
         one.ask(*asked)
-        assert sock.exchange.turn() == 7
+        assert sock.exchange.run_batch() == 7
         assert [one.take()[0][1] for _ in range(2)] == [position, 99]
         assert one.hears_nothing()
 
@@ -161,10 +161,10 @@ def test_a_message_longer_than_a_slot_is_dropped_and_one_as_long_is_read(opened:
     host = server()
     sock = listen(opened, "127.0.0.1", batched, host)
     one = client(opened, sock)
-    room = limits.DNS_UDP_BYTES_MAX - len(question(WEB, edns=1232)) - 4
-    padded = question(WEB, edns=1232)[:-2] + struct.pack("!HHH", room + 4, 12, room) + bytes(room)
+    room = limits.DNS_UDP_BYTES_MAX - len(query_packet(WEB, edns=1232)) - 4
+    padded = query_packet(WEB, edns=1232)[:-2] + struct.pack("!HHH", room + 4, 12, room) + bytes(room)
     one.ask(padded + b"x", padded)
-    assert sock.exchange.turn() == 2
+    assert sock.exchange.run_batch() == 2
     assert one.take()[0][3] & 15 == 0
     assert one.hears_nothing()
 
@@ -173,8 +173,8 @@ def test_a_message_longer_than_a_slot_is_dropped_and_one_as_long_is_read(opened:
 def test_more_than_a_batch_is_read_in_batches(opened: list[Any], batched: bool) -> None:
     sock = listen(opened, "127.0.0.1", batched)
     one = client(opened, sock)
-    one.ask(*[question(WEB)] * 150)
-    assert [sock.exchange.turn() for _ in range(4)] == [64, 64, 22, 0]
+    one.ask(*[query_packet(WEB)] * 150)
+    assert [sock.exchange.run_batch() for _ in range(4)] == [64, 64, 22, 0]
     assert len([one.take() for _ in range(150)]) == 150
 
 
@@ -182,7 +182,7 @@ def test_more_than_a_batch_is_read_in_batches(opened: list[Any], batched: bool) 
 def test_who_is_told_to_leave_answers_what_has_arrived(opened: list[Any], batched: bool) -> None:
     sock = listen(opened, "127.0.0.1", batched)
     one = client(opened, sock)
-    one.ask(*[question(WEB)] * 200)
+    one.ask(*[query_packet(WEB)] * 200)
     sock.close()
     assert len([one.take() for _ in range(200)]) == 200
 
@@ -197,17 +197,17 @@ def test_what_is_asked_after_the_last_look_of_who_leaves_goes_to_who_stays(
     leaves = listen(opened, bound, batched)
     stays = UdpSocket(Loop(), bound, leaves.sock.getsockname()[1], server(), batched=batched)
     opened.append(stays)
-    clients, turn = [client(opened, leaves, asked) for _ in range(30)], leaves.exchange.turn
+    clients, turn = [client(opened, leaves, asked) for _ in range(30)], leaves.exchange.run_batch
 
     def ask() -> int:
         for one in clients:
-            one.ask(question(WEB))
+            one.ask(query_packet(WEB))
         return 0
 
     ask()
-    monkeypatch.setattr(leaves.exchange, "turn", lambda: turn() or ask())
+    monkeypatch.setattr(leaves.exchange, "run_batch", lambda: turn() or ask())
     leaves.close()
-    while stays.exchange.turn():
+    while stays.exchange.run_batch():
         pass
     assert {one.take()[1][0] for one in clients * 2} == {asked}
 
@@ -218,7 +218,7 @@ def test_a_reply_that_cannot_be_sent_costs_that_one_only(opened: list[Any]) -> N
     slots: Slots = sock.exchange._slots  # type: ignore[attr-defined]
     one = client(opened, sock)
     for bad in ({0}, {3}, {7}, {2, 3, 5}, set(range(8))):
-        one.ask(*[question(WEB, ident=number) for number in range(8)])
+        one.ask(*[query_packet(WEB, ident=number) for number in range(8)])
         assert slots.receive() == 8
         for slot in bad:
             slots._names[slot * 32 + 2 : slot * 32 + 4] = b"\0\0"  # type: ignore[assignment]
@@ -242,14 +242,14 @@ def test_a_full_queue_is_loss_and_no_endless_loop(opened: list[Any], error: int)
         return -1
 
     slots._sendmmsg = full
-    one.ask(*[question(WEB)] * 8)
-    assert sock.exchange.turn() == 8
+    one.ask(*[query_packet(WEB)] * 8)
+    assert sock.exchange.run_batch() == 8
     assert (len(calls), sock.lost) == (8, 8)
 
 
 def test_nothing_there_is_an_empty_batch(opened: list[Any]) -> None:
     sock = listen(opened, "127.0.0.1", True)
-    assert [sock.exchange.turn() for _ in range(3)] == [0, 0, 0]
+    assert [sock.exchange.run_batch() for _ in range(3)] == [0, 0, 0]
 
 
 def test_room_for_addresses_and_control_messages_is_given_anew_each_time(opened: list[Any]) -> None:
@@ -258,7 +258,7 @@ def test_room_for_addresses_and_control_messages_is_given_anew_each_time(opened:
     one = client(opened, sock)
     for _ in range(2):
         slots._namelens[0], slots._controllens[0] = 0, 0
-        one.ask(question(WEB))
+        one.ask(query_packet(WEB))
         assert slots.receive() == 1
         assert (slots._namelens[0], slots._controllens[0]) == (16, 32)
 
@@ -271,18 +271,18 @@ def test_another_layout_of_the_structures_is_noticed(
     monkeypatch.setitem(mmsg._LAYOUT, what, (mmsg._LAYOUT[what][0] - 4, mmsg._LAYOUT[what][1]))
     with pytest.raises(mmsg.Unsupported):
         mmsg.check_layout()
-    mmsg.works.cache_clear()
+    mmsg.is_supported.cache_clear()
     try:
         sock = UdpSocket(Loop(), "127.0.0.1", 0, server())
         opened.append(sock)
         assert isinstance(sock.exchange, PlainExchange)
     finally:
-        mmsg.works.cache_clear()
+        mmsg.is_supported.cache_clear()
 
 
 def test_a_libc_without_the_calls_is_no_error(opened: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
     mmsg._libc.cache_clear()
-    mmsg.works.cache_clear()
+    mmsg.is_supported.cache_clear()
     try:
         with monkeypatch.context() as patch:
             patch.setattr(mmsg.ctypes, "CDLL", lambda name: object())
@@ -291,17 +291,17 @@ def test_a_libc_without_the_calls_is_no_error(opened: list[Any], monkeypatch: py
             assert isinstance(sock.exchange, PlainExchange)
     finally:
         mmsg._libc.cache_clear()
-        mmsg.works.cache_clear()
+        mmsg.is_supported.cache_clear()
 
 
 def test_calls_that_do_something_else_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    mmsg.works.cache_clear()
+    mmsg.is_supported.cache_clear()
     try:
         with monkeypatch.context() as patch:
             patch.setattr(Slots, "receive", lambda self: 2)
-            assert not mmsg.works()
+            assert not mmsg.is_supported()
     finally:
-        mmsg.works.cache_clear()
+        mmsg.is_supported.cache_clear()
 
 
 def test_the_buffers_live_as_long_as_the_slots(opened: list[Any]) -> None:
@@ -310,7 +310,7 @@ def test_the_buffers_live_as_long_as_the_slots(opened: list[Any]) -> None:
     slots: Slots = sock.exchange._slots  # type: ignore[attr-defined]
     with pytest.raises(BufferError):
         slots.memory.close()
-    for buffer in (slots._received, slots._sent, slots._room, slots._replies):
+    for buffer in (slots._received, slots._sent, slots._receive_iovecs, slots._send_iovecs):
         with pytest.raises(BufferError):
             buffer.append(0)
     assert isinstance(slots.memory, mmap.mmap)
@@ -319,9 +319,9 @@ def test_the_buffers_live_as_long_as_the_slots(opened: list[Any]) -> None:
 def test_many_turns_take_no_memory(opened: list[Any]) -> None:
     sock = listen(opened, "127.0.0.1", True)
     one = client(opened, sock)
-    for _ in range(udp.LAST_BATCHES_MAX):
-        one.ask(*[question(WEB)] * 4)
-        assert sock.exchange.turn() == 4
+    for _ in range(udp.DRAIN_BATCHES_MAX):
+        one.ask(*[query_packet(WEB)] * 4)
+        assert sock.exchange.run_batch() == 4
         assert len([one.take() for _ in range(4)]) == 4
     assert len(sock.exchange._slots.sizes) == 4  # type: ignore[attr-defined]
 
@@ -336,7 +336,7 @@ def test_a_cookie_is_made_for_the_address_that_asks(opened: list[Any], host: str
     near = "::1" if ":" in host else "127.0.0.1"
     one = client(opened, sock, near)
     one.ask(COOKIE_QUESTION, COOKIE_QUESTION)
-    sock._turn()
+    sock._run_batch()
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     for _ in range(2):
         whole = one.take()[0][-24:]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from discovery.dns.transport.loop import READ, SLICE_S, Aside, Loop
+from discovery.dns.transport.loop import READ, SLICE_S, NestedLoop, Loop
 from discovery.dns.transport.tls import Certificate
 from harness.cluster.certificates import Authority
 
@@ -18,16 +18,16 @@ def test_a_certificate_that_has_stayed_the_same_for_a_look_is_taken_and_one_that
     certificate = Certificate(files.cert, files.key)
     first = certificate.context
     assert first.cert_store_stats()["x509"] == 0
-    certificate.look()
+    certificate.poll()
     assert certificate.context is first, "the files are the same"
     Path(files.cert).write_text("no certificate")
     for _ in range(3):
-        certificate.look()
+        certificate.poll()
     assert certificate.context is first
-    authority.put(files, authority.make("n1"))
-    certificate.look()
+    authority.install(files, authority.issue("n1"))
+    certificate.poll()
     assert certificate.context is first, "more of them may be about to change"
-    certificate.look()
+    certificate.poll()
     assert certificate.context is not first
 
 
@@ -37,7 +37,7 @@ def test_files_that_do_not_fit_at_first_are_taken_once_they_do(tmp_path: Path) -
     before = certificate.context
     authority.files("n1")
     for _ in range(2):
-        certificate.look()
+        certificate.poll()
     assert certificate.context is not before
 
 
@@ -45,7 +45,7 @@ def test_a_loop_aside_has_its_slice_of_each_round_and_everybody_in_it_his_turn()
     now = 0.0
     called: list[int] = []
     outer = Loop()
-    aside = Aside(outer, lambda: now)
+    aside = NestedLoop(outer, lambda: now)
     pipes = [os.pipe() for _ in range(5)]
 
     def work(number: int) -> None:

@@ -9,10 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery.dns.lookup.answer import resolve
-from discovery.dns.lookup.resolver import StoreCatalogue
+from discovery.dns.lookup.resolver import StoreCatalog
 from discovery.dns.protocol import codes, name, presentation
 from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone.catalog import Catalogue, Origin, Zone
+from discovery.dns.zone.catalog import Catalog, Origin, Zone
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance, Port, Service
 from harness.fakes.dns_case import Registry, instance
@@ -99,7 +99,7 @@ def apply(zone: Zone, registry: Registry, step: Instance | Service | tuple[str, 
         registry.settings.pop(step[:2], None)
 
 
-def told(catalogue: Catalogue, question: str, rtype: int) -> tuple[object, ...]:
+def told(catalogue: Catalog, question: str, rtype: int) -> tuple[object, ...]:
     """An answer, without the order of its records."""
     answer = resolve(catalogue, name.from_text(question), rtype)
     sections = [[_plain(rrset) for rrset in part if rrset.data] for part in (answer.answer, answer.authority)]
@@ -125,7 +125,7 @@ def test_a_view_kept_up_answers_as_one_built_anew_and_as_the_store(
     zone, registry = Zone(ORIGIN), Registry(serial=0)
     for step in steps:
         apply(zone, registry, step)
-    anew, store = registry.zone(), StoreCatalogue(ORIGIN, registry)
+    anew, store = registry.zone(), StoreCatalog(ORIGIN, registry)
     for question in QUESTIONS:
         for rtype in TYPES:
             kept = told(zone, question, rtype)

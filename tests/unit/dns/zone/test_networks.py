@@ -18,15 +18,15 @@ from discovery import limits
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol import message as wire
-from discovery.dns.server.edns_options import client_of
-from discovery.dns.server.network_responder import ByNetwork, responder
+from discovery.dns.server.edns_options import packed_address
+from discovery.dns.server.network_responder import NetworkResponder, make_responder
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Zone
-from discovery.dns.zone.instance import seen_from
+from discovery.dns.zone.instance import visible_addresses
 from discovery.dns.zone.networks import Networks
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance, Port, Service
-from harness.fakes.dns_case import Registry, content, instance, question
+from harness.fakes.dns_case import Registry, content, instance, query_packet
 
 NETWORKS = {"blue": ("10.1.0.0/16", "fd01::/64"), "green": ("10.2.0.0/16", "10.1.9.0/24")}
 SETTINGS = Settings(networks=NETWORKS, udp_max=4096)
@@ -35,7 +35,7 @@ WEB = "web.default.svc.cluster.local"
 
 
 def server(registry: Registry) -> tuple[Responder, Zone]:
-    made, zone = responder(SETTINGS, "1"), registry.zone(SETTINGS)
+    made, zone = make_responder(SETTINGS, "1"), registry.zone(SETTINGS)
     made.install(zone)
     return made, zone
 
@@ -50,7 +50,7 @@ def on(service: str, id: str, *places: str, **fields: object) -> Instance:
 
 def ask(host: Responder, client: str, asked: str, rtype: str = "A") -> list[str]:
     """Records of the answer to a datagram, then of ADDITIONAL."""
-    packet = question(asked, rtype, edns=1232)
+    packet = query_packet(asked, rtype, edns=1232)
     [(reply, _)] = host.serve([(packet, (client, 53))])
     message = dnslib.DNSRecord.parse(reply)
     assert message.header.rcode == 0, message
@@ -67,7 +67,7 @@ def ask(host: Responder, client: str, asked: str, rtype: str = "A") -> list[str]
     [*CLIENTS.items(), ("::ffff:10.1.0.20", "blue"), ("fd01:0:0:1::1", None), ("fe80::1%eth0", None), ("", None)],
 )
 def test_a_client_is_on_the_network_with_the_longest_prefix(client: str, network: str | None) -> None:
-    assert Networks(NETWORKS).of(client_of((client,))) == network
+    assert Networks(NETWORKS).match(packed_address((client,))) == network
 
 
 ranges = st.one_of(
@@ -89,7 +89,7 @@ def test_networks_are_found_as_by_looking_at_each(parts: list[tuple[str, ipaddre
     holding = [(part.prefixlen, network) for network, part in parts if client in part]
     mapped = getattr(client, "ipv4_mapped", None)
     if mapped is None:
-        assert Networks(known).of(client.packed) == (max(holding)[1] if holding else None)
+        assert Networks(known).match(client.packed) == (max(holding)[1] if holding else None)
 
 
 # What is chosen
@@ -109,7 +109,7 @@ def test_networks_are_found_as_by_looking_at_each(parts: list[tuple[str, ipaddre
     ],
 )
 def test_an_instance_shows_a_client_what_is_on_his_network(places: list[str], network: str, chosen: list[str]) -> None:
-    assert list(seen_from(network, on("web", "w", *places))) == chosen
+    assert list(visible_addresses(network, on("web", "w", *places))) == chosen
 
 
 def naive(spec: Instance, network: str | None) -> tuple[str, ...]:
@@ -149,7 +149,7 @@ instances = st.builds(
 @given(instances)
 def test_no_client_loses_a_family_or_the_order_and_what_is_the_same_is_not_copied(spec: Instance) -> None:
     for network in (None, "blue", "green", "nowhere"):
-        shown = seen_from(network, spec)
+        shown = visible_addresses(network, spec)
         assert shown == naive(spec, network)
         assert {":" in one for one in shown} == {":" in one for one in spec.addresses}
         assert shown is spec.addresses or len(shown) < len(spec.addresses)
@@ -187,7 +187,7 @@ def test_every_kind_of_answer_shows_a_client_his_addresses() -> None:
 
 def test_the_hints_of_a_binding_are_those_addresses() -> None:
     host, _ = server(Registry().put(on("web", "w1", *BOTH, ports={"https": 443})))
-    packet = question(WEB, "HTTPS", edns=1232)
+    packet = query_packet(WEB, "HTTPS", edns=1232)
     for client, near, far in (("10.1.0.20", b"\x0a\1\0\7", b"\x0a\2\0\7"), ("10.2.0.20", b"\x0a\2\0\7", b"\x0a\1\0\7")):
         [(reply, _)] = host.serve([(packet, (client, 53))])
         assert near in reply
@@ -196,16 +196,16 @@ def test_the_hints_of_a_binding_are_those_addresses() -> None:
 
 def test_a_question_that_may_be_sent_on_is_its_clients() -> None:
     host, _ = server(Registry().put(on("web", "w1", *BOTH)))
-    query = wire.read(question(WEB))
+    query = wire.read(query_packet(WEB))
     assert query is not None
     for client, data in (("10.1.0.20", b"\0\4\x0a\1\0\7"), ("10.2.0.20", b"\0\4\x0a\2\0\7")):
-        query.client = client_of((client,))
-        assert host.own(query).answer[0].data == [data]
+        query.client = packed_address((client,))
+        assert host.resolve_locally(query).answer[0].data == [data]
 
 
 def test_large_sets_are_kept_for_each_network_dealt_anew_and_never_mixed() -> None:
     host, _ = server(Registry().put(*(on("web", f"w{n}", f"10.1.0.{n}@blue", f"10.2.0.{n}@green") for n in range(20))))
-    packet, clients = question(WEB, edns=1232), ["10.1.0.20", "10.2.0.20"] * 32
+    packet, clients = query_packet(WEB, edns=1232), ["10.1.0.20", "10.2.0.20"] * 32
     seen: dict[str, set[str]] = {"10.1.0.20": set(), "10.2.0.20": set()}
     for _ in range(12):
         slots = Slots([packet] * len(clients), clients)
@@ -222,9 +222,9 @@ def test_large_sets_are_kept_for_each_network_dealt_anew_and_never_mixed() -> No
 def test_clients_of_one_64_may_be_on_different_networks() -> None:
     """A batch has only the first eight bytes of IPv6 addresses at hand as numbers."""
     near = replace(SETTINGS, networks={"blue": ("fd01::/112",), "green": ("fd01::1:0/112",)})
-    host, registry = responder(near, "1"), Registry().put(on("web", "w1", *BOTH))
+    host, registry = make_responder(near, "1"), Registry().put(on("web", "w1", *BOTH))
     host.install(registry.zone(near))
-    clients, packet = ["fd01::7", "fd01::1:7"] * 3, question(WEB)
+    clients, packet = ["fd01::7", "fd01::1:7"] * 3, query_packet(WEB)
     slots = Slots([packet] * 6, clients)
     assert host.serve_slots(slots, 6) == 0  # type: ignore[arg-type]
     found = [str(dnslib.DNSRecord.parse(slots.reply(slot)).rr[0].rdata) for slot in range(6)]
@@ -233,9 +233,9 @@ def test_clients_of_one_64_may_be_on_different_networks() -> None:
 
 def test_over_tcp_it_is_the_same() -> None:
     host, _ = server(Registry().put(on("web", "w1", *BOTH)))
-    packet = question(WEB)
+    packet = query_packet(WEB)
     for client, address in (("10.1.0.20", "10.1.0.7"), ("10.2.0.20", "10.2.0.7")):
-        assert str(dnslib.DNSRecord.parse(host.message(packet, client) or b"").rr[0].rdata) == address
+        assert str(dnslib.DNSRecord.parse(host.handle_message(packet, client) or b"").rr[0].rdata) == address
 
 
 def test_the_name_of_an_instance_does_not_depend_on_who_asks() -> None:
@@ -276,7 +276,7 @@ def test_what_is_not_ready_when_networks_come_is_shown_as_they_see_it_once_it_is
     zone.drop_instance("default", "web", "w2")
     zone.put_service(Service("default", "web", publish_not_ready=True))
     assert ask(host, "10.1.0.20", WEB) == ["10.1.0.7"]
-    zone, host = Registry().put(on("web", "w1", "10.0.0.1", status="not_ready")).zone(SETTINGS), responder(SETTINGS, "")
+    zone, host = Registry().put(on("web", "w1", "10.0.0.1", status="not_ready")).zone(SETTINGS), make_responder(SETTINGS, "")
     host.install(zone)
     zone.put_instance(on("web", "w2", *BOTH))
     zone.put_service(Service("default", "web", publish_not_ready=True))
@@ -285,16 +285,16 @@ def test_what_is_not_ready_when_networks_come_is_shown_as_they_see_it_once_it_is
 
 def test_services_whose_addresses_are_the_same_for_all_are_held_once() -> None:
     _, zone = server(Registry().put(on("web", "w1", "10.1.0.7@blue"), on("db", "d1", *BOTH)))
-    assert zone.find(b"default", b"web").apart == {}  # type: ignore[union-attr]
-    assert set(zone.find(b"default", b"db").apart) == {"blue", "green"}  # type: ignore[union-attr]
+    assert zone.find(b"default", b"web").network_views == {}  # type: ignore[union-attr]
+    assert set(zone.find(b"default", b"db").network_views) == {"blue", "green"}  # type: ignore[union-attr]
 
 
 def test_a_node_that_knows_no_networks_answers_everybody_with_all() -> None:
-    host = responder(Settings(), "1")
+    host = make_responder(Settings(), "1")
     assert type(host) is Responder
     host.install(zone := Registry().put(on("web", "w1", *BOTH)).zone())
     assert sorted(ask(host, "10.1.0.20", WEB)) == ["10.1.0.7", "10.2.0.7"]
-    assert zone.find(b"default", b"web").apart == {}  # type: ignore[union-attr]
+    assert zone.find(b"default", b"web").network_views == {}  # type: ignore[union-attr]
 
 
 # That nothing is mixed up
@@ -313,10 +313,10 @@ class Slots:
         for start, packet in zip(self.starts, packets, strict=True):
             self.memory[start - 2 : start - 2 + len(packet)] = packet
 
-    def is_cut(self, slot: int) -> bool:
+    def is_truncated(self, slot: int) -> bool:
         return False
 
-    def beginnings(self, count: int) -> list[int]:
+    def address_prefixes(self, count: int) -> list[int]:
         return [int.from_bytes(client[:8], sys.byteorder) for client in self._clients[:count]]
 
     def client(self, slot: int) -> bytes:
@@ -341,7 +341,7 @@ services = st.one_of(
 )
 drops = st.tuples(st.sampled_from(["web", "db"]), st.sampled_from(["10.w", "w1", "w2", "w3"]))
 QUESTIONS = [
-    question(*asked.split(), edns=4096)
+    query_packet(*asked.split(), edns=4096)
     for asked in (
         f"{WEB} A", f"{WEB} AAAA", f"{WEB} HTTPS", f"w1.{WEB} A", f"same.{WEB} A", f"_http._tcp.{WEB} SRV",
         WEB.replace("web", "db") + " A", "_http._tcp.default.svc.cluster.local PTR",
@@ -367,7 +367,7 @@ def general(registry: Registry) -> Callable[[bytes], bytes | None]:
     """A server that answers all alike, each question anew in the general way."""
     made = Responder(Settings(udp_max=4096))
     made.install(registry.zone())
-    return made.message
+    return made.handle_message
 
 
 read = functools.lru_cache(4096)(content)
@@ -411,7 +411,7 @@ def test_over_http_a_client_is_told_the_same(specs: list[Instance], service: Ser
 def test_a_question_that_looks_like_the_key_of_another_network_is_not_answered_as_there() -> None:
     host, _ = server(Registry().put(on("web", "w1", *BOTH)))
     ask(host, "10.1.0.20", WEB)
-    asked = question(WEB, edns=1232)
+    asked = query_packet(WEB, edns=1232)
     [key] = host._cache.ready
     assert key == b"\1" + asked[2:]
     forged = asked[:2] + key
@@ -421,7 +421,7 @@ def test_a_question_that_looks_like_the_key_of_another_network_is_not_answered_a
 def test_made_up_clients_fill_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "DNS_ASKERS_MAX", 10)
     host, _ = server(Registry().put(on("web", "w1", *BOTH)))
-    assert isinstance(host, ByNetwork)
+    assert isinstance(host, NetworkResponder)
     for number in range(100):
         assert ask(host, f"10.1.0.{number}", WEB) == ["10.1.0.7"]
         assert len(host._tags) <= 10

@@ -14,7 +14,7 @@ from discovery.dns.protocol import message as wire
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance
-from harness.fakes.dns_case import Registry, instance, question, responder
+from harness.fakes.dns_case import Registry, instance, query_packet, responder
 
 WEB = "web.default.svc.cluster.local"
 PORT = f"_https._tcp.{WEB}"
@@ -43,8 +43,8 @@ def serving(count: int, max_answers: int) -> Responder:
 
 
 def records(server: Responder, name: str, rtype: str, transport: str = "tcp") -> list[str]:
-    packet = question(name, rtype)
-    reply = server.message(packet) if transport == "tcp" else server.datagram(packet)
+    packet = query_packet(name, rtype)
+    reply = server.handle_message(packet) if transport == "tcp" else server.handle_datagram(packet)
     assert reply is not None
     return [record.to_text() for rrset in dns.message.from_wire(reply).answer for record in rrset]
 
@@ -60,7 +60,7 @@ def test_every_answer_has_the_primary(name: str, rtype: str, primary: str, trans
 @pytest.mark.parametrize(("name", "rtype"), [(PORT, "SRV"), (WEB, "A"), ("web.service.consul", "SRV")])
 def test_cached_partial_answers_rotate_through_all_standbys(name: str, rtype: str) -> None:
     server = serving(80, 3)
-    replies = {server.datagram(question(name, rtype)) for _ in range(800)}
+    replies = {server.handle_datagram(query_packet(name, rtype)) for _ in range(800)}
     assert len({record for reply in replies if reply for record in dns.message.from_wire(reply).answer[0]}) == 80
 
 
@@ -91,8 +91,8 @@ def test_answers_follow_random_changes_of_priority_and_shared_addresses(seed: in
 def test_highest_answer_limit_fills_a_tcp_message_without_truncation() -> None:
     server = serving(4200, limits.DNS_ANSWERS_MAX)
     for name, rtype, primary in ((PORT, "SRV", "w77."), (WEB, "A", "10.0.0.77")):
-        packet = question(name, rtype)
-        reply = server.message(packet)
+        packet = query_packet(name, rtype)
+        reply = server.handle_message(packet)
         assert reply is not None
         assert wire.TCP_BYTES_MAX - 100 < len(reply) <= wire.TCP_BYTES_MAX
         message = dns.message.from_wire(reply)
@@ -101,4 +101,4 @@ def test_highest_answer_limit_fills_a_tcp_message_without_truncation() -> None:
         assert primary in records(server, name, rtype, "udp")[0]
         query = wire.read(packet)
         assert query is not None
-        assert 65_000 < len(server.ourselves(query, 10.0, spare=200)) <= wire.TCP_BYTES_MAX - 200, "room for TSIG"
+        assert 65_000 < len(server.respond_locally(query, 10.0, spare=200)) <= wire.TCP_BYTES_MAX - 200, "room for TSIG"

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from discovery.dns.protocol.name import from_text
 from discovery.dns.zone import reverse
-from discovery.dns.zone.reverse import AddressSet, Pointers, Prefix
+from discovery.dns.zone.reverse import AddressSet, PtrNames, Prefix
 
 
 @given(st.ip_addresses())
@@ -108,7 +108,7 @@ def test_addresses_that_come_and_go_in_no_order_are_all_found_again(seed: int) -
 
 
 def test_names_of_an_address_in_order_and_once() -> None:
-    pointers = Pointers()
+    pointers = PtrNames()
     for text in (b"c", b"a", b"b", b"a"):
         pointers.add(text, None)
     assert pointers.first(2) == [b"a", b"b"]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.drill.report.evaluation import Evidence, Leaving, Limits, Measure, judge, lateness_goal
-from discovery.drill.report.observations import NO_ANSWER, SERVFAIL, Attempt, Reply, Span
+from discovery.drill.report.evaluation import Observations, Removal, Limits, Measure, evaluate, lateness_goal
+from discovery.drill.report.observations import NO_ANSWER, SERVFAIL, WriteAttempt, Reply, Span
 
 NAME = "live0.drill.svc.cluster.local"
 LIVING = {NAME: frozenset({"10.9.0.1", "10.9.0.2"})}
@@ -13,8 +13,8 @@ NEVER = Span(-1, -1)
 BOTH = ("10.9.0.1", "10.9.0.2")
 
 
-def write(answered: float, status: int = 200) -> Attempt:
-    return Attempt("k", b"v", answered - 0.01, answered, status)
+def write(answered: float, status: int = 200) -> WriteAttempt:
+    return WriteAttempt("k", b"v", answered - 0.01, answered, status)
 
 
 def reply(answered: float, addresses: tuple[str, ...] = BOTH, rcode: int = 0) -> Reply:
@@ -23,14 +23,14 @@ def reply(answered: float, addresses: tuple[str, ...] = BOTH, rcode: int = 0) ->
 
 def steady(begin: float = 0, end: float = 10, *, but: Span = NEVER) -> list[float]:
     moments = [begin + number * 0.1 for number in range(round((end - begin) * 10) + 1)]
-    return [moment for moment in moments if not but.holds(moment)]
+    return [moment for moment in moments if not but.contains(moment)]
 
 
 def judged(scenario: str = "node-kill", limits: Limits | None = None, **evidence: object) -> dict[str, Measure]:
     given = {"attempts": [write(m) for m in steady()], "expected": LIVING, **evidence}
     if "replies" not in given:
         given["replies"] = {"n1": {NAME: [reply(moment) for moment in steady()]}}
-    measures = judge(scenario, Evidence(Span(0, 10), **given), limits or Limits())  # type: ignore[arg-type]
+    measures = evaluate(scenario, Observations(Span(0, 10), **given), limits or Limits())  # type: ignore[arg-type]
     return {measure.key: measure for measure in measures}
 
 
@@ -96,9 +96,9 @@ def test_a_wrong_answer_is_never_allowed_not_even_from_a_node_that_comes_back(ba
         ("false_evictions", {"evicted": ["live0/i1"]}),
         ("lost_writes", {"lost": ["n2: drill/1"]}),
         ("risen_writes", {"risen": ["n2: drill/2"]}),
-        ("early_evictions", {"leavings": [Leaving("n1", "dead0", -0.2, 0.1)]}),
-        ("lateness", {"leavings": [Leaving("n1", "dead0", 3.0, 3.1)]}),
-        ("lateness", {"leavings": [Leaving("n1", "dead0", 0.1, 0.1), Leaving("n2", "dead0", None, None)]}),
+        ("early_evictions", {"leavings": [Removal("n1", "dead0", -0.2, 0.1)]}),
+        ("lateness", {"leavings": [Removal("n1", "dead0", 3.0, 3.1)]}),
+        ("lateness", {"leavings": [Removal("n1", "dead0", 0.1, 0.1), Removal("n2", "dead0", None, None)]}),
     ],
 )
 def test_what_must_not_be_fails_and_nothing_else_with_it(key: str, evidence: dict[str, object]) -> None:
@@ -107,7 +107,7 @@ def test_what_must_not_be_fails_and_nothing_else_with_it(key: str, evidence: dic
 
 
 def test_the_worst_node_counts_for_lateness() -> None:
-    leavings = [Leaving("n1", "dead0", 0.02, 0.03), Leaving("n2", "dead0", 0.05, 0.9)]
+    leavings = [Removal("n1", "dead0", 0.02, 0.03), Removal("n2", "dead0", 0.05, 0.9)]
     late = judged("heartbeat-stop", leavings=leavings, doomed=5)["lateness"]
     assert (late.value, late.ok) == (0.9, True)
 

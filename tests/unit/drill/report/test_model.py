@@ -13,11 +13,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.drill.report.evaluation import Evidence, Measure
-from discovery.drill.report.html import page
-from discovery.drill.report.model import Report, Result, Timeline, timeline, to_json
-from discovery.drill.report.observations import NO_ANSWER, SERVFAIL, Attempt, Mark, Reign, Reply, Span
-from discovery.drill.report.plot import badge_rows, svg, x
+from discovery.drill.report.evaluation import Observations, Measure
+from discovery.drill.report.html import to_html
+from discovery.drill.report.model import Report, Result, Timeline, build_timeline, to_json
+from discovery.drill.report.observations import NO_ANSWER, SERVFAIL, WriteAttempt, Mark, LeaderTerm, Reply, Span
+from discovery.drill.report.plot import badge_rows, to_svg, x
 from discovery.drill.report.text import summary, verdict
 
 NAME = "live0.drill.svc.cluster.local"
@@ -26,16 +26,16 @@ GOOD = Measure("write_gap", "Longest pause in writes", 0.31, "s", 0.4, 4.0, "99 
 VOID = {"area", "base", "br", "col", "embed", "hr", "img", "input", "link", "meta", "source", "track", "wbr"}
 
 
-def evidence() -> Evidence:
+def evidence() -> Observations:
     """Ten seconds from moment 100: the leader n1 is killed after two, n2 gives a wrong answer after five."""
-    attempts = [Attempt("k", b"", 99, 100 + n / 10, 0 if 20 <= n < 23 else 200) for n in range(100)]
+    attempts = [WriteAttempt("k", b"", 99, 100 + n / 10, 0 if 20 <= n < 23 else 200) for n in range(100)]
     replies = {
         "n1": {NAME: [reply(100 + n / 10) if n < 20 else reply(100 + n / 10, NO_ANSWER) for n in range(100)]},
         "n2": {NAME: [reply(100 + n / 10, 3 if n == 50 else 0) for n in range(100)]},
         "n3": {NAME: [reply(109, SERVFAIL)]},
     }
     expected = {NAME: frozenset({"10.9.0.1"})}
-    return Evidence(Span(100, 110), attempts, replies, expected, {"n1": [Span(102, 110)]})
+    return Observations(Span(100, 110), attempts, replies, expected, {"n1": [Span(102, 110)]})
 
 
 def reply(answered: float, rcode: int = 0) -> Reply:
@@ -44,7 +44,7 @@ def reply(answered: float, rcode: int = 0) -> Reply:
 
 def line() -> Timeline:
     marks = [Mark(102, "kill the leader n1"), Mark(102.2, "n2 leads (term 2)", act=False), Mark(99, "before")]
-    return timeline(evidence(), marks, [Reign(50, "n1", 1), Reign(102.1, None, 1), Reign(102.2, "n2", 2)])
+    return build_timeline(evidence(), marks, [LeaderTerm(50, "n1", 1), LeaderTerm(102.1, None, 1), LeaderTerm(102.2, "n2", 2)])
 
 
 def report(*results: Result) -> Report:
@@ -116,7 +116,7 @@ def test_a_drill_that_was_called_off_has_not_passed_and_says_so_everywhere() -> 
     assert not ended.ok
     assert verdict(ended).startswith("CALLED OFF: 1 of 1 scenarios passed; 0 of 100 acknowledged writes lost")
     assert verdict(replace(report(), called_off=True)) == "Called off before anything was rehearsed."
-    assert "Called off: 1 of 1 rehearsals passed until then</h1>" in page(ended)
+    assert "Called off: 1 of 1 rehearsals passed until then</h1>" in to_html(ended)
     read = json.loads(to_json(ended))
     assert (read["verdict"], read["called_off"]) == ("failed", True)
 
@@ -162,7 +162,7 @@ class Outline(HTMLParser):
 
 
 def test_the_page_is_one_file_that_loads_and_runs_nothing() -> None:
-    text = page(report(passed(), FAILED, SKIPPED))
+    text = to_html(report(passed(), FAILED, SKIPPED))
     outline = Outline(text)
     assert outline.open == []
     assert outline.active == []
@@ -173,7 +173,7 @@ def test_the_page_is_one_file_that_loads_and_runs_nothing() -> None:
 
 
 def test_the_page_has_a_section_a_scenario_and_a_picture_of_each_that_was_rehearsed() -> None:
-    text = page(report(passed(), FAILED, SKIPPED))
+    text = to_html(report(passed(), FAILED, SKIPPED))
     assert re.findall(r'<section id="([a-z-]+)"', text) == ["leader-kill", "node-kill", "partition"]
     assert text.count('role="img"') == 2
     words = " ".join(Outline(text).words)
@@ -193,10 +193,10 @@ texts = (st.sampled_from(EVIL) | st.text(max_size=20)).map(lambda text: f"t{text
 @given(texts, texts, texts, texts)
 def test_nothing_that_comes_from_outside_becomes_markup(a: str, b: str, c: str, d: str) -> None:
     evil = Measure(a, b, 1, "s", 1, 0, c)
-    shown = replace(line(), marks=[Mark(1, d)], reigns=[Reign(0, a, 1)], dns={b: "r"}, down={b: [Span(0, 5)]})
+    shown = replace(line(), marks=[Mark(1, d)], reigns=[LeaderTerm(0, a, 1)], dns={b: "r"}, down={b: [Span(0, 5)]})
     result = Result(a, b, c, [evil], shown, failure=d)
-    text = page(replace(report(result, replace(SKIPPED, skipped=c)), nodes={a: b}, zone=c, acting=d, version=a))
-    plain = page(replace(report(Result("x", "x", "x", [evil], shown, failure="x"), SKIPPED), nodes={"x": "x"}))
+    text = to_html(replace(report(result, replace(SKIPPED, skipped=c)), nodes={a: b}, zone=c, acting=d, version=a))
+    plain = to_html(replace(report(Result("x", "x", "x", [evil], shown, failure="x"), SKIPPED), nodes={"x": "x"}))
     outline = Outline(text)
     assert outline.open == []
     assert outline.active == []
@@ -216,9 +216,9 @@ def test_numbers_of_marks_never_overlap(moments: Sequence[float]) -> None:
 
 
 def test_a_scenario_without_any_time_can_be_drawn() -> None:
-    assert svg(timeline(Evidence(Span(5, 5)), [], []), "nothing").startswith("<svg")
+    assert to_svg(build_timeline(Observations(Span(5, 5)), [], []), "nothing").startswith("<svg")
 
 
 def test_one_rehearsal_is_not_called_all_of_them() -> None:
-    assert "The cluster passed its rehearsal</h1>" in page(report(passed()))
-    assert "The cluster passed all 2 rehearsals</h1>" in page(report(passed(), passed("node-kill")))
+    assert "The cluster passed its rehearsal</h1>" in to_html(report(passed()))
+    assert "The cluster passed all 2 rehearsals</h1>" in to_html(report(passed(), passed("node-kill")))

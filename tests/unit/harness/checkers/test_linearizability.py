@@ -12,27 +12,27 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from harness.checkers import history
-from harness.checkers.linearizability import Verdict, check, partition
+from harness.checkers.linearizability import CheckResult, check, partition
 from harness.checkers.models import (
     Cell,
-    Decided,
+    TxnResult,
     Delete,
-    Deleted,
-    Found,
+    DeleteResult,
+    GetResult,
     Get,
     Input,
     Operation,
     Output,
     Put,
-    Refused,
-    Registry,
+    ConditionFailed,
+    RegistryModel,
     State,
     Txn,
-    Wrote,
+    PutResult,
 )
-from harness.checkers.unknown_outcomes import settle
+from harness.checkers.unknown_outcomes import resolve_unknown
 
-ABSENT = Found(None)
+ABSENT = GetResult(None)
 
 
 def op(invoked: float, returned: float | None, call: Input, output: Output | None = None) -> Operation:
@@ -40,23 +40,23 @@ def op(invoked: float, returned: float | None, call: Input, output: Output | Non
 
 
 def put(begin: float, end: float | None, value: str, revision: int | None = None, **more: int) -> Operation:
-    return op(begin, end, Put("a", value, **more), None if end is None else Wrote(revision))
+    return op(begin, end, Put("a", value, **more), None if end is None else PutResult(revision))
 
 
 def get(begin: float, end: float, value: str | None, revision: int = 0, as_of: int | None = None) -> Operation:
-    return op(begin, end, Get("a"), Found(value, revision, as_of))
+    return op(begin, end, Get("a"), GetResult(value, revision, as_of))
 
 
 def swap(begin: float, end: float | None, value: str, expected: int, revision: int = 0) -> Operation:
-    told = Wrote(revision) if revision else Refused()
+    told = PutResult(revision) if revision else ConditionFailed()
     return op(begin, end, Put("a", value, expected), None if end is None else told)
 
 
 def delete(begin: float, end: float | None, count: int, revision: int) -> Operation:
-    return op(begin, end, Delete("a"), None if end is None else Deleted(count, revision))
+    return op(begin, end, Delete("a"), None if end is None else DeleteResult(count, revision))
 
 
-def move(begin: float, end: float | None, *compare: tuple[str, int], told: Decided | None = None) -> Operation:
+def move(begin: float, end: float | None, *compare: tuple[str, int], told: TxnResult | None = None) -> Operation:
     then = (Put("a", "moved"), Put("b", "moved"))
     return op(begin, end, Txn(compare, then, (Get("a"), Get("b"))), told)
 
@@ -82,20 +82,20 @@ GOOD = {
     "an unknown removal explains absence": [put(0, 1, "x", 5), op(2, None, Delete("a")), get(3, 4, None)],
     "a reading names the revision of its moment": [put(0, 1, "x", 5), get(2, 3, "x", 5, 8), put(4, 5, "y", 9)],
     "a transaction moved both": [
-        move(0, 1, ("a", 0), ("b", 0), told=Decided(True, 5, (Wrote(5), Wrote(5)))),
+        move(0, 1, ("a", 0), ("b", 0), told=TxnResult(True, 5, (PutResult(5), PutResult(5)))),
         get(2, 3, "moved", 5),
-        op(2, 3, Get("b"), Found("moved", 5)),
+        op(2, 3, Get("b"), GetResult("moved", 5)),
     ],
     "a transaction looked at both": [
         put(0, 1, "x", 5),
-        move(2, 3, ("a", 0), told=Decided(False, 5, (Found("x", 5), Found(None)))),
+        move(2, 3, ("a", 0), told=TxnResult(False, 5, (GetResult("x", 5), GetResult(None)))),
     ],
-    "an unknown transaction took place": [move(0, None, ("a", 0)), op(2, 3, Get("b"), Found("moved", 5))],
+    "an unknown transaction took place": [move(0, None, ("a", 0)), op(2, 3, Get("b"), GetResult("moved", 5))],
     "an instance is made, replaced, made again": [
-        op(0, 1, Put("a", "10.0.0.1"), Wrote(5, created=True)),
-        op(2, 3, Put("a", "10.0.0.2"), Wrote(6, created=False)),
-        op(4, 5, Delete("a"), Deleted()),
-        op(6, 7, Put("a", "10.0.0.3"), Wrote(9, created=True)),
+        op(0, 1, Put("a", "10.0.0.1"), PutResult(5, created=True)),
+        op(2, 3, Put("a", "10.0.0.2"), PutResult(6, created=False)),
+        op(4, 5, Delete("a"), DeleteResult()),
+        op(6, 7, Put("a", "10.0.0.3"), PutResult(9, created=True)),
     ],
 }
 
@@ -131,33 +131,33 @@ BAD = {
     "the right value under another revision": [put(0, 1, "x", 5), get(2, 3, "x", 6)],
     "a reading made before what was seen already": [put(0, 1, "x", 5), get(2, 3, "x", 5, 8), get(4, 5, "x", 5, 7)],
     "half of a transaction": [
-        move(0, 1, ("a", 0), ("b", 0), told=Decided(True, 5, (Wrote(5), Wrote(5)))),
+        move(0, 1, ("a", 0), ("b", 0), told=TxnResult(True, 5, (PutResult(5), PutResult(5)))),
         op(2, 3, Get("b"), ABSENT),
     ],
     "half of an unknown transaction": [*(move(0, None, ("a", 0)), get(2, 3, "moved", 5), op(4, 5, Get("b"), ABSENT))],
     "a transaction that saw one write and not the one before it": [
-        *(put(0, 1, "x", 5), op(2, 3, Put("b", "y"), Wrote(6))),
-        move(4, 5, ("b", 9), told=Decided(False, 6, (ABSENT, Found("y", 6)))),
+        *(put(0, 1, "x", 5), op(2, 3, Put("b", "y"), PutResult(6))),
+        move(4, 5, ("b", 9), told=TxnResult(False, 6, (ABSENT, GetResult("y", 6)))),
     ],
     "a transaction whose condition did not hold": [
         put(0, 1, "x", 5),
-        move(2, 3, ("a", 4), told=Decided(True, 6, (Wrote(6), Wrote(6)))),
+        move(2, 3, ("a", 4), told=TxnResult(True, 6, (PutResult(6), PutResult(6)))),
     ],
     "a transaction refused though its condition held": [
         put(0, 1, "x", 5),
-        move(2, 3, ("a", 5), told=Decided(False, 5, (Found("x", 5), ABSENT))),
+        move(2, 3, ("a", 5), told=TxnResult(False, 5, (GetResult("x", 5), ABSENT))),
     ],
     "a transaction that answers what was not asked": [
         put(0, 1, "x", 5),
-        move(2, 3, ("a", 5), told=Decided(True, 6, (Found("x", 5), ABSENT))),
+        move(2, 3, ("a", 5), told=TxnResult(True, 6, (GetResult("x", 5), ABSENT))),
     ],
     "an instance made twice": [
-        op(0, 9, Put("a", "10.0.0.1"), Wrote(5, created=True)),
-        op(0, 9, Put("a", "10.0.0.2"), Wrote(6, created=True)),
+        op(0, 9, Put("a", "10.0.0.1"), PutResult(5, created=True)),
+        op(0, 9, Put("a", "10.0.0.2"), PutResult(6, created=True)),
     ],
     "an instance that a deregistration left": [
-        op(0, 1, Put("a", "10.0.0.1"), Wrote(5, created=True)),
-        op(2, 3, Delete("a"), Deleted()),
+        op(0, 1, Put("a", "10.0.0.1"), PutResult(5, created=True)),
+        op(2, 3, Delete("a"), DeleteResult()),
         get(4, 5, "10.0.0.1", 5),
     ],
 }
@@ -184,7 +184,7 @@ def test_what_it_shows_of_a_bad_history_is_bad_and_the_shortest_beginning_that_i
 
 
 def test_a_bad_key_is_found_among_good_ones_and_named() -> None:
-    elsewhere = [op(number, number + 0.5, Put(f"k{number}", "v"), Wrote(number + 1)) for number in range(20)]
+    elsewhere = [op(number, number + 0.5, Put(f"k{number}", "v"), PutResult(number + 1)) for number in range(20)]
     verdict = check([*elsewhere, *BAD["a stale read"]])
     assert not verdict
     assert verdict.keys == ("a",)
@@ -205,7 +205,7 @@ def test_it_gives_up_after_its_limit_of_steps_and_says_so() -> None:
 
 
 def test_a_violation_elsewhere_outweighs_a_part_that_was_given_up() -> None:
-    elsewhere = [op(0, 1, Put("hard", f"v{number}"), Wrote(40 - number)) for number in range(14)]
+    elsewhere = [op(0, 1, Put("hard", f"v{number}"), PutResult(40 - number)) for number in range(14)]
     assert check([*BAD["a stale read"], *elsewhere], steps_max=60).outcome == "violation"
     assert check([*elsewhere, *GOOD["one after the other"]], steps_max=60).outcome == "undecided"
 
@@ -228,11 +228,11 @@ def test_the_recorder_keeps_what_may_have_taken_place() -> None:
     times = iter(range(10))
     record = history.History(lambda: float(next(times)))
     ok, failed, unknown, still_open = (record.invoke(n, Put("a", f"v{n}")) for n in range(4))
-    record.ok(ok, Wrote(5), "n1")
+    record.ok(ok, PutResult(5), "n1")
     record.failed(failed)
     record.unknown(unknown)
     assert record.operations() == [
-        Operation(0, Put("a", "v0"), 0.0, 4.0, Wrote(5), "n1"),
+        Operation(0, Put("a", "v0"), 0.0, 4.0, PutResult(5), "n1"),
         Operation(2, Put("a", "v2"), 2.0),
         Operation(3, Put("a", "v3"), 3.0),
     ]
@@ -242,12 +242,12 @@ def test_the_recorder_keeps_what_may_have_taken_place() -> None:
 
 
 def test_an_open_revision_is_told_by_the_first_reading() -> None:
-    [written] = Registry().step(State(7), Put("a", "x"), None)
+    [written] = RegistryModel().step(State(7), Put("a", "x"), None)
     assert written.cell("a") == Cell("x", None, 7)
-    [read] = Registry().step(written, Get("a"), Found("x", 9, 12))
+    [read] = RegistryModel().step(written, Get("a"), GetResult("x", 9, 12))
     assert (read.cell("a"), read.floor) == (Cell("x", 9), 12)
-    assert Registry().step(written, Get("a"), Found("x", 7, 12)) == []
-    assert Registry().step(written, Get("a"), Found("x", 13, 12)) == []
+    assert RegistryModel().step(written, Get("a"), GetResult("x", 7, 12)) == []
+    assert RegistryModel().step(written, Get("a"), GetResult("x", 13, 12)) == []
 
 
 # An atomic registry, written down once more and differently, whose clients overlap
@@ -263,9 +263,9 @@ class Atomic:
     def of(self, key: str) -> int:
         return self.keys[key][1] if key in self.keys else 0
 
-    def found(self, key: str) -> Found:
+    def found(self, key: str) -> GetResult:
         value, revision = self.keys.get(key, (None, 0))
-        return Found(value, revision, self.revision)
+        return GetResult(value, revision, self.revision)
 
     def do(self, call: Input) -> Output:
         match call:
@@ -274,26 +274,26 @@ class Atomic:
             case Txn():
                 return self._txn(call)
             case Put() | Delete() if call.if_revision is not None and call.if_revision != self.of(call.key):
-                return Refused()
+                return ConditionFailed()
             case Put():
                 created = call.key not in self.keys
                 self.revision += 1
                 self.keys[call.key] = call.value, self.revision
-                return Wrote(self.revision, created)
+                return PutResult(self.revision, created)
             case Delete():
                 gone = self.keys.pop(call.key, None) is not None
                 self.revision += gone
-                return Deleted(int(gone), self.revision)
+                return DeleteResult(int(gone), self.revision)
 
-    def _txn(self, call: Txn) -> Decided:
+    def _txn(self, call: Txn) -> TxnResult:
         if any(self.of(key) != revision for key, revision in call.compare):
             seen = [self.found(one.key) for one in call.orelse]
-            return Decided(False, self.revision, tuple(Found(one.value, one.revision) for one in seen))
+            return TxnResult(False, self.revision, tuple(GetResult(one.value, one.revision) for one in seen))
         self.revision += 1
         for one in call.then:
             assert isinstance(one, Put)
             self.keys[one.key] = one.value, self.revision
-        return Decided(True, self.revision, tuple(Wrote(self.revision) for _ in call.then))
+        return TxnResult(True, self.revision, tuple(PutResult(self.revision) for _ in call.then))
 
 
 def call_of(choice: int, number: int, registry: Atomic) -> Input:
@@ -335,7 +335,7 @@ def played(script: Iterable[tuple[int, int]]) -> list[Operation]:
 
 def brute_force(operations: list[Operation]) -> bool:
     """Try every order that keeps real time, with every choice of unknown ones; nothing remembered, nothing cut."""
-    model = Registry()
+    model = RegistryModel()
 
     def search(left: list[Operation], state: State) -> bool:
         if all(one.returned is None for one in left):
@@ -355,25 +355,25 @@ def mutated(output: Output, choice: int) -> Output:
     """Another answer than the true one."""
     step = (-2, -1, 1, 2)[choice % 4]
     match output:
-        case Found():
+        case GetResult():
             other: list[Output] = [
-                Found(f"v{choice % 30}", output.revision, output.as_of),
-                Found(output.value, output.revision + step, output.as_of),
-                Found(output.value, output.revision, (output.as_of or 0) + step),
-                Found(None, 0, output.as_of),
+                GetResult(f"v{choice % 30}", output.revision, output.as_of),
+                GetResult(output.value, output.revision + step, output.as_of),
+                GetResult(output.value, output.revision, (output.as_of or 0) + step),
+                GetResult(None, 0, output.as_of),
             ]
-        case Wrote():
+        case PutResult():
             made = output.created
-            other = [Refused(), Wrote((output.revision or 0) + step, made), Wrote(output.revision, not made)]
-        case Deleted():
-            other = [Refused(), Deleted(1 - (output.count or 0), output.revision), Deleted(output.count, choice % 9)]
-        case Refused():
-            other = [Wrote(choice % 30), Deleted(1, choice % 30)]
-        case Decided():
+            other = [ConditionFailed(), PutResult((output.revision or 0) + step, made), PutResult(output.revision, not made)]
+        case DeleteResult():
+            other = [ConditionFailed(), DeleteResult(1 - (output.count or 0), output.revision), DeleteResult(output.count, choice % 9)]
+        case ConditionFailed():
+            other = [PutResult(choice % 30), DeleteResult(1, choice % 30)]
+        case TxnResult():
             other = [
                 msgspec.structs.replace(output, succeeded=not output.succeeded),
                 msgspec.structs.replace(output, revision=output.revision + step),
-                msgspec.structs.replace(output, results=(Found(None), *output.results[1:])),
+                msgspec.structs.replace(output, results=(GetResult(None), *output.results[1:])),
             ]
     return other[choice // 4 % len(other)]
 
@@ -401,7 +401,7 @@ def test_with_one_answer_changed_it_judges_as_brute_force_does(
     history = [lie if one is changed else one for one in operations]
     accepted = bool(check(history))
     parts = [part for _, part in partition(history)]
-    assert accepted == all(brute_force(settle(part)) for part in parts)
+    assert accepted == all(brute_force(resolve_unknown(part)) for part in parts)
     if not all(map(brute_force, parts)):  # who does not ask the readers sees less: he accepts more, never less
         assert not accepted
 
@@ -420,14 +420,14 @@ def long_history(operations: int, clients: int, seed: int, lost: float = 0.02) -
 def test_a_long_history_of_many_clients_is_judged_in_passing() -> None:
     operations = long_history(2000, 12, seed=1)
     assert len(operations) > 1900
-    verdict: Verdict = check(operations)
+    verdict: CheckResult = check(operations)
     assert verdict
     assert verdict.steps < 200_000
 
 
 def test_one_stale_read_late_in_a_long_history_is_found() -> None:
     operations = long_history(400, 8, seed=2)
-    reads = [one for one in operations if isinstance(one.output, Found) and one.output.value is not None]
+    reads = [one for one in operations if isinstance(one.output, GetResult) and one.output.value is not None]
     earlier, late = reads[10], next(one for one in reversed(reads) if one.call == reads[10].call)
     stale = msgspec.structs.replace(late, output=msgspec.structs.replace(earlier.output, as_of=None))
     assert check([stale if one is late else one for one in operations]).outcome == "violation"

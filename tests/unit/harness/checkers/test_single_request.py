@@ -8,11 +8,11 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from harness.checkers.single_request import CutShort, NotSent, Once, answer
+from harness.checkers.single_request import IncompleteResponse, NotSent, SingleRequestClient, parse_response
 
 
 @contextlib.asynccontextmanager
-async def server(reply: bytes | None) -> AsyncIterator[tuple[Once, list[bytes]]]:
+async def server(reply: bytes | None) -> AsyncIterator[tuple[SingleRequestClient, list[bytes]]]:
     """A server that answers each connection with ``reply`` and ends it; ``None``: it is silent."""
     heard: list[bytes] = []
     served: list[asyncio.Task[None] | None] = []
@@ -30,7 +30,7 @@ async def server(reply: bytes | None) -> AsyncIterator[tuple[Once, list[bytes]]]
     listening = await asyncio.start_server(serve, "127.0.0.1", 0)
     async with listening:
         port = listening.sockets[0].getsockname()[1]
-        yield Once(f"http://127.0.0.1:{port}"), heard
+        yield SingleRequestClient(f"http://127.0.0.1:{port}"), heard
         await asyncio.gather(*filter(None, served))
 
 
@@ -51,7 +51,7 @@ async def test_an_answer_is_status_headers_and_body() -> None:
 )
 async def test_a_write_whose_server_dies_is_sent_once_and_is_not_called_unsent(reply: bytes) -> None:
     async with server(reply) as (once, heard):
-        with pytest.raises(CutShort):
+        with pytest.raises(IncompleteResponse):
             await once.send("PUT", "/", b"")
     assert len(heard) == 1
 
@@ -71,4 +71,4 @@ async def test_where_nobody_listens_nothing_was_sent() -> None:
 
 
 def test_an_answer_without_a_body_is_whole() -> None:
-    assert answer(b"HTTP/1.1 204 No Content\r\n\r\n").status == 204
+    assert parse_response(b"HTTP/1.1 204 No Content\r\n\r\n").status == 204

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from harness.checkers.watches import Judge, Wrong
+from harness.checkers.watches import WatchChecker, WatchViolation
 
 Told = dict[str, Any]
 
@@ -44,17 +44,17 @@ CHANGES = [
 NOW = {("key", "a"): 10, ("key", "b"): 13, ("key", "c"): 4, ("instance", "n", "s", "i"): 11}
 
 
-def judged(*told: Told, since: int | None = None) -> Judge:
-    judge = Judge("client")
+def judged(*told: Told, since: int | None = None) -> WatchChecker:
+    judge = WatchChecker("client")
     judge.connected(since)
     for one in told:
-        judge.told(one)
+        judge.receive(one)
     return judge
 
 
 def test_what_happened_passes() -> None:
     judge = judged(*STATE, *CHANGES)
-    judge.same_as(NOW)
+    judge.assert_matches(NOW)
     assert (judge.changes, judge.since, judge.restarts) == (10, 13, 0)
 
 
@@ -66,9 +66,9 @@ def test_it_passes_over_any_number_of_connections(cuts: set[int]) -> None:
         if place in cuts and judge.since is not None:
             judge.connected(judge.since)
             for again in [one for one in story[:place] if one["revision"] > judge.since]:
-                judge.told(again)
-        judge.told(one)
-    judge.same_as(NOW)
+                judge.receive(again)
+        judge.receive(one)
+    judge.assert_matches(NOW)
 
 
 BAD = {
@@ -91,27 +91,27 @@ BAD = {
 
 @pytest.mark.parametrize("told", BAD.values(), ids=BAD)
 def test_what_did_not_happen_is_found(told: list[Told]) -> None:
-    with pytest.raises(Wrong):
+    with pytest.raises(WatchViolation):
         judged(*told)
 
 
 def test_a_client_that_resumes_elsewhere_than_it_stood_is_found() -> None:
     judge = judged(*STATE)
-    with pytest.raises(Wrong, match="resumed after 6"):
+    with pytest.raises(WatchViolation, match="resumed after 6"):
         judge.connected(6)
 
 
 @pytest.mark.parametrize("place", range(len(STATE)))
 def test_another_state_is_found(place: int) -> None:
     judge = judged(*STATE)
-    with pytest.raises(Wrong, match="differing"):
-        judge.same_as({("key", "a"): 2, ("key", "b"): place})
+    with pytest.raises(WatchViolation, match="differing"):
+        judge.assert_matches({("key", "a"): 2, ("key", "b"): place})
 
 
 def test_a_client_that_begins_anew_forgets_what_it_had() -> None:
     judge = judged(*STATE)
     judge.connected(None)
-    judge.told(key(20, "z", 9, 7))
-    judge.told(note("synced", 21))
-    judge.same_as({("key", "z"): 20})
+    judge.receive(key(20, "z", 9, 7))
+    judge.receive(note("synced", 21))
+    judge.assert_matches({("key", "z"): 20})
     assert judge.restarts == 1

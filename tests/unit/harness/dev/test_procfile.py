@@ -94,7 +94,7 @@ def test_it_ends_with_1_when_nothing_runs_any_more(tmp_path: Path) -> None:
 def test_the_greeting_fits_the_procfile_of_the_house() -> None:
     commands = procfile.parse((ROOT / "Procfile").read_text())
     assert playground.servers(commands, "--dns") == ["127.0.0.1:8600", "127.0.0.1:8601", "127.0.0.1:8602"]
-    name = playground.sample(commands)
+    name = playground.sample_name(commands)
     assert name == "hello.default.svc.cluster.local"
     text = playground.greeting(commands, name)
     assert "http://127.0.0.1:8500 shows" in text

@@ -11,12 +11,12 @@ import pytest
 
 from discovery import limits
 from discovery.errors import CorruptData, DiskFull
-from discovery.raft.core.disk_space import RECEIVE_LOOK_S, RECEIVE_S, SAVE_RETRY_S_MAX, Room
-from discovery.raft.core.install_snapshot import Incoming
-from discovery.raft.core.replication import Transfer
+from discovery.raft.core.disk_space import RECEIVE_POLL_S, RECEIVE_EXPIRY_S, SAVE_RETRY_S_MAX, DiskSpace
+from discovery.raft.core.install_snapshot import SnapshotInstaller
+from discovery.raft.core.replication import SnapshotTransfer
 from discovery.raft.protocol.messages import SnapshotChunk
 from discovery.raft.storage.wal import Wal
-from harness.fakes.raft_network import SMALL, Rig
+from harness.fakes.raft_network import SMALL, FakeNetwork
 from harness.sim.disk import SimDisk
 
 SMALL_SNAPSHOTS = msgspec.structs.replace(SMALL, snapshot_bytes=2000)
@@ -146,14 +146,14 @@ def test_without_the_rewrite_the_page_cache_would_be_believed(monkeypatch):
 # -- the node ---------------------------------------------------------------------------------------------------------
 
 
-def full(rig: Rig, *names: str, full: bool = True) -> None:
+def full(rig: FakeNetwork, *names: str, full: bool = True) -> None:
     for name in names:
         rig[name].disk.full = full
 
 
 @pytest.fixture
-def rig() -> Rig:
-    rig = Rig(3)
+def rig() -> FakeNetwork:
+    rig = FakeNetwork(3)
     rig.elect("a")
     rig.propose("a", b"before")
     rig.settle()
@@ -258,17 +258,17 @@ def test_when_all_are_full_everything_is_refused_and_all_goes_on_later(rig):
 
 
 def test_alone_what_found_no_room_is_refused_at_once_and_never_applied():
-    rig = Rig(1)
+    rig = FakeNetwork(1)
     rig.run(1.0)
     rig.propose("a", b"before")
     rig.run(0.1)
     full(rig, "a")
     rig.propose("a", b"during")
     rig.run(0.1)
-    assert isinstance(rig["a"].answers[b"during"], DiskFull)
+    assert isinstance(rig["a"].results[b"during"], DiskFull)
     rig.propose("a", b"later")
     rig.run(0.1)
-    assert isinstance(rig["a"].answers[b"later"], DiskFull)
+    assert isinstance(rig["a"].results[b"later"], DiskFull)
     assert rig["a"].machine.applied == [b"before"]
     full(rig, "a", full=False)
     rig.run(2.0)
@@ -309,7 +309,7 @@ def test_what_a_mute_node_keeps_in_memory_is_bounded_and_then_it_looks_stale(rig
 
 
 def test_a_snapshot_without_room_is_tried_again_and_leaves_nothing_behind():
-    rig = Rig(3, settings=SMALL_SNAPSHOTS)
+    rig = FakeNetwork(3, settings=SMALL_SNAPSHOTS)
     rig.elect("a")
     rig.hold_jobs = True
     for number in range(40):
@@ -328,9 +328,9 @@ def test_a_snapshot_without_room_is_tried_again_and_leaves_nothing_behind():
     assert rig["a"].status.snapshot_index > 1
 
 
-def follower_without_room() -> Rig:
+def follower_without_room() -> FakeNetwork:
     """A follower that needs a snapshot and has no room for it."""
-    rig = Rig(3, settings=SMALL_SNAPSHOTS, retained_bytes=0)
+    rig = FakeNetwork(3, settings=SMALL_SNAPSHOTS, retained_bytes=0)
     rig.elect("a")
     rig.isolate("c")
     for number in range(80):
@@ -350,14 +350,14 @@ def test_a_transfer_without_room_begins_anew_as_soon_as_there_is_room(seconds):
     rig.run(seconds)
     assert rig["c"].machine.applied == []
     full(rig, "c", full=False)
-    rig.run(2 * RECEIVE_LOOK_S)
+    rig.run(2 * RECEIVE_POLL_S)
     assert rig["c"].machine.applied == rig["a"].machine.applied
     assert not rig["c"].status.full
 
 
 def test_a_leader_that_is_not_asked_begins_anew_by_itself(monkeypatch):
     rig = follower_without_room()
-    monkeypatch.setattr(Incoming, "ask_again", lambda self: False)
+    monkeypatch.setattr(SnapshotInstaller, "request_resend", lambda self: False)
     full(rig, "c", full=False)
     rig.run(1.0)
     assert rig["c"].machine.applied == []
@@ -369,31 +369,31 @@ def test_a_leader_that_is_not_asked_begins_anew_by_itself(monkeypatch):
 
 
 def test_retries_come_ever_less_often_until_one_succeeds():
-    room = Room()
+    room = DiskSpace()
     waits = []
     for now in range(8):
         room.save.failed("full", float(now))
         waits.append(room.save.retry_at - now)
     assert waits == sorted(waits)
     assert waits[-1] == SAVE_RETRY_S_MAX
-    room.save.done()
+    room.save.reset()
     assert not room.cause
     room.save.failed("full", 0.0)
     assert room.save.retry_at == waits[0]
 
 
 def test_a_failed_transfer_is_forgotten_when_nobody_sends_it_again():
-    room = Room()
+    room = DiskSpace()
     room.receive_failed("full", 100.0)
-    assert room.next_deadline(100.0) == 100.0 + RECEIVE_LOOK_S
-    room.look(100.0 + RECEIVE_S - 0.1)
+    assert room.next_deadline(100.0) == 100.0 + RECEIVE_POLL_S
+    room.expire(100.0 + RECEIVE_EXPIRY_S - 0.1)
     assert room.cause
-    room.look(100.0 + RECEIVE_S)
+    room.expire(100.0 + RECEIVE_EXPIRY_S)
     assert not room.cause
 
 
 def test_a_transfer_is_asked_for_when_there_is_room_and_not_in_every_pass():
-    room, asked, free = Room(), [], False
+    room, asked, free = DiskSpace(), [], False
 
     def ask() -> bool:
         asked.append(now)
@@ -402,36 +402,36 @@ def test_a_transfer_is_asked_for_when_there_is_room_and_not_in_every_pass():
     room.receive_failed("full", 100.0)
     for step in range(30):
         now, free = 100.0 + step / 10, step >= 20
-        room.receive_again(now, ask)
+        room.retry_receive(now, ask)
     assert 8 <= len(asked) <= 12
-    assert asked[-1] <= 102.0 + RECEIVE_LOOK_S
+    assert asked[-1] <= 102.0 + RECEIVE_POLL_S
 
 
 def test_an_answer_that_has_less_than_before_begins_anew_by_a_question():
     class File:
         size = 1000
 
-    transfer = Transfer(File())
-    transfer.answered(0)
+    transfer = SnapshotTransfer(File())
+    transfer.on_ack(0)
     transfer.offset = 400
-    transfer.answered(300)
-    assert (transfer.acked, transfer.agreed) == (300, True)
+    transfer.on_ack(300)
+    assert (transfer.acked, transfer.offset_confirmed) == (300, True)
     for offset in (0, 200):
-        transfer.answered(offset)
-        assert (transfer.offset, transfer.agreed, transfer.asked) == (offset, False, False)
-        transfer.answered(offset)
+        transfer.on_ack(offset)
+        assert (transfer.offset, transfer.offset_confirmed, transfer.probe_sent) == (offset, False, False)
+        transfer.on_ack(offset)
         transfer.offset = 400
-        transfer.answered(300)
+        transfer.on_ack(300)
 
 
 def test_what_a_thread_installs_is_not_removed_when_room_for_the_log_ends_meanwhile():
-    rig = Rig(1)
-    incoming = Incoming(rig["a"].core, rig["a"].snapshots)
+    rig = FakeNetwork(1)
+    incoming = SnapshotInstaller(rig["a"].core, rig["a"].snapshots)
     whole = b"all of it"
     digest = hashlib.sha256(whole).digest()
     incoming.on_chunk("b", SnapshotChunk(1, 90, 1, 0, len(whole), digest, whole))
     (job,) = incoming.take_jobs()
-    incoming.miss("b", 90, len(whole))
+    incoming.abort("b", 90, len(whole))
     assert incoming.receiving
     with pytest.raises(CorruptData, match="its head"):  # read from the disk, where it still is
         job.receiver.commit_sync()

@@ -18,7 +18,7 @@ def answered(proposals: Proposals, count: int, *, within_s: float, size: int = 1
     for number in range(count):
         proposals.submit(number, bytes(size), number * 0.01 + within_s, None)
         ((wire, _),) = proposals.take(1, 1 << 20)
-        proposals.applied(wire, "done")
+        proposals.on_applied(wire, "done")
         proposals.resolved.clear()
 
 
@@ -41,7 +41,7 @@ def test_those_that_wait_are_answered_at_their_deadline_whoever_was_answered_bef
     proposals.submit("early", b"x", 10.0, None)
     proposals.submit("answered", b"x", 10.0, None)
     (*_, (wire, _)) = proposals.take(1, 1 << 20)
-    proposals.applied(wire, "done")
+    proposals.on_applied(wire, "done")
     assert proposals.resolved == [("answered", "done")]
     assert 10.0 <= proposals.next_deadline() <= 10.1
     proposals.expire(10.1)
@@ -64,4 +64,4 @@ def test_what_no_leader_took_in_time_is_forgotten_too():
     kept, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert kept < 200_000
-    assert not proposals.idle
+    assert not proposals.has_queued

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from discovery.raft.core.read_index import Confirmation, Rounds
+from discovery.raft.core.read_index import Confirmation, ConfirmationRounds
 
 WAITER = Confirmation("token")
 
 
-def round_answered_by(peer: str, majority: int) -> Rounds:
-    rounds = Rounds(majority)
-    rounds.wait(WAITER)
-    assert rounds.begin(commit=7)
-    rounds.answer(peer, rounds.number)
+def round_answered_by(peer: str, majority: int) -> ConfirmationRounds:
+    rounds = ConfirmationRounds(majority)
+    rounds.enqueue(WAITER)
+    assert rounds.start(commit=7)
+    rounds.on_ack(peer, rounds.number)
     return rounds
 
 
@@ -20,7 +20,7 @@ def test_members_changed_discards_the_answer_of_a_removed_voter():
     rounds = round_answered_by("d", majority=3)
     rounds.members_changed(frozenset("bc"), majority=2)
     assert rounds.finish() is None
-    rounds.answer("b", rounds.number)
+    rounds.on_ack("b", rounds.number)
     assert rounds.finish() == (7, [WAITER])
 
 
@@ -28,5 +28,5 @@ def test_members_changed_keeps_other_answers_and_applies_the_new_majority():
     rounds = round_answered_by("b", majority=2)
     rounds.members_changed(frozenset("bcd"), majority=3)
     assert rounds.finish() is None
-    rounds.answer("d", rounds.number)
+    rounds.on_ack("d", rounds.number)
     assert rounds.finish() == (7, [WAITER])

@@ -9,24 +9,24 @@ import pytest
 
 from discovery.errors import NotApplied, OutcomeUnknown, Overloaded, TooLarge, Unavailable
 from discovery.raft.protocol import messages as codec
-from harness.fakes.raft_network import SMALL, Rig
+from harness.fakes.raft_network import SMALL, FakeNetwork
 
 
-def led_by_a(count: int = 3, **options) -> Rig:
-    rig = Rig(count, **options)
+def led_by_a(count: int = 3, **options) -> FakeNetwork:
+    rig = FakeNetwork(count, **options)
     rig.elect("a")
     assert rig.leaders() == ["a"]
     return rig
 
 
 def test_a_fresh_cluster_elects_within_a_quarter_second():
-    rig = Rig(3)
+    rig = FakeNetwork(3)
     rig.run(0.25)
     assert len(rig.leaders()) == 1
 
 
 def test_a_cluster_of_one_leads_and_commits_after_its_own_sync():
-    rig = Rig(1)
+    rig = FakeNetwork(1)
     output = rig["a"].begin()
     assert rig["a"].status.role == "leader"
     assert rig["a"].status.commit == 1, "its no-op is not on the disk yet"
@@ -35,7 +35,7 @@ def test_a_cluster_of_one_leads_and_commits_after_its_own_sync():
     assert rig.leaders() == ["a"]
     rig.propose("a", b"x")
     rig.settle()
-    assert rig["a"].answers == {b"x": 1}
+    assert rig["a"].results == {b"x": 1}
 
 
 def test_a_write_is_answered_after_a_majority_has_it_on_disk():
@@ -48,10 +48,10 @@ def test_a_write_is_answered_after_a_majority_has_it_on_disk():
     assert output.batch is not None
     rig.deliver()
     rig["a"].step()
-    assert rig["a"].answers == {}
+    assert rig["a"].results == {}
     rig["b"].finish(output)
     rig.settle()
-    assert rig["a"].answers == {b"x": 1}
+    assert rig["a"].results == {b"x": 1}
 
 
 def test_many_callers_share_one_entry_and_one_sync():
@@ -94,23 +94,23 @@ def test_a_follower_forwards_and_answers_at_its_own_apply():
     rig = led_by_a()
     rig.propose("b", b"x")
     rig.settle()
-    assert rig["b"].answers == {b"x": 1}
+    assert rig["b"].results == {b"x": 1}
     assert rig["b"].machine.applied == [b"x"]
 
 
 def test_a_write_without_a_leader_is_surely_not_applied():
-    rig = Rig(3)
+    rig = FakeNetwork(3)
     rig.isolate("a")
     rig.propose("a", b"x", within=0.3)
     rig.run(0.5)
-    assert type(rig["a"].answers[b"x"]) is NotApplied
+    assert type(rig["a"].results[b"x"]) is NotApplied
 
 
 def test_a_write_that_waits_finds_the_next_leader():
-    rig = Rig(3)
+    rig = FakeNetwork(3)
     rig.propose("a", b"x", within=2)
     rig.run(1)
-    assert rig["a"].answers == {b"x": 1}
+    assert rig["a"].results == {b"x": 1}
 
 
 def test_a_write_in_an_isolated_leaders_log_is_unknown_at_its_deadline():
@@ -118,7 +118,7 @@ def test_a_write_in_an_isolated_leaders_log_is_unknown_at_its_deadline():
     rig.isolate("a")
     rig.propose("a", b"x", within=0.4)
     rig.run(0.5)
-    assert isinstance(rig["a"].answers[b"x"], OutcomeUnknown)
+    assert isinstance(rig["a"].results[b"x"], OutcomeUnknown)
 
 
 def test_a_write_surely_dead_with_its_leader_is_proposed_again():
@@ -129,7 +129,7 @@ def test_a_write_surely_dead_with_its_leader_is_proposed_again():
     rig.stopped.add("a")
     rig.isolate("a")
     rig.run(2.5)
-    assert rig["b"].answers == {b"x": 1}
+    assert rig["b"].results == {b"x": 1}
     assert rig["c"].machine.applied == [b"x"]
 
 
@@ -142,7 +142,7 @@ def test_a_write_sent_twice_over_a_reconnect_is_applied_once():
     rig.isolate("b", "a")
     rig.join("b", "a")
     rig.run(0.5)
-    assert rig["b"].answers == {b"x": 1}
+    assert rig["b"].results == {b"x": 1}
     assert rig["a"].machine.applied == [b"x"]
 
 
@@ -159,7 +159,7 @@ def test_a_refusal_of_one_copy_proves_nothing_about_another():
     rig["b"].engine.receive("a", codec.ProposeRefused(1, (wire,)))
     rig.stopped |= {"a", "c"}
     rig.run(0.4)
-    assert isinstance(rig["b"].answers[b"x"], OutcomeUnknown)
+    assert isinstance(rig["b"].results[b"x"], OutcomeUnknown)
 
 
 def test_a_refused_only_copy_is_surely_not_applied():
@@ -171,7 +171,7 @@ def test_a_refused_only_copy_is_surely_not_applied():
     rig.stopped |= {"a", "c"}
     rig["b"].engine.receive("a", codec.ProposeRefused(1, (wire,)))
     rig.run(0.4)
-    assert type(rig["b"].answers[b"x"]) is NotApplied
+    assert type(rig["b"].results[b"x"]) is NotApplied
 
 
 def test_what_a_snapshot_may_hold_is_unknown():
@@ -187,17 +187,17 @@ def test_what_a_snapshot_may_hold_is_unknown():
     rig.join("b")
     rig.run(0.5)
     assert rig["b"].machine.applied == rig["a"].machine.applied
-    assert isinstance(rig["b"].answers[b"x"], OutcomeUnknown)
+    assert isinstance(rig["b"].results[b"x"], OutcomeUnknown)
 
 
 def test_too_many_writes_are_refused_at_once():
-    rig = Rig(3, settings=msgspec.structs.replace(SMALL, waiting_max=2))
+    rig = FakeNetwork(3, settings=msgspec.structs.replace(SMALL, waiting_max=2))
     for number in range(3):
         rig.propose("a", b"%d" % number)
     rig.propose("a", bytes(2_000_000))
     rig["a"].step()
-    assert isinstance(rig["a"].answers[b"2"], Overloaded)
-    assert isinstance(rig["a"].answers[bytes(2_000_000)], TooLarge)
+    assert isinstance(rig["a"].results[b"2"], Overloaded)
+    assert isinstance(rig["a"].results[bytes(2_000_000)], TooLarge)
 
 
 def test_a_confirmation_rests_on_a_round_begun_after_the_question():
@@ -209,7 +209,7 @@ def test_a_confirmation_rests_on_a_round_begun_after_the_question():
     rounds = {message.round for _, _, message in rig.queue if isinstance(message, codec.AppendEntries)}
     assert rounds == {1}
     rig.settle()
-    assert rig["a"].answers == {"first": 1, "second": 1}
+    assert rig["a"].results == {"first": 1, "second": 1}
     assert rig["a"].engine._rounds.number == 2
 
 
@@ -217,11 +217,11 @@ def test_a_follower_or_deposed_leader_confirms_nothing():
     rig = led_by_a()
     rig["b"].engine.confirm("at a follower")
     rig.settle()
-    assert isinstance(rig["b"].answers["at a follower"], NotApplied)
+    assert isinstance(rig["b"].results["at a follower"], NotApplied)
     rig.isolate("a")
     rig["a"].engine.confirm("alone")
     rig.run(1.2)
-    assert isinstance(rig["a"].answers["alone"], NotApplied)
+    assert isinstance(rig["a"].results["alone"], NotApplied)
 
 
 def test_a_follower_announces_a_round_before_it_answers_it():
@@ -239,11 +239,11 @@ def test_a_strong_read_waits_until_all_that_was_acknowledged_is_here(where):
     rig.stopped.add("b")
     rig.propose("a", b"x")
     rig.settle()
-    assert rig["a"].answers == {b"x": 1}
+    assert rig["a"].results == {b"x": 1}
     rig.stopped.clear()
     rig[where].engine.read_index("read", rig.now + 1)
     rig.settle()
-    assert rig[where].answers["read"] >= 3
+    assert rig[where].results["read"] >= 3
     assert rig[where].machine.applied == [b"x"]
 
 
@@ -252,7 +252,7 @@ def test_a_strong_read_without_a_quorum_fails_at_its_deadline():
     rig.isolate("b")
     rig["b"].engine.read_index("read", rig.now + 0.5)
     rig.run(0.6)
-    assert isinstance(rig["b"].answers["read"], Unavailable)
+    assert isinstance(rig["b"].results["read"], Unavailable)
 
 
 def test_a_strong_read_survives_a_change_of_leader():
@@ -263,7 +263,7 @@ def test_a_strong_read_survives_a_change_of_leader():
     rig.stopped.add("a")
     rig.isolate("a")
     rig.run(3)
-    assert isinstance(rig["b"].answers["read"], int)
+    assert isinstance(rig["b"].results["read"], int)
 
 
 def test_a_closed_connection_makes_for_a_quick_election():
@@ -327,7 +327,7 @@ def test_a_pause_of_a_node_is_harmless(who):
 
 
 def test_a_transfer_survives_an_append_that_arrives_in_the_same_pass():
-    rig = Rig(3)
+    rig = FakeNetwork(3)
     rig.elect("a")
     status = rig["a"].status
     rig["b"].engine.receive("a", codec.Campaign(status.term))
@@ -342,7 +342,7 @@ def test_leadership_is_handed_over_without_a_gap():
     rig.propose("a", b"x")
     rig.settle()
     assert rig.leaders() == ["b"]
-    assert rig["a"].answers == {b"x": 1}
+    assert rig["a"].results == {b"x": 1}
 
 
 def test_a_handover_to_a_dead_node_is_given_up():
@@ -352,7 +352,7 @@ def test_a_handover_to_a_dead_node_is_given_up():
     rig.propose("a", b"x")
     rig.run(1.2)
     assert rig.leaders() == ["a"]
-    assert rig["a"].answers == {b"x": 1}
+    assert rig["a"].results == {b"x": 1}
 
 
 def test_a_handover_to_a_node_without_a_connection_holds_up_no_write():
@@ -361,22 +361,22 @@ def test_a_handover_to_a_node_without_a_connection_holds_up_no_write():
     rig["a"].engine.transfer("b")
     rig.propose("a", b"x")
     rig.run(0.05)
-    assert rig["a"].answers == {b"x": 1}
+    assert rig["a"].results == {b"x": 1}
 
 
 def test_a_handover_to_a_node_that_does_not_campaign_holds_up_writes_for_three_heartbeats_however_often_it_is_asked():
-    rig = Rig(3)
+    rig = FakeNetwork(3)
     rig.elect("a")
-    rig["b"].engine._room.save.failed("it has no room for a snapshot", rig.now)
+    rig["b"].engine._disk_space.save.failed("it has no room for a snapshot", rig.now)
     rig["a"].engine.transfer("b")
     rig.settle()
     rig.propose("a", b"x")
     for _ in range(4):
         rig["a"].engine.transfer("b")
         rig.run(0.06)
-    assert b"x" not in rig["a"].answers
+    assert b"x" not in rig["a"].results
     rig.run(0.1)
-    assert rig["a"].answers[b"x"] == 1
+    assert rig["a"].results[b"x"] == 1
     assert rig.leaders() == ["a"]
 
 
@@ -389,11 +389,11 @@ def test_a_handover_to_a_node_that_falls_silent_holds_up_writes_for_three_heartb
     rig.propose("a", b"y")
     rig.run(0.5)
     assert rig.leaders() == ["a"]
-    assert rig["a"].answers == {b"x": 1, b"y": 2}
+    assert rig["a"].results == {b"x": 1, b"y": 2}
 
 
 def test_two_that_are_granted_each_others_pre_vote_in_one_pass_do_not_ask_for_ever():
-    rig = Rig(3)
+    rig = FakeNetwork(3)
     rig.elect("a")
     rig.stopped.add("a")
     rig.isolate("a", hint=True)
@@ -423,14 +423,14 @@ def test_an_answer_to_a_former_process_fits_no_read_of_its_successor():
     rig["b"].engine.read_index("new", rig.now + 5)
     rig["b"].step()
     rig.inject("a", "b", codec.ReadIndexReply(rig["a"].status.term, old.token, 1))
-    assert "new" not in rig["b"].answers
+    assert "new" not in rig["b"].results
     rig.settle()
-    assert rig["b"].answers["new"] == rig["a"].status.commit
+    assert rig["b"].results["new"] == rig["a"].status.commit
 
 
 def test_a_large_state_is_not_written_again_for_every_bit_of_log():
     """Snapshots are due when the log has grown by as much as the last one was large: cost in proportion to writes."""
-    rig = Rig(1, settings=msgspec.structs.replace(SMALL, snapshot_bytes=2_000), retained_bytes=1_000)
+    rig = FakeNetwork(1, settings=msgspec.structs.replace(SMALL, snapshot_bytes=2_000), retained_bytes=1_000)
     rig.settle()
     written = []
     for number in range(300):
@@ -451,7 +451,7 @@ def test_a_large_state_is_not_written_again_for_every_bit_of_log():
     assert rig["a"].status.snapshot_index == before, "a restart does not forget how large it was"
 
 
-def acknowledgements(rig: Rig, name: str) -> list[codec.RaftMessage]:
+def acknowledgements(rig: FakeNetwork, name: str) -> list[codec.RaftMessage]:
     """Those that a node gives from now on."""
     found: list[codec.RaftMessage] = []
     post = rig.post
@@ -476,9 +476,9 @@ def test_a_follower_acknowledges_a_write_once_and_every_heartbeat():
 
 
 def test_an_acknowledgement_lost_with_its_connection_is_given_again_at_once():
-    rig = Rig(3)
+    rig = FakeNetwork(3)
     rig.stopped.add("c")
-    rig["a"].engine._prevoting.campaign()
+    rig["a"].engine._prevote.campaign()
     rig["a"].step()
     while not any(isinstance(message, codec.NextIndex) for _, _, message in rig.queue):
         rig.deliver()

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from discovery.raft.protocol.addresses import is_mismatch
 from discovery.raft.protocol.configuration import Update
-from harness.fakes.raft_network import Rig
+from harness.fakes.raft_network import FakeNetwork
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ def test_is_mismatch(stored, advertised, expected):
 
 @pytest.mark.parametrize("name", ["a", "b"])
 def test_update_changes_only_the_addresses_and_survives_a_restart(name):
-    rig = Rig(3)
+    rig = FakeNetwork(3)
     rig.elect("a")
     before = rig["a"].engine.members()[0].members
     after = rig.change("a", Update(name, "10.0.1.1:8300", "http://10.0.1.1:8500"))

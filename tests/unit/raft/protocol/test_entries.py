@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from discovery.errors import InvalidInput
 from discovery.raft.protocol import entries as packing
 from discovery.raft.protocol.entries import LogClock
-from harness.fakes.raft_network import Rig
+from harness.fakes.raft_network import FakeNetwork
 
 HOUR_MS = 3_600_000
 
@@ -73,7 +73,7 @@ def test_it_is_as_the_wall_clock_again_in_four_times_what_it_lacked():
 
 def test_an_entry_that_took_the_place_of_another_does_not_count_the_time_since_that_one():
     """Or a follower whose log was mended and who leads then would find minutes that nobody else saw go by."""
-    rig = Rig(3)
+    rig = FakeNetwork(3)
     rig.elect("a")
     rig.propose("a", b"first")
     rig.settle()

@@ -11,7 +11,7 @@ from discovery import limits
 from discovery.errors import InvalidInput
 from discovery.raft.protocol import entries
 from discovery.raft.protocol import messages as codec
-from discovery.raft.protocol.messages import Frames, decode, encode, frame
+from discovery.raft.protocol.messages import FrameDecoder, decode, encode, frame
 
 numbers = st.integers(0, 2**63 - 1)
 blobs = st.binary(max_size=64)
@@ -93,7 +93,7 @@ def test_what_breaks_the_schema_is_refused(payload):
 @given(st.lists(blobs, max_size=8), st.data())
 def test_frames_come_out_whole_however_the_stream_is_cut(payloads, data):
     stream = b"".join(frame(payload) for payload in payloads)
-    splitter, found, at = Frames(), [], 0
+    splitter, found, at = FrameDecoder(), [], 0
     while at < len(stream):
         step = data.draw(st.integers(1, len(stream) - at))
         found += splitter.feed(stream[at : at + step])
@@ -103,7 +103,7 @@ def test_frames_come_out_whole_however_the_stream_is_cut(payloads, data):
 
 def test_a_frame_above_the_limit_is_refused_before_its_bytes_arrive():
     with pytest.raises(InvalidInput, match="announced"):
-        Frames().feed((limits.PEER_FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
+        FrameDecoder().feed((limits.PEER_FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
     with pytest.raises(InvalidInput, match="above"):
         frame(bytes(limits.PEER_FRAME_BYTES_MAX + 1))
 

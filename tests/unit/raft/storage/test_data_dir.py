@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery.errors import ConfigError, CorruptData
-from discovery.raft.protocol.bootstrap import Announced, adopt, cluster_id, found, judge
+from discovery.raft.protocol.bootstrap import Announcement, join_cluster, cluster_id, bootstrap_cluster, classify_peer
 from discovery.raft.protocol.configuration import Member
 from discovery.raft.protocol.identity import Identity
 from discovery.raft.storage.data_dir import FORMAT, DataDirectory
@@ -25,8 +25,8 @@ def empty(node: str, incarnation: str | None = None) -> Identity:
     return Identity(FORMAT, node, "cluster.local", incarnation or f"first-{node}")
 
 
-def announced(identity: Identity, configured=IDS) -> Announced:
-    return Announced(
+def announced(identity: Identity, configured=IDS) -> Announcement:
+    return Announcement(
         node=identity.node,
         incarnation=identity.incarnation,
         cluster=identity.cluster,
@@ -39,14 +39,14 @@ def announced(identity: Identity, configured=IDS) -> Announced:
     )
 
 
-def others(node: str, identities: dict[str, Identity]) -> dict[str, Announced]:
+def others(node: str, identities: dict[str, Identity]) -> dict[str, Announcement]:
     return {other: announced(identity) for other, identity in identities.items() if other != node}
 
 
 @pytest.fixture
 def founded() -> dict[str, Identity]:
     nodes = {node: empty(node) for node in IDS}
-    return {node: found(nodes[node], CONFIGURED, others(node, nodes)) for node in IDS}
+    return {node: bootstrap_cluster(nodes[node], CONFIGURED, others(node, nodes)) for node in IDS}
 
 
 def test_every_node_computes_the_same_cluster(founded):
@@ -57,48 +57,48 @@ def test_every_node_computes_the_same_cluster(founded):
 
 def test_nothing_is_founded_while_a_configured_peer_is_missing():
     nodes = {node: empty(node) for node in IDS}
-    assert found(nodes["n1"], CONFIGURED, {"n2": announced(nodes["n2"])}) is None
+    assert bootstrap_cluster(nodes["n1"], CONFIGURED, {"n2": announced(nodes["n2"])}) is None
 
 
 def test_nothing_is_founded_while_the_lists_differ():
     nodes = {node: empty(node) for node in IDS}
     peers = others("n1", nodes) | {"n3": announced(nodes["n3"], ("n1", "n3"))}
-    assert found(nodes["n1"], CONFIGURED, peers) is None
+    assert bootstrap_cluster(nodes["n1"], CONFIGURED, peers) is None
 
 
 def test_nothing_is_founded_beside_a_founded_peer(founded):
     peers = {"n2": announced(founded["n2"]), "n3": announced(empty("n3"))}
-    assert found(empty("n1", "wiped"), CONFIGURED, peers) is None
+    assert bootstrap_cluster(empty("n1", "wiped"), CONFIGURED, peers) is None
 
 
 def test_nothing_is_founded_with_a_peer_of_another_zone():
     foreign = msgspec.structs.replace(empty("n2"), zone="other.example")
     peers = {"n2": announced(foreign), "n3": announced(empty("n3"))}
-    assert found(empty("n1"), CONFIGURED, peers) is None
+    assert bootstrap_cluster(empty("n1"), CONFIGURED, peers) is None
 
 
 def test_a_cluster_of_one_founds_itself():
-    alone = found(empty("n1"), {"n1": "127.0.0.1:8300"}, {})
+    alone = bootstrap_cluster(empty("n1"), {"n1": "127.0.0.1:8300"}, {})
     assert alone is not None
     assert list(alone.members) == ["n1"]
 
 
 def test_a_founded_node_founds_nothing_again(founded):
-    assert found(founded["n1"], CONFIGURED, others("n1", founded)) is None
+    assert bootstrap_cluster(founded["n1"], CONFIGURED, others("n1", founded)) is None
 
 
 def test_a_node_that_missed_the_founding_adopts_it(founded):
-    adopted = adopt(empty("n3"), announced(founded["n1"]))
+    adopted = join_cluster(empty("n3"), announced(founded["n1"]))
     assert adopted == founded["n3"]
 
 
 def test_a_wiped_node_adopts_nothing_and_is_refused(founded):
     wiped = empty("n3", "second-n3")
-    assert adopt(wiped, announced(founded["n1"])) is None
-    verdict, why = judge(founded["n1"], announced(wiped))
+    assert join_cluster(wiped, announced(founded["n1"])) is None
+    verdict, why = classify_peer(founded["n1"], announced(wiped))
     assert verdict == "stranger"
     assert "lost its data directory" in why
-    assert "must add this node first" in judge(wiped, announced(founded["n1"]))[1]
+    assert "must add this node first" in classify_peer(wiped, announced(founded["n1"]))[1]
 
 
 def test_separately_recovered_survivors_report_the_split(founded):
@@ -106,16 +106,16 @@ def test_separately_recovered_survivors_report_the_split(founded):
         msgspec.structs.replace(founded[node], cluster=f"of-{node}", supersedes=(founded[node].cluster,))
         for node in ("n1", "n2")
     )
-    verdict, why = judge(first, msgspec.structs.replace(announced(second), supersedes=second.supersedes))
+    verdict, why = classify_peer(first, msgspec.structs.replace(announced(second), supersedes=second.supersedes))
     assert verdict == "stranger"
     assert "n2 at 10.0.0.2:8300 was recovered separately" in why
     sibling = msgspec.structs.replace(announced(second), cluster=first.cluster, supersedes=first.supersedes)
-    assert judge(first, sibling) == ("member", "")
+    assert classify_peer(first, sibling) == ("member", "")
 
 
 def test_a_list_told_by_one_who_is_not_in_it_is_not_adopted(founded):
     liar = msgspec.structs.replace(announced(founded["n1"]), incarnation="other")
-    assert adopt(empty("n3"), liar) is None
+    assert join_cluster(empty("n3"), liar) is None
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ def test_a_list_told_by_one_who_is_not_in_it_is_not_adopted(founded):
 )
 def test_only_a_member_of_the_same_cluster_counts(founded, change, verdict):
     peer = msgspec.structs.replace(announced(founded["n2"]), **change)
-    assert judge(founded["n1"], peer)[0] == verdict
+    assert classify_peer(founded["n1"], peer)[0] == verdict
 
 
 @pytest.mark.parametrize(("cluster", "verdict"), [("", "waiting"), ("c", "outsider")])
@@ -141,8 +141,8 @@ def test_who_was_added_before_it_came_is_heard_though_this_node_missed_its_comin
     """It may lead by now; or its directory is whole, and the leader must hear which one it is."""
     members = {"n1": Member("10.0.0.1:1", "n1"), "n4": Member("10.0.0.4:1", "", role="learner")}
     behind = Identity(FORMAT, "n1", "cluster.local", "n1", "c", members, index=4)
-    n4 = Announced("n4", "n4", cluster, "cluster.local", ("n4",), (), "10.0.0.4:1", "", "0")
-    assert judge(behind, n4)[0] == verdict
+    n4 = Announcement("n4", "n4", cluster, "cluster.local", ("n4",), (), "10.0.0.4:1", "", "0")
+    assert classify_peer(behind, n4)[0] == verdict
 
 
 class World:
@@ -155,8 +155,8 @@ class World:
 
     def settle(self, node):
         peers = {p: announced(self.disk[p]) for p in IDS if frozenset((p, node)) in self.links}
-        adopted = (adopt(self.disk[node], peer) for peer in peers.values())
-        identity = next(filter(None, adopted), None) or found(self.disk[node], CONFIGURED, peers)
+        adopted = (join_cluster(self.disk[node], peer) for peer in peers.values())
+        identity = next(filter(None, adopted), None) or bootstrap_cluster(self.disk[node], CONFIGURED, peers)
         if identity is not None:
             self.disk[node] = identity
 
@@ -205,7 +205,7 @@ def test_whatever_happens_while_founding_there_is_one_cluster_that_can_elect(ste
             world.links = {frozenset((a, b)) for a in IDS for b in IDS if a != b}
             world.settle(node)
         assert len({identity.cluster for identity in world.disk.values()}) == 1
-        assert all(identity.founded for identity in world.disk.values())
+        assert all(identity.bootstrapped for identity in world.disk.values())
 
 
 def test_the_cluster_id_depends_on_every_pair_and_not_on_their_order():

@@ -257,7 +257,7 @@ def test_a_client_cannot_make_a_torn_value_look_like_a_later_batch():
     disk = TornDisk()
     wal = filled(disk, 3)
     before = seen(wal)
-    forged = b"".join(wal_format.encode(b"x", n, wal_format.salted(b"guess")) for n in range(100))
+    forged = b"".join(wal_format.encode(b"x", n, wal_format.derive_salt(b"guess")) for n in range(100))
     wal.add(b"." * 600 + forged, 4, 9)
     sync(wal)
     (name,) = disk.files

@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.raft.protocol.bootstrap import Announced
-from discovery.raft.transport.handshake import Dialer, Hello, Listener, Refused, encode_announced
+from discovery.raft.protocol.bootstrap import Announcement
+from discovery.raft.transport.handshake import Dialer, Hello, Listener, Refused, encode_announcement
 
 SECRET = b"sixteen bytes and more"
 
 
 def announced(node):
-    return Announced(node, f"inc-{node}", "", "cluster.local", ("n1", "n2"), (), "127.0.0.1:1", "http://h", "0.1")
+    return Announcement(node, f"inc-{node}", "", "cluster.local", ("n1", "n2"), (), "127.0.0.1:1", "http://h", "0.1")
 
 
 def dialer(secret=SECRET, node="n1", to="n2", nonce=b"d" * 32):
@@ -75,7 +75,7 @@ def test_a_listeners_own_proof_cannot_be_reflected():
 def test_an_announcement_cannot_be_exchanged_on_the_way():
     one, other = dialer(), listener()
     welcome = msgspec.msgpack.decode(other.feed(one.first()))
-    welcome[3] = encode_announced(msgspec.structs.replace(announced("n2"), incarnation="forged"))
+    welcome[3] = encode_announcement(msgspec.structs.replace(announced("n2"), incarnation="forged"))
     with pytest.raises(Refused, match="secret"):
         one.feed(msgspec.msgpack.encode(welcome))
 
@@ -103,7 +103,7 @@ def test_a_stranger_is_refused_before_he_learns_anything(hello, why):
 
 def test_a_dialer_that_reaches_another_node_says_so():
     one = dialer(to="n3")
-    welcome = ["welcome", "n2", b"l" * 32, encode_announced(announced("n2")), b""]
+    welcome = ["welcome", "n2", b"l" * 32, encode_announcement(announced("n2")), b""]
     with pytest.raises(Refused, match="leads to another node"):
         one.feed(msgspec.msgpack.encode(welcome))
 
@@ -142,7 +142,7 @@ def test_any_bytes_are_refused(payload):
 
 def test_an_announcement_too_long_for_a_frame_is_an_error_at_home():
     with pytest.raises(ValueError, match="too many for a handshake"):
-        encode_announced(msgspec.structs.replace(announced("n1"), http="h" * 5000))
+        encode_announcement(msgspec.structs.replace(announced("n1"), http="h" * 5000))
 
 
 # -- the tags of what follows -----------------------------------------------------------------------------------------
@@ -151,7 +151,7 @@ def test_an_announcement_too_long_for_a_frame_is_an_error_at_home():
 def sealed(one, other):
     """A frame's way there and back: (sending, expecting) of each direction."""
     shake(one, other)
-    (from_one, to_one), (from_other, to_other) = one.seals(), other.seals()
+    (from_one, to_one), (from_other, to_other) = one.frame_macs(), other.frame_macs()
     return (from_one, to_other), (from_other, to_one)
 
 
@@ -198,10 +198,10 @@ def test_what_was_said_on_another_connection_or_by_this_side_does_not_pass():
 def test_over_tls_or_without_a_secret_there_are_no_tags(secret):
     one, other = dialer(secret), listener(secret)
     if secret is not None:
-        one.certified(frozenset({"n2"}))
-        other.certified(frozenset({"n1"}))
+        one.set_certificate_names(frozenset({"n2"}))
+        other.set_certificate_names(frozenset({"n1"}))
     shake(one, other)
-    assert (one.done, other.done, one.seals(), other.seals()) == (True, True, None, None)
+    assert (one.done, other.done, one.frame_macs(), other.frame_macs()) == (True, True, None, None)
 
 
 def test_nobody_on_the_way_can_talk_two_who_have_a_secret_out_of_tags():

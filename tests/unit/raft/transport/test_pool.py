@@ -32,10 +32,10 @@ class Coming:
 )
 def test_a_flood_closes_no_handshake_of_a_peer(peer, stranger):
     transport = Transport("n2", None, None, {}, None)
-    transport.handshake_began(peer)
+    transport.handshake_started(peer)
     flood = [Coming("10.0.0.9", **stranger) for _ in range(FLOOD)]
     for connection in flood:
-        transport.handshake_began(connection)
+        transport.handshake_started(connection)
         assert connection.open, "the one that just came has had no time to speak"
     assert peer.open
     assert sum(connection.open for connection in flood) <= limits.PEER_HANDSHAKES_MAX

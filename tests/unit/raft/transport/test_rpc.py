@@ -92,13 +92,13 @@ async def test_a_lost_stream_leaves_the_outcome_open_and_no_memory_behind():
     await asyncio.sleep(0)
     other.close()
     await asyncio.sleep(0.01)
-    assert other._answering == {}
+    assert other._handler_tasks == {}
 
 
 async def test_an_answer_from_another_peer_or_out_of_the_blue_changes_nothing():
     one = Rpc("a", lambda peer, message: True)
     future = one.request("b", "k", b"", 5.0)
-    (number,) = one._asked
+    (number,) = one._pending
     one.message("c", AppResponse(number, "", b"forged"))
     one.message("b", AppResponse(number + 98, "", b"unasked"))
     assert not future.done()

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from discovery import limits
 from discovery.raft.transport.handshake import Dialer, Listener, Refused
-from discovery.raft.transport.tls import RECORDS, Stream
+from discovery.raft.transport.tls import RECORD_PREFIXES, TlsStream
 from discovery.security import server_tls
 from harness.cluster.certificates import Authority
 
@@ -29,7 +29,7 @@ def ours(authority):
 
 
 def pair(client, server):
-    return Stream(client.client, server=False), Stream(server.server, server=True)
+    return TlsStream(client.client, server=False), TlsStream(server.server, server=True)
 
 
 def shake(one, other, limit=10):
@@ -62,7 +62,7 @@ def test_every_byte_arrives_in_order_however_the_wire_cuts_it(ours, parts, chunk
     heard = {one: b"", other: b""}
     for forth, data in parts:
         source, target = (one, other) if forth else (other, one)
-        source.seal(data)
+        source.encrypt(data)
         said[target] += data
         wire = source.outgoing()
         for at in range(0, len(wire), chunk):
@@ -82,7 +82,7 @@ def test_a_write_taken_in_parts_is_still_whole(ours):
 
     one, _ = pair(ours["n1"], ours["n2"])
     one._tls = Sparing()
-    one.seal(b"vote for me")
+    one.encrypt(b"vote for me")
     assert taken == [b"vot", b"e f", b"or ", b"me"]
 
 
@@ -153,17 +153,17 @@ def test_an_older_tls_is_refused(ours, authority):
 )
 def test_who_speaks_no_tls_is_told_from_who_speaks_it_badly(ours, garbage):
     with pytest.raises(Refused):
-        Stream(ours["n1"].server, server=True).receive(garbage)
+        TlsStream(ours["n1"].server, server=True).receive(garbage)
 
 
 def test_a_plain_peer_is_recognised(ours):
     hello = dialer().first()
     with pytest.raises(Refused, match="does not speak TLS: it needs --tls-cert"):
-        Stream(ours["n1"].server, server=True).receive(len(hello).to_bytes(4, "big") + hello)
+        TlsStream(ours["n1"].server, server=True).receive(len(hello).to_bytes(4, "big") + hello)
 
 
 def test_tls_begins_as_the_plain_side_expects(ours):
-    assert Stream(ours["n1"].client, server=False).outgoing().startswith(RECORDS)
+    assert TlsStream(ours["n1"].client, server=False).outgoing().startswith(RECORD_PREFIXES)
 
 
 def test_what_comes_before_the_agreement_is_bounded(ours):
@@ -180,7 +180,7 @@ def test_what_comes_before_the_agreement_is_bounded(ours):
 def test_a_bit_changed_on_the_way_ends_the_stream_and_gives_nothing(ours, at, flip):
     one, other = pair(ours["n1"], ours["n2"])
     shake(one, other)
-    one.seal(b"vote for me" * 30)
+    one.encrypt(b"vote for me" * 30)
     wire = bytearray(one.outgoing())
     wire[at % len(wire)] ^= flip
     with contextlib.suppress(Refused):
@@ -190,9 +190,9 @@ def test_a_bit_changed_on_the_way_ends_the_stream_and_gives_nothing(ours, at, fl
 def test_a_record_replayed_or_left_out_ends_the_stream(ours):
     one, other = pair(ours["n1"], ours["n2"])
     shake(one, other)
-    one.seal(b"first")
+    one.encrypt(b"first")
     first = one.outgoing()
-    one.seal(b"second")
+    one.encrypt(b"second")
     second = one.outgoing()
     assert other.receive(first) == b"first"
     with pytest.raises(Refused, match="no TLS record of this connection"):
@@ -215,17 +215,17 @@ def test_a_stream_that_is_ended_properly_is_refused_too(ours):
 
 def test_an_id_that_is_no_name_of_the_certificate_is_refused_on_both_sides():
     with pytest.raises(Refused, match="shows a certificate for n3, not for n2"):
-        dialer().certified(frozenset({"n3"}))
+        dialer().set_certificate_names(frozenset({"n3"}))
     other = listener()
-    other.certified(frozenset({"n3", "n1.example.net", "*"}))
+    other.set_certificate_names(frozenset({"n3", "n1.example.net", "*"}))
     with pytest.raises(Refused, match=r"shows a certificate for \*, n1.example.net, n3, not for n1"):
         other.feed(dialer().first())
 
 
 def test_an_id_that_is_a_name_goes_on_and_still_needs_the_secret():
     one, other = dialer(b"one secret of sixteen"), listener(b"another secret of sixteen")
-    one.certified(frozenset({"n2", "host2.example.net"}))
-    other.certified(frozenset({"n1"}))
+    one.set_certificate_names(frozenset({"n2", "host2.example.net"}))
+    other.set_certificate_names(frozenset({"n1"}))
     welcome = other.feed(one.first())
     with pytest.raises(Refused, match="does not know the cluster secret"):
         one.feed(welcome)
@@ -233,18 +233,18 @@ def test_an_id_that_is_a_name_goes_on_and_still_needs_the_secret():
 
 def test_a_certificate_without_names_is_nobodys():
     with pytest.raises(Refused, match="shows a certificate for no name"):
-        dialer().certified(frozenset())
+        dialer().set_certificate_names(frozenset())
 
 
 def test_names_are_asked_of_the_whole_handshake():
     """What a listener believes at the end is what the certificate said at the beginning."""
     other = Listener("n2", ("n1", "n0"), announced("n2"), None, b"l" * 32)
-    other.certified(frozenset({"n1"}))
+    other.set_certificate_names(frozenset({"n1"}))
     one = Dialer("n1", "n2", announced("n1"), None, b"d" * 32)
-    proof = one.feed(other.feed(one.first()))
+    proof = one.feed(other.feed(one.hello()))
     other.feed(proof)
     assert other.peer == announced("n1")
     liar = Listener("n2", ("n1", "n0"), announced("n2"), None, b"l" * 32)
-    liar.certified(frozenset({"n1"}))
+    liar.set_certificate_names(frozenset({"n1"}))
     with pytest.raises(Refused):
-        liar.feed(Dialer("n0", "n2", announced("n0"), None, b"d" * 32).first())
+        liar.feed(Dialer("n0", "n2", announced("n0"), None, b"d" * 32).hello())

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from discovery import limits
-from discovery.command import Judge, SetService
+from discovery.command import ReportChecks, SetService
 from discovery.model import Check, Checks, Service, Verdict
 
 CHECKED = Checks("n1", (Check("tcp", 80),))
 
 
 def verdict(id, revision, to="not_ready", **more):
-    return Judge((Verdict("default", "web", id, revision, to, "refused", **more),))
+    return ReportChecks((Verdict("default", "web", id, revision, to, "refused", **more),))
 
 
 @pytest.fixture
@@ -23,7 +23,7 @@ def log(new_log):
 def test_many_change_in_one_revision_each_with_its_event(log):
     revisions = {id: log.register(id, checks=CHECKED).revision for id in "abc"}
     said = tuple(Verdict("default", "web", id, revision, "not_ready", "refused") for id, revision in revisions.items())
-    outcome = log.outcome(Judge(said))
+    outcome = log.outcome(ReportChecks(said))
     assert outcome.group.revision == 4
     assert [change.record.spec.status for change in outcome.group.changes] == ["not_ready"] * 3
     assert [(one.kind, one.detail, one.actor) for one in log.store.events(since=3)] == [
@@ -77,4 +77,4 @@ def test_the_brake_of_a_service_holds_for_checks_until_its_time_is_over(log):
 
 def test_too_many_at_once_are_refused(log):
     many = (Verdict("default", "web", "a", 1, "ready"),) * (limits.VERDICTS_PER_COMMAND_MAX + 1)
-    assert log(Judge(many)).code == "invalid_input"
+    assert log(ReportChecks(many)).code == "invalid_input"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from discovery import limits
-from discovery.command import Checkpoint, Evict, Found, Grant, Put, Revoke
+from discovery.command import Checkpoint, Evict, StartHistory, Grant, Put, Revoke
 
 
 def effects(outcome):
@@ -114,7 +114,7 @@ def test_short_leases_have_no_checkpoint_and_a_registration_forgets_one(log):
 
 
 def test_a_history_is_founded_once(log, refused):
-    assert refused(Found(""), "invalid_input").field == "history"
-    assert log(Found("h1")).created is True
-    assert log(Found("h2")).created is False
+    assert refused(StartHistory(""), "invalid_input").field == "history"
+    assert log(StartHistory("h1")).created is True
+    assert log(StartHistory("h2")).created is False
     assert (log.store.history, log.store.revision) == ("h1", 0)

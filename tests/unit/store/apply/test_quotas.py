@@ -37,7 +37,7 @@ from discovery.core import feature_levels
 from discovery.model import Check, Checks, Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord, Token
 from discovery.store import Store
 from discovery.store.apply import restore
-from discovery.store.snapshot.writer import CONTENT, OWN
+from discovery.store.snapshot.writer import CONTENT, NODE_ONLY
 from discovery.store.tables.drains import Drain
 
 LEASE_IDS = count(1)
@@ -141,7 +141,7 @@ def test_state_above_a_limit_opens_and_restores(monkeypatch, limit, value, make)
 
 
 def test_backup_too_large_for_level_6_restores_at_level_7(monkeypatch):
-    monkeypatch.setattr(restore, "_FORMER_BYTES_MAX", 1_000)
+    monkeypatch.setattr(restore, "_LEGACY_BYTES_MAX", 1_000)
     monkeypatch.setattr(limits, "CATALOG_BYTES_MAX", 250)
     source, target = Machine(FORMER), Machine()
     assert source.accepts(register("0", size=1_000), "a")
@@ -209,7 +209,7 @@ def test_edges_and_backups_get_no_owners():
     machine.apply(put("k"), "a")
     snapshot = machine.store.snapshot()
     assert b"owners" in b"".join(snapshot.chunks())
-    assert b"owners" not in b"".join([*snapshot.chunks(without=OWN), *snapshot.content()])
+    assert b"owners" not in b"".join([*snapshot.chunks(without=NODE_ONLY), *snapshot.content()])
 
 
 @pytest.mark.parametrize(("limit", "value"), [("IDEMPOTENCY_KEYS_MAX", 16), ("IDEMPOTENCY_BYTES_MAX", 17_000)])

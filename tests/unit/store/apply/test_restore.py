@@ -14,7 +14,7 @@ from discovery.command import (
     Delete,
     Evict,
     Failure,
-    Found,
+    StartHistory,
     Grant,
     Put,
     Register,
@@ -43,7 +43,7 @@ def own(node="n1", lease=901, address="127.0.0.1"):
 
 
 def fill(log):
-    log(Found("h1"))
+    log(StartHistory("h1"))
     log(own("n1", 700, "10.0.0.1"))
     log(own("n9", 701, "10.0.0.9"))
     for number in range(1_500):
@@ -66,7 +66,7 @@ def saved(new_log):
 def empty(new_log):
     """A new cluster with nothing but its own nodes' places."""
     log = new_log()
-    log(Found("h2"))
+    log(StartHistory("h2"))
     log(own("n1", 901))
     log(own("n2", 902))
     return log
@@ -358,13 +358,13 @@ def test_the_header_says_what_is_in_it(saved):
 
 def test_a_backup_with_networks_says_the_level_it_needs_and_older_versions_refuse_it(new_log):
     log = new_log()
-    log(Found("h1"))
+    log(StartHistory("h1"))
     log.register("a", addresses=("10.0.0.1", "10.1.0.1"), networks=(None, "blue"))
     whole = file_of(log.store)
     assert whole.startswith(b"discovery-snapshot 2\n"), "versions before networks read format 1 only"
     assert read(whole).level == feature_levels.NETWORKS
     fresh = new_log()
-    fresh(Found("h2"))
+    fresh(StartHistory("h2"))
     restored(fresh, log.store)
     assert fresh.store.instance("default", "web", "a").spec.networks == (None, "blue")
 

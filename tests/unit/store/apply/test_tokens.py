@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from discovery import limits
-from discovery.command import DropToken, Failure, Found, Meta, PutToken, Stage, Switch, Written, encode
+from discovery.command import DropToken, Failure, StartHistory, Meta, PutToken, Stage, Switch, Written, encode
 from discovery.core import feature_levels
 from discovery.model import Token
 from discovery.store import Store
@@ -17,7 +17,7 @@ def token(name="web", expires_ms=0, **fields):
 
 
 def test_a_token_is_there_until_it_is_dropped_and_no_revision_moves(log):
-    log(Found("h1"))
+    log(StartHistory("h1"))
     revision = log.store.revision
     assert log(PutToken(token())).created
     assert log.store.token("web").created_ms == log.store.time_ms
@@ -75,7 +75,7 @@ def test_a_restore_keeps_those_of_who_restores_but_for_names_that_the_backup_has
     """Many may hold the old one; older versions kept the new one."""
     saved, fresh = new_log(), new_log()
     for log, names in ((saved, ("web", "both")), (fresh, ("operator", "both"))):
-        log(Found(f"h{len(names[0])}"))
+        log(StartHistory(f"h{len(names[0])}"))
         assert "tokens" not in head_of(log.store).counts, "older versions read a backup without tokens"
         for name in names:
             log(

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery import limits
-from discovery.command import Checkpoint, Delete, Found, Grant, Put, PutToken, SetService, SetStatus
+from discovery.command import Checkpoint, Delete, StartHistory, Grant, Put, PutToken, SetService, SetStatus
 from discovery.errors import CorruptData
 from discovery.model import Port, Service, Token
 from discovery.store import Store
@@ -18,7 +18,7 @@ from discovery.store.snapshot.writer import LENGTH
 
 
 def fill(log):
-    log(Found("h1"))
+    log(StartHistory("h1"))
     for number in range(20):
         log.register(f"web-{number}", tags=("v2",), meta=(("a", "b"),))
         log(Put(f"k/{number}", b"value", log.store.instance("default", "web", f"web-{number}").lease))

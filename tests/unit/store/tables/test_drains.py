@@ -9,7 +9,7 @@ from discovery.command import Evict, Meta, Revoke, SetStatus, Stage, Switch, enc
 from discovery.core import feature_levels
 from discovery.store import Store
 from discovery.store.snapshot.reader import load
-from discovery.store.snapshot.writer import OWN
+from discovery.store.snapshot.writer import NODE_ONLY
 
 
 def set_status(log, status, id="web-0", holder=0):
@@ -106,7 +106,7 @@ def test_drains_of_absent_instances_are_bounded_in_number_and_time(log, monkeypa
 def test_drains_are_in_backups_but_not_sent_to_edges(log, new_log):
     drained(log)
     snapshot = log.store.snapshot()
-    assert b"drains" not in b"".join(snapshot.chunks(without=OWN)), "an older edge rejects unknown sections"
+    assert b"drains" not in b"".join(snapshot.chunks(without=NODE_ONLY)), "an older edge rejects unknown sections"
     assert (snapshot.level(), snapshot.counts()["drains"]) == (feature_levels.RETENTION, 1)
     restored = new_log()
     restored(Stage(1, 0, b"".join(snapshot.content())))

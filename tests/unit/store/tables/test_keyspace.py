@@ -41,10 +41,10 @@ def test_reads_are_those_of_a_dictionary(steps, after):
             last[key] = revision
         elif step == "forget":
             floor = revision
-            keys.forget([gone(name) for name in last if name not in plain], floor)
+            keys.prune_tombstones([gone(name) for name in last if name not in plain], floor)
             last = {name: changed for name, changed in last.items() if name in plain}
         elif step == "arrange":
-            keys.arrange()
+            keys.rebuild_index()
         found = sorted(name for name in plain if name.startswith(key))
         assert list(keys.with_prefix(key)) == found
         assert list(keys.with_prefix(key, after)) == [name for name in found if name > after]
@@ -52,7 +52,7 @@ def test_reads_are_those_of_a_dictionary(steps, after):
         assert keys.prefix_index(key, floor) == max(newest, floor)
     assert list(keys.with_prefix("")) == sorted(plain)
     assert keys.bytes == sum(len(key) + 1 for key in plain)
-    assert set(keys.gone) == set(last) - plain
+    assert set(keys.tombstones) == set(last) - plain
 
 
 def test_many_keys_come_and_go_without_leaving_anything_behind():
@@ -64,9 +64,9 @@ def test_many_keys_come_and_go_without_leaving_anything_behind():
         assert list(keys.with_prefix(f"{round_}/")) == names
         for name in names:
             keys.remove(name, 2)
-        keys.forget([gone(name) for name in names], 2)
+        keys.prune_tombstones([gone(name) for name in names], 2)
         assert list(keys.with_prefix("")) == []
-    assert (keys.bytes, keys.gone, len(keys._order)) == (0, {}, 0)
+    assert (keys.bytes, keys.tombstones, len(keys._sorted)) == (0, {}, 0)
 
 
 @pytest.mark.parametrize("names", [(), ("b",), tuple("abcdefghij")])
@@ -74,7 +74,7 @@ def test_what_was_loaded_is_in_order_once_arranged(names):
     keys = Keyspace()
     for revision, name in enumerate(reversed(names), 1):
         keys.load(name, KeyRecord(b"", 0, revision, revision, 1))
-    keys.remember([gone("bb")], 99)
-    keys.arrange()
+    keys.restore_tombstones([gone("bb")], 99)
+    keys.rebuild_index()
     assert list(keys.with_prefix("")) == list(names)
     assert (keys.prefix_index("b", 0), keys.prefix_index("x", 7)) == (99, 7)

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from discovery import errors, limits
-from discovery.api.consul.backend.catalog_plan import Book
+from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.command import Batch, PutToken, Revoke
 from discovery.core import feature_levels
 from discovery.security import tokens
@@ -26,7 +26,7 @@ EXTERNAL = {**HOST, "Service": {"Service": "ledger", "ID": "e1"}, "Check": {**PA
 @pytest.fixture
 async def client(registry, node):
     """A client of a node that requires tokens. It sends the operator's by default."""
-    secret, token = tokens.mint("operator@n1", ("operate",))
+    secret, token = tokens.generate("operator@n1", ("operate",))
     async with node(registry, "none", token) as client:
         client.session.headers["Authorization"] = f"Bearer {secret}"
         yield client
@@ -39,7 +39,7 @@ async def put(client, registry):
     async def put(path, body=None, status=200, rules=()):
         headers = {}
         if rules:
-            secret, token = tokens.mint(f"t{registry.index}", rules)
+            secret, token = tokens.generate(f"t{registry.index}", rules)
             headers["Authorization"] = f"Bearer {secret}"
             await registry.write(PutToken(token))
         answer = await client.ask("PUT", f"/v1/{path}", body, headers)
@@ -259,8 +259,8 @@ async def test_large_node_is_changed_in_short_steps(registry, put):
 async def test_each_step_of_a_node_check_continues_after_the_previous_one(registry, put, monkeypatch):
     for number in range(100):
         await put("catalog/register", {**HOST, "Service": {"Service": "big", "ID": f"b{number}"}})
-    examined, original = [], Book._instance_change
-    monkeypatch.setattr(Book, "_instance_change", lambda *args: examined.append(args) or original(*args))
+    examined, original = [], CatalogPlan._instance_change
+    monkeypatch.setattr(CatalogPlan, "_instance_change", lambda *args: examined.append(args) or original(*args))
     monkeypatch.setattr(limits, "COMMAND_BYTES_MAX", 4_000)
     await put("catalog/register", {**HOST, "Check": {"Name": "disk"}})
     assert registry.store.counts("default", "big") == (100, 0)

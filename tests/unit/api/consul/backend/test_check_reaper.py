@@ -10,7 +10,7 @@ from urllib.parse import quote
 import pytest
 
 from discovery import errors
-from discovery.api.consul.backend.check_reaper import AT_ONCE, Warden
+from discovery.api.consul.backend.check_reaper import BATCH_SIZE, CheckReaper
 from discovery.api.consul.protocol import names
 from discovery.command import Batch, Deregister, Evict, Register, SetStatus, Txn, encode
 from discovery.core import feature_levels
@@ -27,9 +27,9 @@ def now() -> list[float]:
 
 
 @pytest.fixture
-def warden(registry: Any, now: list[float]) -> Warden:
+def warden(registry: Any, now: list[float]) -> CheckReaper:
     registry.lead = SimpleNamespace(ready=True, term=1)
-    return Warden(registry, lambda: now[0])
+    return CheckReaper(registry, lambda: now[0])
 
 
 async def register(client: Any, id: str = "web-1", check: str = "c", **more: Any) -> None:
@@ -66,35 +66,35 @@ def interrupt(registry: Any, kind: type, act: Any) -> None:
 
 
 async def test_what_expired_is_critical_and_out_of_dns_until_it_is_passed(
-    client: Any, registry: Any, warden: Warden
+    client: Any, registry: Any, warden: CheckReaper
 ) -> None:
     await register(client)
     await client.ask("PUT", PASS)
     expire(registry)
-    assert await warden._act()
+    assert await warden._process_due()
     assert (await checks(client), await status(client)) == ({"c": "critical"}, "not_ready")
     await client.ask("PUT", PASS)
-    assert await warden._act()
+    assert await warden._process_due()
     assert (await checks(client), await status(client)) == ({"c": "passing"}, "ready")
 
 
-async def test_what_is_due_is_judged_again_when_a_write_failed(client: Any, registry: Any, warden: Warden) -> None:
+async def test_what_is_due_is_judged_again_when_a_write_failed(client: Any, registry: Any, warden: CheckReaper) -> None:
     await register(client)
     await client.ask("PUT", PASS)
-    assert await warden._act()
+    assert await warden._process_due()
     expire(registry)
 
     async def no_leader() -> None:
         raise errors.NotApplied("no leader")
 
     interrupt(registry, SetStatus, no_leader)  # the check is critical, its service is not out yet
-    assert not await warden._act()
+    assert not await warden._process_due()
     assert await status(client) == "ready"
-    assert await warden._act()
+    assert await warden._process_due()
     assert await status(client) == "not_ready"
 
 
-async def test_what_changes_while_it_is_judged_is_judged_again(client: Any, registry: Any, warden: Warden) -> None:
+async def test_what_changes_while_it_is_judged_is_judged_again(client: Any, registry: Any, warden: CheckReaper) -> None:
     await register(client)
     await client.ask("PUT", PASS)
     expire(registry)
@@ -105,17 +105,17 @@ async def test_what_changes_while_it_is_judged_is_judged_again(client: Any, regi
 
     interrupt(registry, SetStatus, passed_and_gone)
     while warden._due:
-        assert await warden._act()
+        assert await warden._process_due()
     assert (await checks(client), await status(client)) == ({"c": "critical"}, "not_ready")
 
 
 async def test_a_removal_that_failed_is_tried_again(
-    client: Any, registry: Any, warden: Warden, now: list[float]
+    client: Any, registry: Any, warden: CheckReaper, now: list[float]
 ) -> None:
     await register(client, DeregisterCriticalServiceAfter="5s")
-    assert await warden._act()
+    assert await warden._process_due()
     now[0] += 4.9
-    assert await warden._act()
+    assert await warden._process_due()
     assert await status(client) == "not_ready"
 
     async def no_leader() -> None:
@@ -123,8 +123,8 @@ async def test_a_removal_that_failed_is_tried_again(
 
     interrupt(registry, Deregister, no_leader)
     now[0] += 0.2
-    assert not await warden._act()
-    assert await warden._act()
+    assert not await warden._process_due()
+    assert await warden._process_due()
     assert (await client.ask("GET", f"{NATIVE}/web-1")).status == 404
 
 
@@ -134,10 +134,10 @@ async def test_a_removal_that_failed_is_tried_again(
     indirect=["level"],
 )
 async def test_a_pass_that_is_taken_saves_its_service_at_the_last_moment(
-    client: Any, registry: Any, warden: Warden, now: list[float], before: type, answer: int
+    client: Any, registry: Any, warden: CheckReaper, now: list[float], before: type, answer: int
 ) -> None:
     await register(client, DeregisterCriticalServiceAfter="5s")
-    assert await warden._act()
+    assert await warden._process_due()
     now[0] += 5
     told = []
 
@@ -146,7 +146,7 @@ async def test_a_pass_that_is_taken_saves_its_service_at_the_last_moment(
 
     interrupt(registry, before, passed)
     for _ in range(2):
-        assert await warden._act()
+        assert await warden._process_due()
     assert told == [answer]
     assert (await client.ask("GET", f"{NATIVE}/web-1")).status == answer
     assert (await client.ask("PUT", PASS)).status == answer
@@ -155,30 +155,30 @@ async def test_a_pass_that_is_taken_saves_its_service_at_the_last_moment(
 DRAINED = {"status": "draining"}
 
 
-async def test_who_is_drained_stays_so_whatever_his_checks_say(client: Any, registry: Any, warden: Warden) -> None:
+async def test_who_is_drained_stays_so_whatever_his_checks_say(client: Any, registry: Any, warden: CheckReaper) -> None:
     await register(client)
     await client.ask("PUT", PASS)
     assert (await client.ask("PUT", f"{NATIVE}/web-1/status", DRAINED)).status == 200
     for act in (PASS, "/v1/agent/check/warn/c", "/v1/agent/check/fail/c", PASS):
         await client.ask("PUT", act)
-        assert await warden._act()
+        assert await warden._process_due()
         assert await status(client) == "draining"
     await register(client)
-    await warden._begin(2)
-    assert await warden._act()
+    await warden._start_term(2)
+    assert await warden._process_due()
     assert await status(client) == "draining"
     assert (await client.ask("GET", "/v1/health/service/web?passing")).json == []
 
 
 @pytest.mark.parametrize(("last", "after"), [("fail", "not_ready"), ("pass", "ready")])
 async def test_who_is_called_ready_again_is_what_his_checks_say(
-    client: Any, registry: Any, warden: Warden, last: str, after: str
+    client: Any, registry: Any, warden: CheckReaper, last: str, after: str
 ) -> None:
     await register(client)
     await client.ask("PUT", f"{NATIVE}/web-1/status", DRAINED)
     await client.ask("PUT", f"/v1/agent/check/{last}/c")
     await client.ask("PUT", f"{NATIVE}/web-1/status", {"status": "ready"})
-    assert await warden._act()
+    assert await warden._process_due()
     assert await status(client) == after
 
 
@@ -190,7 +190,7 @@ BAD = {"CheckID": "ping", "Name": "ping", "Status": "critical"}
 @pytest.mark.parametrize("elected", [False, True])
 @pytest.mark.parametrize("lost", [False, True])
 async def test_a_check_of_a_node_that_came_or_went_half_way_is_made_good(
-    client: Any, registry: Any, warden: Warden, lost: bool, elected: bool
+    client: Any, registry: Any, warden: CheckReaper, lost: bool, elected: bool
 ) -> None:
     """Whoever told of it, or took it away, fails before the services of the node are in step."""
     name = names.instance_id("router", "dns1")
@@ -198,7 +198,7 @@ async def test_a_check_of_a_node_that_came_or_went_half_way_is_made_good(
     assert (await client.ask("PUT", "/v1/catalog/register", {**OF_NODE, "Service": service})).status == 200
     if lost:
         await client.ask("PUT", "/v1/catalog/register", {**OF_NODE, "Check": BAD})
-    assert await warden._act()
+    assert await warden._process_due()
 
     async def dies() -> None:
         raise errors.NotApplied("no leader")
@@ -209,8 +209,8 @@ async def test_a_check_of_a_node_that_came_or_went_half_way_is_made_good(
     assert (await client.ask("PUT", f"/v1/catalog/{path}", body)).status == 500
     if elected:
         warden._due.clear()
-        await warden._begin(2)
-    assert await warden._act()
+        await warden._start_term(2)
+    assert await warden._process_due()
     there = (await client.ask("GET", f"/api/v1/namespaces/default/services/dns/instances/{name}")).json
     assert there["status"] == ("ready" if lost else "not_ready")
 
@@ -268,8 +268,8 @@ async def test_an_id_of_a_check_is_one_check_wherever_it_was_before(client: Any,
     assert (await status(client), await status(client, "web-2")) == ("ready", "not_ready")
 
 
-async def test_many_that_expire_leave_turns_to_others(client: Any, registry: Any, warden: Warden) -> None:
-    for number in range(4 * AT_ONCE):
+async def test_many_that_expire_leave_turns_to_others(client: Any, registry: Any, warden: CheckReaper) -> None:
+    for number in range(4 * BATCH_SIZE):
         await register(client, f"web-{number}", f"c{number}", Status="passing")
     turns = []
 
@@ -279,8 +279,8 @@ async def test_many_that_expire_leave_turns_to_others(client: Any, registry: Any
             await asyncio.sleep(0)
 
     other = asyncio.create_task(count())
-    await warden._begin(1)
-    assert await warden._act()
+    await warden._start_term(1)
+    assert await warden._process_due()
     other.cancel()
     assert len(turns) >= 4
 
@@ -317,14 +317,14 @@ WRITES = ["check/pass/c", "check/deregister/c", "service/maintenance/web-1?enabl
 
 @pytest.mark.parametrize("key", KEYS)
 async def test_whatever_stands_in_a_key_is_passed_over(
-    client: Any, registry: Any, warden: Warden, key: str, caplog: Any
+    client: Any, registry: Any, warden: CheckReaper, key: str, caplog: Any
 ) -> None:
     for value in HOSTILE:
         await register(client)
         await client.ask("PUT", PASS)
         assert (await client.ask("PUT", f"/api/v1/kv/consul/{quote(key)}", value)).status == 200
-        await warden._begin(1)
-        assert await warden._act()
+        await warden._start_term(1)
+        assert await warden._process_due()
         for path in READS:
             answer = await client.ask("GET", f"/v1/{path}")
             told = path.startswith("agent/health")  # says by 429 and 503 how a service is

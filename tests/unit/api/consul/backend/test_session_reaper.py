@@ -14,9 +14,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery import errors
-from discovery.api.consul.backend.check_reaper import Warden
-from discovery.api.consul.backend.session_invalidation import AT_ONCE, Ending
-from discovery.api.consul.backend.txn_executor import Keeper
+from discovery.api.consul.backend.check_reaper import CheckReaper
+from discovery.api.consul.backend.session_invalidation import BATCH_SIZE, SessionInvalidator
+from discovery.api.consul.backend.txn_executor import TxnExecutor
 from discovery.api.consul.backend.txn_plan import Op, Verb
 from discovery.api.consul.protocol import kv_entry, names
 from discovery.api.consul.protocol.records import SessionRecord
@@ -27,9 +27,9 @@ from discovery.store import Store
 
 
 @pytest.fixture
-def warden(registry: Any) -> Warden:
+def warden(registry: Any) -> CheckReaper:
     registry.lead = SimpleNamespace(ready=True, term=1)
-    return Warden(registry)
+    return CheckReaper(registry)
 
 
 async def create(client: Any, **fields: Any) -> str:
@@ -50,18 +50,18 @@ def expire(registry: Any, ttl_ms: int) -> None:
     registry._apply(encode(Evict(1, ended)))
 
 
-async def test_the_locks_of_a_dead_holder_are_free_after_the_delay(client: Any, registry: Any, warden: Warden) -> None:
+async def test_the_locks_of_a_dead_holder_are_free_after_the_delay(client: Any, registry: Any, warden: CheckReaper) -> None:
     dead, living = await create(client, TTL="10s", LockDelay="3s"), await create(client)
     await put(client, "lead", f"acquire={dead}")
     index = (await client.ask("GET", "/v1/kv/lead")).headers["X-Consul-Index"]
     waiting = asyncio.create_task(client.ask("GET", f"/v1/kv/lead?index={index}&wait=60s"))
     expire(registry, 20_000)
-    assert await warden._act()
+    assert await warden._process_due()
     assert "Session" not in (await waiting).json[0]
     assert await put(client, "lead", f"acquire={living}") is False
     expire(registry, 3_000)
     assert await put(client, "lead", f"acquire={living}") is True
-    assert registry.store.keys(names.locks(dead)) == []
+    assert registry.store.keys(names.locks_prefix(dead)) == []
 
 
 async def test_one_who_begins_to_lead_lets_go_of_what_was_left_behind(client: Any, registry: Any) -> None:
@@ -69,58 +69,58 @@ async def test_one_who_begins_to_lead_lets_go_of_what_was_left_behind(client: An
     await put(client, "a", f"acquire={dead}")
     expire(registry, 20_000)
     registry.lead = SimpleNamespace(ready=True, term=1)
-    warden = Warden(registry)
-    await warden._begin(1)
-    assert await warden._act()
+    warden = CheckReaper(registry)
+    await warden._start_term(1)
+    assert await warden._process_due()
     assert (await client.ask("GET", "/v1/kv/a")).status == 404
 
 
-async def test_who_held_more_than_a_portion_is_let_go_of_in_several(client: Any, registry: Any, warden: Warden) -> None:
+async def test_who_held_more_than_a_portion_is_let_go_of_in_several(client: Any, registry: Any, warden: CheckReaper) -> None:
     dead = await create(client, TTL="10s", LockDelay="0s", Behavior="delete")
-    for number in range(AT_ONCE + 5):
+    for number in range(BATCH_SIZE + 5):
         await put(client, f"k{number}", f"acquire={dead}")
     expire(registry, 20_000)
     for _ in range(2):
         assert warden._sessions.due
-        assert await warden._act()
+        assert await warden._process_due()
     assert (registry.store.keys("consul/"), list(warden._sessions.due)) == ([], [])
 
 
-async def test_a_session_ends_with_its_check_and_with_its_node(client: Any, registry: Any, warden: Warden) -> None:
+async def test_a_session_ends_with_its_check_and_with_its_node(client: Any, registry: Any, warden: CheckReaper) -> None:
     body = {"Name": "web", "Address": "10.0.0.7", "Check": {"TTL": "10s", "Status": "passing"}}
     await client.ask("PUT", "/v1/agent/service/register", body)
     await client.ask("PUT", "/v1/catalog/register", {"Node": "router", "Address": "10.0.0.9"})
     checked = await create(client, ServiceChecks=[{"ID": "service:web"}])
     there, other = await create(client, Node="router"), await create(client)
-    assert await warden._act()
+    assert await warden._process_due()
     assert sorted(await sessions(client)) == sorted([checked, there, other])
     await client.ask("PUT", "/v1/agent/check/fail/service:web")
-    assert await warden._act()
+    assert await warden._process_due()
     assert sorted(await sessions(client)) == sorted([there, other])
     await client.ask("PUT", "/v1/catalog/deregister", {"Node": "router"})
-    assert await warden._act()
+    assert await warden._process_due()
     assert await sessions(client) == [other]
 
 
-async def test_a_session_at_a_node_of_ours_ends_when_that_is_away(client: Any, registry: Any, warden: Warden) -> None:
+async def test_a_session_at_a_node_of_ours_ends_when_that_is_away(client: Any, registry: Any, warden: CheckReaper) -> None:
     id = await create(client, Node="n1")
-    assert await warden._act()
+    assert await warden._process_due()
     assert await sessions(client) == [id]
     status = registry.status()
     status.members[0].alive = False
     registry.status = lambda: status
-    assert await warden._act()
+    assert await warden._process_due()
     assert await sessions(client) == []
 
 
-async def test_what_could_not_be_written_is_done_later(client: Any, registry: Any, warden: Warden) -> None:
+async def test_what_could_not_be_written_is_done_later(client: Any, registry: Any, warden: CheckReaper) -> None:
     dead = await create(client, TTL="10s", LockDelay="0s")
     await put(client, "a", f"acquire={dead}")
     expire(registry, 20_000)
     registry.failure = errors.Unavailable("no quorum")
-    assert not await warden._act()
+    assert not await warden._process_due()
     registry.failure = None
-    assert await warden._act()
+    assert await warden._process_due()
     assert registry.store.keys(names.LOCKS) == []
 
 
@@ -131,9 +131,9 @@ async def test_a_mark_that_no_lock_left_does_no_harm(client: Any, registry: Any,
     await registry.write(Put("consul/session/t", b"{"))
     await registry.write(Put("consul/lock/t/x", value))
     registry.lead = SimpleNamespace(ready=True, term=1)
-    warden = Warden(registry)
-    await warden._begin(1)
-    assert await warden._act()
+    warden = CheckReaper(registry)
+    await warden._start_term(1)
+    assert await warden._process_due()
     assert [key for key, _ in registry.store.keys("consul/")] == [
         "consul/lock/t/x",
         "consul/node/a",
@@ -168,13 +168,13 @@ async def test_a_delay_that_begins_while_the_key_is_being_locked_counts(client: 
         assert await put(client, "a", f"acquire={first}") is False
 
 
-async def test_what_is_written_while_a_key_is_let_go_is_kept(client: Any, registry: Any, warden: Warden) -> None:
+async def test_what_is_written_while_a_key_is_let_go_is_kept(client: Any, registry: Any, warden: CheckReaper) -> None:
     dead = await create(client, TTL="10s", LockDelay="0s")
     await put(client, "a", f"acquire={dead}")
     expire(registry, 20_000)
     interrupt(registry, lambda: client.ask("PUT", "/v1/kv/a", b"new"))
     for _ in range(2):
-        assert await warden._act()
+        assert await warden._process_due()
     assert (await client.ask("GET", "/v1/kv/a?raw")).body == b"new"
     assert registry.store.keys(names.LOCKS) == []
 
@@ -182,7 +182,7 @@ async def test_what_is_written_while_a_key_is_let_go_is_kept(client: Any, regist
 async def test_nobody_lets_go_of_what_a_living_session_holds(client: Any, registry: Any) -> None:
     id = await create(client)
     await put(client, "a", f"acquire={id}")
-    assert not await Ending(lambda: registry.store, registry.write, lambda: feature_levels.LEVEL).let_go(id)
+    assert not await SessionInvalidator(lambda: registry.store, registry.write, lambda: feature_levels.LEVEL).release_locks(id)
     assert (await client.ask("GET", "/v1/kv/a")).json[0]["Session"] == id
 
 
@@ -204,8 +204,8 @@ class World:
         self.chance = random.Random(seed)
         self.delay_ms = self.chance.choice([500, 501, DELAY_MS])
         self.free_at: dict[str, int] = {}
-        self.keeper = Keeper(lambda: self.store, self.write_for_client, self.pause, self.remaining)
-        self.ending = Ending(lambda: self.store, self.write, lambda: feature_levels.ATOMIC - seed % 2)
+        self.keeper = TxnExecutor(lambda: self.store, self.write_for_client, self.pause, self.remaining)
+        self.ending = SessionInvalidator(lambda: self.store, self.write, lambda: feature_levels.ATOMIC - seed % 2)
 
     async def remaining(self, ids: Any) -> dict[int, int | None]:
         await self.pause()
@@ -291,17 +291,17 @@ async def open_session(world: World, id: str, behavior: Any) -> None:
 async def step(world: World, act: tuple[str, int, int]) -> None:
     kind, who, what = act
     id, key = IDS[who % len(IDS)], KEYS[what % len(KEYS)]
-    if kind == "open" and world.store.key(names.SESSIONS + id) is None and not world.store.keys(names.locks(id)):
+    if kind == "open" and world.store.key(names.SESSIONS + id) is None and not world.store.keys(names.locks_prefix(id)):
         await open_session(world, id, ("release", "delete")[what % 2])
     elif kind == "destroy":
         if world.store.key(names.SESSIONS + id) is not None:
             await world.ending.end(id)
-        await world.ending.let_go(id)
+        await world.ending.release_locks(id)
     elif kind == "clean":
         with contextlib.suppress(errors.ClientError):
-            await world.ending.let_go(id)
+            await world.ending.release_locks(id)
     elif kind in ("lock", "unlock", "set", "delete"):
-        await world.keeper.do([Op(cast(Verb, kind), key, b"%d" % who, session=id)])
+        await world.keeper.execute([Op(cast(Verb, kind), key, b"%d" % who, session=id)])
     elif kind == "wait":
         world.advance(500 * (who + 1))
 
@@ -331,12 +331,12 @@ async def settle(world: World) -> None:
     """In the end, when all are dead and cleaned up after, every key can be locked."""
     world.advance(10 * TTL_MS)
     for id in IDS:
-        while not await world.ending.let_go(id):
+        while not await world.ending.release_locks(id):
             world.advance(0)
     world.advance(10 * DELAY_MS)
     await open_session(world, IDS[0], "release")
     for key in KEYS:
-        assert not (await world.keeper.do([Op("lock", key, session=IDS[0])])).faults
+        assert not (await world.keeper.execute([Op("lock", key, session=IDS[0])])).errors
         assert holder(world.store, key) == IDS[0]
     assert world.store.keys(names.DELAYS) == []
 
@@ -349,7 +349,7 @@ def test_of_those_who_count_by_cas_nobody_is_lost(seed: int, many: int) -> None:
             record = world.store.key("consul/kv/n")
             value = int(record.value.rpartition(b"\n")[2]) if record else 0
             op = Op("cas", "n", b"%d" % (value + 1), index=record.mod_revision if record else 0)
-            if not (await world.keeper.do([op])).faults:
+            if not (await world.keeper.execute([op])).errors:
                 return
 
     async def story() -> None:

@@ -9,14 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery import limits
-from discovery.api.consul.protocol.filter import MANY, MAP, TEXTS, parse
-from discovery.api.consul.protocol.request import Refusal
+from discovery.api.consul.protocol.filter import OBJECT_LIST, STRING_MAP, STRING_LIST, parse
+from discovery.api.consul.protocol.request import ConsulError
 
 FIELDS = {
     "ServiceID": str,
     "Port": int,
-    "Service": {"Tags": TEXTS, "Meta": MAP, "Service": str, "EnableTagOverride": bool},
-    "Checks": MANY,
+    "Service": {"Tags": STRING_LIST, "Meta": STRING_MAP, "Service": str, "EnableTagOverride": bool},
+    "Checks": OBJECT_LIST,
 }
 ONE = {
     "ServiceID": "web-1",
@@ -102,7 +102,7 @@ def test_what_an_expression_says(text: str, holds: bool) -> None:
     ],
 )
 def test_what_it_does_not_say_is_refused_with_the_reason(text: str, why: str) -> None:
-    with pytest.raises(Refusal, match="Failed to create boolean expression evaluator") as refused:
+    with pytest.raises(ConsulError, match="Failed to create boolean expression evaluator") as refused:
         parse(text, FIELDS)
     assert refused.value.status == 400
     assert why in refused.value.text
@@ -112,7 +112,7 @@ def test_what_it_does_not_say_is_refused_with_the_reason(text: str, why: str) ->
 def test_any_text_is_a_predicate_or_refused(text: str) -> None:
     try:
         predicate = parse(text, FIELDS)
-    except Refusal:
+    except ConsulError:
         return
     predicate(ONE)
 

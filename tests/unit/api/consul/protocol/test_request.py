@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from discovery import errors, limits
 from discovery.api.consul import catalog
 from discovery.api.consul.protocol import request
-from discovery.api.consul.protocol.request import Refusal, duration_ms, fold, folded
+from discovery.api.consul.protocol.request import ConsulError, duration_ms, fold, fold_keys
 from discovery.api.consul.routes import ROUTES
 from discovery.command import Put
 
@@ -33,7 +33,7 @@ def test_durations_are_read_as_go_reads_them(text: object, milliseconds: int) ->
     "text", ["", "10", "s", "-1s", "1x", "1s ", "1.2.3s", None, True, [], -5, "9" * 30 + "h", "..s"]
 )
 def test_what_is_no_duration_is_refused_by_name(text: object) -> None:
-    with pytest.raises(Refusal, match="Invalid wait"):
+    with pytest.raises(ConsulError, match="Invalid wait"):
         duration_ms("wait", text)
 
 
@@ -44,7 +44,7 @@ def test_a_longer_text_is_a_longer_duration(number: float, unit: str) -> None:
 
 def test_names_of_fields_are_folded_and_names_that_clients_chose_are_not() -> None:
     body = {"Enable_Tag_Override": True, "Check": {"TTL": "1s"}, "Meta": {"Some_Key": "v"}, "Checks": [{"Name": 1}]}
-    assert folded(body) == {
+    assert fold_keys(body) == {
         "enabletagoverride": True,
         "check": {"ttl": "1s"},
         "meta": {"Some_Key": "v"},
@@ -152,19 +152,19 @@ async def test_long_lists_are_made_in_slices_also_where_little_of_them_is_wanted
 async def test_those_who_wait_for_the_same_get_one_answer_and_can_go_on(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    entries, made = catalog.entries, []
+    entries, made = catalog.service_entries, []
 
     def counted(*arguments: Any) -> Any:
         made.append(arguments)
         return entries(*arguments)
 
-    monkeypatch.setattr(catalog, "entries", counted)
+    monkeypatch.setattr(catalog, "service_entries", counted)
     await client.ask("PUT", "/api/v1/namespaces/default/services/web/instances/0", {"address": "10.0.0.7"})
     head = {"index": "0"}
     for number in range(3):
         path = f"/v1/catalog/service/web?index={head['index']}&wait=60s"
         asked = [asyncio.create_task(client.ask("GET", path)) for _ in range(40 if number else 1)]
-        while number and client.server.pages.followers.count < len(asked):
+        while number and client.server.errors.followers.count < len(asked):
             await asyncio.sleep(0.01)
         if number:
             made.clear()
@@ -208,7 +208,7 @@ async def test_a_node_that_is_behind_catches_up_before_it_calls_an_index_foreign
 
     monkeypatch.setattr(registry, "barrier", barrier)
     waiting = asyncio.create_task(client.ask("GET", "/v1/kv/a?index=2&wait=60s"))
-    while registry.store.revision < 2 or not client.server.pages.followers.count:
+    while registry.store.revision < 2 or not client.server.errors.followers.count:
         await asyncio.sleep(0.002)
     await client.ask("PUT", "/v1/kv/a", b"2")
     assert (await waiting).headers["X-Consul-Index"] == "3"
