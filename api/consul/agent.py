@@ -14,16 +14,23 @@ from discovery.api.consul.backend.catalog_reader import (
     SERVICE_TOPICS,
     CatalogReader,
     ServiceEntry,
-    service_topics,
     check_json,
     service_json,
+    service_topics,
 )
 from discovery.api.consul.backend.catalog_writer import CatalogWriter
 from discovery.api.consul.protocol import names, parsing
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CHECK, SERVICE
 from discovery.api.consul.protocol.records import MAINTENANCE, CheckRecord, Status, encode, worst
-from discovery.api.consul.protocol.request import DATACENTER, ConsulRequest, decode_object, local_address, reject, string_field
+from discovery.api.consul.protocol.request import (
+    DATACENTER,
+    ConsulRequest,
+    decode_object,
+    local_address,
+    reject,
+    string_field,
+)
 from discovery.api.request.pagination import in_slices
 
 OUTPUT_CHARS_MAX: Final = 4096  # Consul's own for the output of a check
@@ -58,7 +65,10 @@ async def services(ask: ConsulRequest) -> web.Response:
     await ask.wait(*SERVICE_TOPICS)
     wanted = parse(ask.param("filter"), SERVICE)
     directory = CatalogReader.for_request(ask)
-    found = ((entry.id, one) if entry and wanted(one := _agent_service_json(entry)) else None for entry in _agent_entries(directory))
+    found = (
+        (entry.id, one) if entry and wanted(one := _agent_service_json(entry)) else None
+        for entry in _agent_entries(directory)
+    )
     return await ask.respond_map(found, *SERVICE_TOPICS)
 
 

@@ -13,15 +13,15 @@ from discovery.api.consul.agent import catalog_writer
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.catalog_reader import (
     NODE_TOPICS,
-    SERVICE_TOPICS,
     SERVER_PORT,
     SERVERS,
+    SERVICE_TOPICS,
     CatalogReader,
     ServiceEntry,
-    service_topics,
     catalog_json,
     node_json,
     service_json,
+    service_topics,
 )
 from discovery.api.consul.protocol import names, parsing
 from discovery.api.consul.protocol.filter import parse
@@ -163,7 +163,9 @@ def _check_fields(value: object) -> Mapping[str, Any]:
     return _require_object(value, "Check")
 
 
-def _check_service(book: CatalogPlan, node: str, check: Mapping[str, Any], form: parsing.ServiceRegistration | None) -> ServiceRecord | None:
+def _check_service(
+    book: CatalogPlan, node: str, check: Mapping[str, Any], form: parsing.ServiceRegistration | None
+) -> ServiceRecord | None:
     """The service that a check is of: the one registered with it, or one that is there."""
     id = string_field(check, "ServiceID")
     if not id:

@@ -11,12 +11,12 @@ from discovery.api.consul.backend.catalog_reader import (
     CHECK_TOPICS,
     CatalogReader,
     ServiceEntry,
-    service_topics,
     check_json,
     node_json,
     service_json,
+    service_topics,
 )
-from discovery.api.consul.catalog import entry_matches, service_entries, node_matches
+from discovery.api.consul.catalog import entry_matches, node_matches, service_entries
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CHECK, HEALTH
@@ -66,7 +66,9 @@ async def checks(ask: ConsulRequest) -> web.Response:
     return await _checks_response(ask, found, about)
 
 
-async def _checks_response(ask: ConsulRequest, found: Iterable[dict[str, Any] | None], about: tuple[Topic, ...]) -> web.Response:
+async def _checks_response(
+    ask: ConsulRequest, found: Iterable[dict[str, Any] | None], about: tuple[Topic, ...]
+) -> web.Response:
     wanted = parse(ask.param("filter"), CHECK)
     return await ask.respond_list(filter_items(wanted, found), *about)
 

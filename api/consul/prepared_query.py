@@ -176,7 +176,9 @@ async def execute(ask: ConsulRequest) -> web.Response:
     limit = ask.number("limit")
     await ask.admit(consistent=ask.flag("consistent"))
     query = _find(ask.call.store, ask.call.parameters["id"])
-    if query is None or not (query.service == SERVERS or ask.call.can_read(names.NAMESPACE, names.label(query.service))):
+    if query is None or not (
+        query.service == SERVERS or ask.call.can_read(names.NAMESPACE, names.label(query.service))
+    ):
         reject("Query not found", 404)
     head = {"Service": query.service, "DNS": query_json(query)["DNS"], "Datacenter": DATACENTER, "Failovers": 0}
     nodes = _results(query, CatalogReader.for_request(ask), limit)

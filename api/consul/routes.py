@@ -6,7 +6,7 @@ from typing import Final
 
 from discovery.api.consul import agent, catalog, event, health, kv, prepared_query, session, status, txn
 from discovery.api.consul.protocol.request import Handler, with_plain_errors
-from discovery.api.request.router import Endpoint, Scope, Route
+from discovery.api.request.router import Endpoint, Route, Scope
 from discovery.core.acl import Permission
 
 PREFIX: Final = "/v1/"
@@ -19,7 +19,9 @@ def _route(path: str, over: Scope = "default", write: Permission = "register", *
         name,
         PREFIX + path,
         {
-            method: Endpoint(with_plain_errors(one), "plain", permission="read" if method == "GET" else write, scope=over)
+            method: Endpoint(
+                with_plain_errors(one), "plain", permission="read" if method == "GET" else write, scope=over
+            )
             for method, one in methods.items()
         },
     )

@@ -245,4 +245,6 @@ async def list_node(ask: ConsulRequest) -> web.Response:
     """``GET /v1/session/node/{node}``."""
     await wait_consistent(ask, _TOPIC)
     node = ask.call.parameters["node"]
-    return await ask.respond_list((_session_json(one) if one.node == node else None for one in _all_sessions(ask.call.store)), _TOPIC)
+    return await ask.respond_list(
+        (_session_json(one) if one.node == node else None for one in _all_sessions(ask.call.store)), _TOPIC
+    )

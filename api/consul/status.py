@@ -85,7 +85,11 @@ async def agent_self(ask: ConsulRequest) -> web.Response:
         "Version": VERSION,
     }
     status = registry.status()
-    known = {"leader": str(status.leader == registry.node_id).lower(), "leader_addr": _leader_address(ask), "server": "true"}
+    known = {
+        "leader": str(status.leader == registry.node_id).lower(),
+        "leader_addr": _leader_address(ask),
+        "server": "true",
+    }
     return ask.respond_json(
         {
             "Config": config,

@@ -12,8 +12,8 @@ from aiohttp import web
 
 from discovery import limits
 from discovery.api.consul.backend.txn_executor import execute_txn
-from discovery.api.consul.backend.txn_plan import READ_VERBS, VERBS, OpError, Op, TxnPlan, OpResult, Verb
-from discovery.api.consul.kv import check_key, check_value, sort_by_name, key_json
+from discovery.api.consul.backend.txn_plan import READ_VERBS, VERBS, Op, OpError, OpResult, TxnPlan, Verb
+from discovery.api.consul.kv import check_key, check_value, key_json, sort_by_name
 from discovery.api.consul.protocol import kv_entry, names
 from discovery.api.consul.protocol.kv_entry import KVEntry
 from discovery.api.consul.protocol.request import ConsulRequest, decode_json, fold_keys, reject, string_field

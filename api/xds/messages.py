@@ -13,18 +13,18 @@ import msgspec
 
 from discovery import limits
 from discovery.api.xds.protobuf import (
-    Malformed,
     Encoder,
+    Malformed,
+    decode_string,
+    embedded,
     enum,
     fields,
     integer,
-    repeated,
     message,
-    embedded,
+    pre_encoded,
+    repeated,
     string,
     varint,
-    decode_string,
-    pre_encoded,
 )
 
 CLUSTER: Final = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
@@ -37,7 +37,9 @@ _OTHER_FIELDS_MAX: Final = 64  # of a request, besides the names
 _socket: Final = message(
     {"protocol": enum(1, {"TCP": 0, "UDP": 1}), "address": string(2), "port_value": integer(3)},
 )
-_endpoint: Final = message({"address": embedded(1, message({"socket_address": embedded(1, _socket)})), "hostname": string(3)})
+_endpoint: Final = message(
+    {"address": embedded(1, message({"socket_address": embedded(1, _socket)})), "hostname": string(3)}
+)
 _health: Final = enum(2, {"HEALTHY": 1, "UNHEALTHY": 2, "DRAINING": 3})
 _weight: Final = embedded(4, integer(1))
 endpoint: Final[Encoder] = embedded(

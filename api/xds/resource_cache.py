@@ -53,7 +53,7 @@ class Subscriber(Protocol):
 class Resource:
     """The endpoints of a service under one of its names, while somebody follows them."""
 
-    __slots__ = ("changes", "subscribers", "name", "encoded", "query")
+    __slots__ = ("changes", "encoded", "name", "query", "subscribers")
 
     def __init__(self, name: str, query: ResourceName) -> None:
         self.name: Final = name
@@ -70,7 +70,7 @@ class ClusterSet:
         version: a digest of all, equal on all nodes.
     """
 
-    __slots__ = ("_source", "subscribers", "parts", "version", "complete")
+    __slots__ = ("_source", "complete", "parts", "subscribers", "version")
 
     def __init__(self, source: str) -> None:
         self._source: Final = source
@@ -199,9 +199,7 @@ class ResourceCache:
             if resource.encoded is not None:
                 return resource.told
             changes = resource.changes
-            shown = await envoy_endpoints.assignment(
-                self._node.store, resource.name, resource.query, messages.endpoint
-            )
+            shown = await envoy_endpoints.assignment(self._node.store, resource.name, resource.query, messages.endpoint)
             told = messages.encode_resource(shown)
             if changes == resource.changes:
                 resource.encoded = told

@@ -23,7 +23,7 @@ from discovery.api.xds import grpc
 from discovery.api.xds.connection import Connection, GrpcCall
 from discovery.api.xds.grpc import Code, GrpcError
 from discovery.api.xds.messages import CLUSTER, ENDPOINTS
-from discovery.api.xds.resource_cache import ResourceCache, CatalogSource
+from discovery.api.xds.resource_cache import CatalogSource, ResourceCache
 from discovery.api.xds.stream import Stream
 from discovery.core import acl
 from discovery.core.acl import Access
@@ -192,7 +192,11 @@ class Server:
     def watch_token(self, access: Access, call: GrpcCall) -> AbstractContextManager[None]:
         """Have the call end once the token that it showed is worth nothing, within the block."""
         over = GrpcError(Code.UNAUTHENTICATED, "this token has expired, or was revoked")
-        return contextlib.nullcontext() if self._gate is None else self._gate.on_token_invalid(access, lambda: call.end(over))
+        return (
+            contextlib.nullcontext()
+            if self._gate is None
+            else self._gate.on_token_invalid(access, lambda: call.end(over))
+        )
 
     async def _run(self, call: GrpcCall, stream: Stream) -> None:
         try:

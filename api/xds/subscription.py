@@ -18,7 +18,7 @@ from discovery.api.handlers.envoy_endpoints import ResourceName
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema.codec import excerpt
 from discovery.api.xds import messages
-from discovery.api.xds.resource_cache import ResourceCache, Resource, cluster
+from discovery.api.xds.resource_cache import Resource, ResourceCache, cluster
 from discovery.core.acl import Access, AccessTarget
 from discovery.errors import InvalidInput, Overloaded
 
@@ -73,7 +73,9 @@ class EndpointSubscription:
         self._sent_digests: Final[dict[Resource, int]] = {}  # digests
         self._due: Final[dict[Resource, None]] = {}
         self._last_sent: list[Resource] = []  # in the last response
-        self._isolated: Final[dict[Resource, bool]] = {}  # those that were refused: next time in a response of their own
+        self._isolated: Final[
+            dict[Resource, bool]
+        ] = {}  # those that were refused: next time in a response of their own
         self._version = 0
 
     async def set_names(self, names: tuple[str, ...]) -> bool:

@@ -84,7 +84,9 @@ class LiveNodes:
         nodes = frozenset((*heard, status.node))
         payload = msgspec.msgpack.encode(sorted(nodes))
         for node in nodes - {status.node}:
-            self._registry.consensus().request(node, KIND, payload, BROADCAST_INTERVAL_S).add_done_callback(_ignore_error)
+            self._registry.consensus().request(node, KIND, payload, BROADCAST_INTERVAL_S).add_done_callback(
+                _ignore_error
+            )
         self._update(nodes)
 
     def _on_broadcast(self, peer: str, payload: bytes) -> bytes:

@@ -181,7 +181,9 @@ class Runner:
         full = len(self._probes) >= limits.CHECKS_OPEN_MAX
         wait_s = POLL_INTERVAL_S if full else self._scheduler.due_s() - self._clock()
         if wait_s <= 0 or self._scheduler.waiting:
-            await asyncio.sleep(ROUND_INTERVAL_S)  # more is due than is begun at once: the node has heartbeats to answer
+            await asyncio.sleep(
+                ROUND_INTERVAL_S
+            )  # more is due than is begun at once: the node has heartbeats to answer
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(min(max(wait_s, ROUND_INTERVAL_S), POLL_INTERVAL_S)):
@@ -227,7 +229,9 @@ class Runner:
             await self._verdicts_ready.wait()
             await asyncio.sleep(BATCH_DELAY_S)
             self._verdicts_ready.clear()
-            while verdicts := self._scheduler.take_verdicts(self._clock(), limits.VERDICTS_PER_COMMAND_MAX, self._brake_s):
+            while verdicts := self._scheduler.take_verdicts(
+                self._clock(), limits.VERDICTS_PER_COMMAND_MAX, self._brake_s
+            ):
                 done = False
                 try:
                     await self._registry.write(ReportChecks(tuple(verdicts)), actor=self._registry.node_id)

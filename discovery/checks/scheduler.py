@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from discovery import limits
-from discovery.checks.assignment import first_probe_s, next_probe_s, instance_hash, assigned_node
+from discovery.checks.assignment import assigned_node, first_probe_s, instance_hash, next_probe_s
 from discovery.checks.concurrency import ProbeLimiter
 from discovery.checks.health import Health
 from discovery.model import Check, InstanceRecord, Verdict

@@ -11,7 +11,7 @@ from urllib.parse import unquote
 import msgspec
 
 from discovery import limits, model
-from discovery.core.acl import EVERYTHING, Permission, AccessTarget
+from discovery.core.acl import EVERYTHING, AccessTarget, Permission
 
 DATACENTER: Final = "dc1"
 """The only one."""

@@ -73,7 +73,9 @@ def find(
         return from_kubeconfig(kubeconfig)
     host, port = env.get("KUBERNETES_SERVICE_HOST"), env.get("KUBERNETES_SERVICE_PORT", "443")
     if not host or not (account / "token").exists():
-        raise KubeconfigError(f"no API server: run in a pod with a service account, or give --kubeconfig or --api ({REMEDY})")
+        raise KubeconfigError(
+            f"no API server: run in a pod with a service account, or give --kubeconfig or --api ({REMEDY})"
+        )
     url = f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
     return ApiConfig(url, _tls_context(url, ca_file or account / "ca.crt"), token_file=token_file or account / "token")
 
@@ -84,7 +86,9 @@ def _tls_context(url: str, ca_file: Path | None) -> ssl.SSLContext | None:
     try:
         return ssl.create_default_context(cafile=ca_file)
     except (OSError, ssl.SSLError) as problem:
-        raise KubeconfigError(f"{ca_file} cannot be used as certificates of the API server's CA: {problem}") from problem
+        raise KubeconfigError(
+            f"{ca_file} cannot be used as certificates of the API server's CA: {problem}"
+        ) from problem
 
 
 def from_kubeconfig(file: Path) -> ApiConfig:
@@ -136,7 +140,9 @@ def _load_client_certificate(tls: ssl.SSLContext | None, user: Mapping[str, Any]
         return
     if "client-certificate-data" in user:
         with NamedTemporaryFile() as file:
-            file.write(_decode_base64(user["client-certificate-data"]) + b"\n" + _decode_base64(user["client-key-data"]))
+            file.write(
+                _decode_base64(user["client-certificate-data"]) + b"\n" + _decode_base64(user["client-key-data"])
+            )
             file.flush()
             tls.load_cert_chain(file.name)
     elif "client-certificate" in user:

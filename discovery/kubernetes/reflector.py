@@ -18,7 +18,7 @@ import msgspec
 
 from discovery import limits
 from discovery.kubernetes.kubeconfig import ApiConfig
-from discovery.kubernetes.objects import TYPES, Failure, WatchEvent, Object, Page, Resource
+from discovery.kubernetes.objects import TYPES, Failure, Object, Page, Resource, WatchEvent
 
 PATHS: Final[dict[Resource, str]] = {"services": "/api/v1", "endpointslices": "/apis/discovery.k8s.io/v1"}
 PAGE_SIZE: Final = 500

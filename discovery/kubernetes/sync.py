@@ -20,7 +20,14 @@ from urllib.parse import quote, urlencode
 
 from discovery import limits
 from discovery.kubernetes.cache import Key, ObjectCache
-from discovery.kubernetes.convert import CLUSTER_META_KEY, AnswerMode, Body, DesiredState, registered_body, desired_state
+from discovery.kubernetes.convert import (
+    CLUSTER_META_KEY,
+    AnswerMode,
+    Body,
+    DesiredState,
+    desired_state,
+    registered_body,
+)
 
 LEASES: Final = 16  # a lease holds limits.LEASE_ATTACHMENTS_MAX instances
 RENEWALS_PER_TTL: Final = 3
@@ -29,7 +36,9 @@ RETRY_S_MIN: Final = 0.1
 RETRY_S_MAX: Final = 5.0
 RESYNC_INTERVAL_S: Final = 300.0  # from one comparison with all that the registry holds to the next
 _API: Final = "/api/v1/"
-_RETRYABLE_STATUSES: Final = frozenset({401, 429})  # nothing is wrong with what was asked: another token, or a pause, mends it
+_RETRYABLE_STATUSES: Final = frozenset(
+    {401, 429}
+)  # nothing is wrong with what was asked: another token, or a pause, mends it
 
 
 class Response(Protocol):
@@ -316,7 +325,11 @@ class Sync:
         if answer.ok or answer.status in allow:
             return answer
         text = f"{method} {path.partition('?')[0]}: {answer.status} {_detail(answer)}"
-        raise TemporaryError(text) if answer.status >= 500 or answer.status in _RETRYABLE_STATUSES else PermanentError(text)
+        raise (
+            TemporaryError(text)
+            if answer.status >= 500 or answer.status in _RETRYABLE_STATUSES
+            else PermanentError(text)
+        )
 
     def _report_once(self, key: Key | None, text: str) -> None:
         """Say it, but not the same again and again."""

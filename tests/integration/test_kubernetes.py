@@ -91,7 +91,9 @@ def test_pods_come_change_and_go(node: Node, api: ApiServer, start: Start) -> No
     start()
     shows(node, "web.default", "10.1.0.7", "10.1.0.8")
     shows(node, "more-c.default", "10.1.1.1")
-    assert "0 1 8080 10-1-1-1.more-a.default.svc.cluster.local." in node.query("_http._tcp.more-a.default", "SRV").answers
+    assert (
+        "0 1 8080 10-1-1-1.more-a.default.svc.cluster.local." in node.query("_http._tcp.more-a.default", "SRV").answers
+    )
     api.slice("web", pod("web-0", "10.1.0.7", ready=False), pod("web-2", "10.1.0.9"))
     shows(node, "web.default", "10.1.0.9")
     api.delete("endpointslices", "web-abc12")

@@ -28,8 +28,8 @@ from harness.cluster.traffic import (
     backends,
     failures,
     first_request_at,
-    last_request_at,
     idle_for,
+    last_request_at,
 )
 from harness.containers.netns import Container, container
 

@@ -125,7 +125,9 @@ class CatalogReader:
 
         def sees(label: str) -> bool:
             """A node shows to whom any service on it may show."""
-            return call.can_read(names.NAMESPACE, label) if label else call.access.allows_any_in("read", names.NAMESPACE)
+            return (
+                call.can_read(names.NAMESPACE, label) if label else call.access.allows_any_in("read", names.NAMESPACE)
+            )
 
         all_seen = call.access is acl.FULL
         return cls(call.store, call.registry.status().members, local_address(ask), None if all_seen else sees)

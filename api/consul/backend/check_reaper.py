@@ -58,7 +58,9 @@ class CheckReaper:
         self._critical: dict[str, tuple[int, float, float]] = {}
         self._term = 0
         self._wake = asyncio.Event()
-        self._sessions = SessionReaper(lambda: registry.store, self._write, self._reader, lambda: registry.status().level)
+        self._sessions = SessionReaper(
+            lambda: registry.store, self._write, self._reader, lambda: registry.status().level
+        )
         registry.waiting.listeners.append(self)
 
     async def _write(self, command: Command) -> Written | TxnDone:

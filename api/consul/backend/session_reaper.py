@@ -177,4 +177,6 @@ class SessionReaper:
                 return f"check {check.id} is critical"
         directory = self._reader()
         node = directory.node(session.node) if session.id in self._nodes else None
-        return "its node is not reachable" if node is not None and directory.serf_check(node).status == "critical" else ""
+        return (
+            "its node is not reachable" if node is not None and directory.serf_check(node).status == "critical" else ""
+        )

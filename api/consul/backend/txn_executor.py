@@ -16,7 +16,7 @@ import msgspec
 
 from discovery import limits
 from discovery.api.consul.backend import lock_delay
-from discovery.api.consul.backend.txn_plan import OpError, Op, TxnPlan, RecordedView, OpResult
+from discovery.api.consul.backend.txn_plan import Op, OpError, OpResult, RecordedView, TxnPlan
 from discovery.api.consul.protocol.request import ConsulRequest, reject
 from discovery.command import Command, TxnDone, Written
 from discovery.errors import Unavailable

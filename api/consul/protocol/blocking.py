@@ -39,7 +39,9 @@ def _reached(call: Call, index: int) -> bool:
     return index <= max(1, call.store.revision)  # 1 is said of a registry at 0
 
 
-async def wait_for_change(call: Call, about: Sequence[Topic], index: int, wait_s: float, key: Key | None = None) -> bool:
+async def wait_for_change(
+    call: Call, about: Sequence[Topic], index: int, wait_s: float, key: Key | None = None
+) -> bool:
     """Whether one of ``about`` came to exceed ``index`` within the time; False, too, if one did already.
 
     Args:

@@ -142,9 +142,9 @@ class _Parser:
     def _match(self) -> Predicate:
         start = self._position
         kind, _ = self._take()
-        negated_in = self._tokens[self._position][1] == "not" and self._tokens[self._position + 1 : self._position + 2] == [
-            ("word", "in")
-        ]
+        negated_in = self._tokens[self._position][1] == "not" and self._tokens[
+            self._position + 1 : self._position + 2
+        ] == [("word", "in")]
         if self._tokens[self._position] == ("word", "in") or negated_in:
             self._position = start
             value = self._value()
@@ -181,7 +181,9 @@ class _Parser:
             return text[1:-1] if text[0] == "`" else re.sub(r"\\(.)", r"\1", text[1:-1])
         if kind == "op" or text in _KEYWORDS:
             _fail(f"a value is expected, not {text!r}")
-        while self._tokens[self._position] == ("op", ".") and self._tokens[self._position + 1][0] == "word":  # 1.5, web.v2
+        while (
+            self._tokens[self._position] == ("op", ".") and self._tokens[self._position + 1][0] == "word"
+        ):  # 1.5, web.v2
             text += "." + self._tokens[self._position + 1][1]
             self._position += 2
         return text

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from discovery.api.consul.protocol.filter import OBJECT_LIST, STRING_MAP, STRING_LIST
+from discovery.api.consul.protocol.filter import OBJECT_LIST, STRING_LIST, STRING_MAP
 
 SERVICE: Final[dict[str, Any]] = {
     "ID": str,

@@ -18,7 +18,17 @@ from discovery.api.consul.protocol.request import duration_ms, fold, fold_keys, 
 from discovery.core import validation
 
 TTL_MS_MIN: Final = limits.LEASE_TTL_MS_MIN
-_ACTIVE_CHECK_FIELDS: Final = ("http", "tcp", "udp", "grpc", "h2ping", "aliasnode", "aliasservice", "dockercontainerid", "osservice")
+_ACTIVE_CHECK_FIELDS: Final = (
+    "http",
+    "tcp",
+    "udp",
+    "grpc",
+    "h2ping",
+    "aliasnode",
+    "aliasservice",
+    "dockercontainerid",
+    "osservice",
+)
 _SCRIPT_FIELDS: Final = ("args", "script", "scriptargs")
 _WEIGHT_MAX: Final = 65_535
 
@@ -120,7 +130,10 @@ def _check(node: str, given: object, id: str, service: ServiceRecord | None) -> 
         kind=kind,
         ttl_ms=ttl_ms,
         deregister_after_ms=0 if after in (None, "") else duration_ms("DeregisterCriticalServiceAfter", after),
-        definition={**{name: fields[name] for name in ("ttl", *_SCRIPT_FIELDS) if name in fields}, **_durations(fields)},
+        definition={
+            **{name: fields[name] for name in ("ttl", *_SCRIPT_FIELDS) if name in fields},
+            **_durations(fields),
+        },
     )
 
 

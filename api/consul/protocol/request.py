@@ -23,7 +23,7 @@ from discovery.api.http.body import read_body
 from discovery.api.http.problem import ReadRejected
 from discovery.api.http.raw_response import is_shareable
 from discovery.api.http.server import Connection
-from discovery.api.request.coalescing import Key, Flight, ResponseReady
+from discovery.api.request.coalescing import Flight, Key, ResponseReady
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema.codec import has_too_many_values
@@ -141,7 +141,9 @@ class ConsulRequest:
         woken = False
         if index:
             key = self._coalescing_key() if is_shareable(self.call.request) and not consistent else None
-            woken = await catch_up(self.call, index, wait_s) and await wait_for_change(self.call, about, index, wait_s, key)
+            woken = await catch_up(self.call, index, wait_s) and await wait_for_change(
+                self.call, about, index, wait_s, key
+            )
             self.call.app.recheck_token(self.call)
         await self.admit(consistent=consistent, woken=woken)
 
@@ -277,7 +279,9 @@ def with_plain_errors(handler: Handler) -> Callable[[Call], Awaitable[web.Stream
         try:
             ask = ConsulRequest(call)
             response = await handler(ask)
-            await call.app.coalescer.publish(ask.shared, response, int(response.headers.get(INDEX_HEADER, 0)), call.request)
+            await call.app.coalescer.publish(
+                ask.shared, response, int(response.headers.get(INDEX_HEADER, 0)), call.request
+            )
             return response
         except ResponseReady as told:
             return told.response
@@ -347,13 +351,18 @@ def fold_keys(value: Any) -> Any:
     What is data, and no name of a field, must be taken before: see :data:`DATA_FIELDS`.
     """
     if isinstance(value, dict):
-        return {key: item if key in DATA_FIELDS else fold_keys(item) for key, item in ((fold(k), v) for k, v in value.items())}
+        return {
+            key: item if key in DATA_FIELDS else fold_keys(item)
+            for key, item in ((fold(k), v) for k, v in value.items())
+        }
     if isinstance(value, list):
         return [fold_keys(item) for item in value]
     return value
 
 
-DATA_FIELDS: Final = frozenset({"meta", "servicemeta", "nodemeta", "taggedaddresses", "servicetaggedaddresses", "header"})
+DATA_FIELDS: Final = frozenset(
+    {"meta", "servicemeta", "nodemeta", "taggedaddresses", "servicetaggedaddresses", "header"}
+)
 """Fields whose objects hold names that clients chose."""
 
 

@@ -120,7 +120,11 @@ class ApiServer:
             self._wait_for_end()
         elif self.error_status or (self.token and handler.headers.get("Authorization") != f"Bearer {self.token}"):
             code = self.error_status or 401
-            _send(handler, code, {"kind": "Status", "code": code, "message": "not now" if self.error_status else "who is it"})
+            _send(
+                handler,
+                code,
+                {"kind": "Status", "code": code, "message": "not now" if self.error_status else "who is it"},
+            )
         elif resource not in RESOURCES:
             _send(handler, 404, {"kind": "Status", "code": 404, "message": "no such resource"})
         elif query.get("watch"):

@@ -10,7 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery import model
-from discovery.kubernetes.convert import ANSWER_MODES, AnswerMode, DesiredState, registered_body, instance_id, desired_state
+from discovery.kubernetes.convert import (
+    ANSWER_MODES,
+    AnswerMode,
+    DesiredState,
+    desired_state,
+    instance_id,
+    registered_body,
+)
 from discovery.kubernetes.objects import Endpoint, EndpointSlice, Service
 from harness.fakes.kubernetes import pod
 

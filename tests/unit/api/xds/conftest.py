@@ -18,7 +18,7 @@ from h2.events import DataReceived, ResponseReceived, StreamEnded, TrailersRecei
 from discovery.api.auth import Authorizer
 from discovery.api.xds import server
 from discovery.api.xds.messages import ENDPOINTS
-from discovery.api.xds.protobuf import fields, message, embedded, string, decode_string
+from discovery.api.xds.protobuf import decode_string, embedded, fields, message, string
 from discovery.command import Deregister, Register, SetStatus
 from discovery.core import acl
 from discovery.core.acl import Access
@@ -194,7 +194,9 @@ async def xds(registry: Any) -> AsyncIterator[Xds]:
 @pytest.fixture
 def xds_for(registry: Any) -> Callable[[str], AbstractAsyncContextManager[Xds]]:
     """The same for clients without a token that may do what a rule says, or nothing."""
-    return lambda rule: serving(registry, Authorizer(registry, Access([found] if (found := acl.parse_rule(rule)) else []), None))
+    return lambda rule: serving(
+        registry, Authorizer(registry, Access([found] if (found := acl.parse_rule(rule)) else []), None)
+    )
 
 
 class Services:

@@ -11,7 +11,7 @@ import pytest
 from discovery import limits
 from discovery.api.xds import server
 from discovery.api.xds.messages import CLUSTER, ENDPOINTS
-from discovery.command import DropToken, StartHistory, PutToken, SetService, encode
+from discovery.command import DropToken, PutToken, SetService, StartHistory, encode
 from discovery.model import Service
 from discovery.security import tokens
 from discovery.store import Store

@@ -50,7 +50,9 @@ def expire(registry: Any, ttl_ms: int) -> None:
     registry._apply(encode(Evict(1, ended)))
 
 
-async def test_the_locks_of_a_dead_holder_are_free_after_the_delay(client: Any, registry: Any, warden: CheckReaper) -> None:
+async def test_the_locks_of_a_dead_holder_are_free_after_the_delay(
+    client: Any, registry: Any, warden: CheckReaper
+) -> None:
     dead, living = await create(client, TTL="10s", LockDelay="3s"), await create(client)
     await put(client, "lead", f"acquire={dead}")
     index = (await client.ask("GET", "/v1/kv/lead")).headers["X-Consul-Index"]
@@ -75,7 +77,9 @@ async def test_one_who_begins_to_lead_lets_go_of_what_was_left_behind(client: An
     assert (await client.ask("GET", "/v1/kv/a")).status == 404
 
 
-async def test_who_held_more_than_a_portion_is_let_go_of_in_several(client: Any, registry: Any, warden: CheckReaper) -> None:
+async def test_who_held_more_than_a_portion_is_let_go_of_in_several(
+    client: Any, registry: Any, warden: CheckReaper
+) -> None:
     dead = await create(client, TTL="10s", LockDelay="0s", Behavior="delete")
     for number in range(BATCH_SIZE + 5):
         await put(client, f"k{number}", f"acquire={dead}")
@@ -102,7 +106,9 @@ async def test_a_session_ends_with_its_check_and_with_its_node(client: Any, regi
     assert await sessions(client) == [other]
 
 
-async def test_a_session_at_a_node_of_ours_ends_when_that_is_away(client: Any, registry: Any, warden: CheckReaper) -> None:
+async def test_a_session_at_a_node_of_ours_ends_when_that_is_away(
+    client: Any, registry: Any, warden: CheckReaper
+) -> None:
     id = await create(client, Node="n1")
     assert await warden._process_due()
     assert await sessions(client) == [id]
@@ -182,7 +188,9 @@ async def test_what_is_written_while_a_key_is_let_go_is_kept(client: Any, regist
 async def test_nobody_lets_go_of_what_a_living_session_holds(client: Any, registry: Any) -> None:
     id = await create(client)
     await put(client, "a", f"acquire={id}")
-    assert not await SessionInvalidator(lambda: registry.store, registry.write, lambda: feature_levels.LEVEL).release_locks(id)
+    assert not await SessionInvalidator(
+        lambda: registry.store, registry.write, lambda: feature_levels.LEVEL
+    ).release_locks(id)
     assert (await client.ask("GET", "/v1/kv/a")).json[0]["Session"] == id
 
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery import limits
-from discovery.api.consul.protocol.filter import OBJECT_LIST, STRING_MAP, STRING_LIST, parse
+from discovery.api.consul.protocol.filter import OBJECT_LIST, STRING_LIST, STRING_MAP, parse
 from discovery.api.consul.protocol.request import ConsulError
 
 FIELDS = {
