@@ -34,7 +34,7 @@ from harness.bench.dns_parts import response_costs
 from harness.bench.dns_peers import REFERENCE_SERVERS, Server, running
 from harness.bench.dns_sample import query_mixes, zone_file
 from harness.bench.report import Range, Report
-from harness.bench.runner import publishing, parse_options
+from harness.bench.runner import parse_options, publishing
 from harness.cluster.nodes import Node
 
 MANY_SERVICES = 20_000  # of 5: 100,000 instances
@@ -155,7 +155,10 @@ class Bench:
         self.stack, self.folder, self.report = stack, folder, report
         self.server, self.feed = stack.enter_context(running_workers(folder))
         bare, _ = stack.enter_context(running_workers(folder, settings=MINIMAL))
-        found = [stack.enter_context(running(peer, folder / peer.name, zone_file(), check_zone)) for peer in REFERENCE_SERVERS]
+        found = [
+            stack.enter_context(running(peer, folder / peer.name, zone_file(), check_zone))
+            for peer in REFERENCE_SERVERS
+        ]
         self.peers = [Contender(server.name, server) for server in found if server is not None]
         self.bare = Contender("clients not counted, no forwarding", bare)
         self.all = [Contender("ours", self.server), *self.peers]
@@ -216,7 +219,9 @@ class Bench:
             pin(both.pids, SERVER_CPU)
             contenders = [Contender("two", both), Contender("one", self.server)]
             results = compare(title, self.loads["A"], contenders, MANY_OPEN, ROUNDS_OF_OURS)
-        self.report.check_goal("CPU time of two workers by that of one", results["two"].by(results["one"]), WORKERS_MOST)
+        self.report.check_goal(
+            "CPU time of two workers by that of one", results["two"].by(results["one"]), WORKERS_MOST
+        )
 
     def latency(self, title: str) -> None:
         """At half of the rate that we reach, or what the generator can pace."""
@@ -248,7 +253,9 @@ class Bench:
         loaded = Case("HTTP under full load", node.dns_port, lambda: http_load.http_load(node.url, GENERATOR_CPU))
         quiet_us, loaded_us = self._latencies(title, [Case("HTTP quiet", node.dns_port), loaded], packets, 5_000)
         os.sched_setaffinity(0, {GENERATOR_CPU})
-        self.report.check_goal("DNS p99 with HTTP under full load by that without", _ratio(loaded_us, quiet_us), HTTP_MOST)
+        self.report.check_goal(
+            "DNS p99 with HTTP under full load by that without", _ratio(loaded_us, quiet_us), HTTP_MOST
+        )
 
     def _latencies(self, title: str, cases: Sequence[Case], packets: Sequence[bytes], rate: int) -> list[list[float]]:
         """The cases take turns; of each the p99 of every round, microseconds."""
@@ -282,7 +289,9 @@ class Bench:
         for name, mib in found.items():
             self.report.row(MEMORY, name, f"{mib:.0f}")
         say(title, " | ".join(f"{name} {mib:.0f} MiB" for name, mib in found.items()))
-        self.report.check_goal("a worker's memory at 100,000 instances", Range.of([found["ours"]]), MEMORY_MOST_MIB, " MiB")
+        self.report.check_goal(
+            "a worker's memory at 100,000 instances", Range.of([found["ours"]]), MEMORY_MOST_MIB, " MiB"
+        )
 
     def parts(self, title: str) -> None:
         for kind, us in response_costs():

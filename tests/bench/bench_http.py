@@ -30,10 +30,18 @@ import uvloop
 
 from harness.bench.dns_load import on_cpu_s, quantile
 from harness.bench.http_clients import Connection, run_wrk
-from harness.bench.http_peers import PER_NAMESPACE, PER_SERVICE, Request, ClusterUnderTest, DiscoveryCluster, running_etcd, running_discovery
+from harness.bench.http_peers import (
+    PER_NAMESPACE,
+    PER_SERVICE,
+    ClusterUnderTest,
+    DiscoveryCluster,
+    Request,
+    running_discovery,
+    running_etcd,
+)
 from harness.bench.http_pool import Client, PacedSender, connect_clients, send_all
 from harness.bench.report import Range, Report
-from harness.bench.runner import publishing, parse_options
+from harness.bench.runner import parse_options, publishing
 from harness.checkers.single_request import SingleRequestClient
 from harness.cluster.nodes import HOST
 
@@ -273,7 +281,9 @@ class Bench:
         report.check_goal("evictions of the living", Range.of([float(life.evicted)]), 0, invalid=void)
         report.check_goal("busiest node meanwhile, of a core", Range.of([busiest]), CORE_MOST, " %", invalid=void)
         for what, seconds in (("wait for a node's loop", stalls), ("wait of a heartbeat", waits)):
-            report.check_goal(f"longest {what} meanwhile", Range.of([1000 * max(seconds)]), STALL_MOST_MS, " ms", invalid=void)
+            report.check_goal(
+                f"longest {what} meanwhile", Range.of([1000 * max(seconds)]), STALL_MOST_MS, " ms", invalid=void
+            )
 
     def idle(self) -> None:
         """What it costs to do nothing."""
@@ -298,7 +308,9 @@ async def probed(port: int, seconds: float) -> list[float]:
     [client] = await connect_clients([port], 1)
     took: list[float] = []
     probes = itertools.repeat(PROBE.raw())
-    await PacedSender([client], PROBES_PER_S).run(seconds, probes, lambda _, sent, __: took.append(time.monotonic() - sent))
+    await PacedSender([client], PROBES_PER_S).run(
+        seconds, probes, lambda _, sent, __: took.append(time.monotonic() - sent)
+    )
     client.close()
     return took
 

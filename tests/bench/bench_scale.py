@@ -29,7 +29,7 @@ from harness.bench.http_clients import Connection
 from harness.bench.http_peers import Request
 from harness.bench.http_pool import connect_clients, send_all
 from harness.bench.report import Report
-from harness.bench.runner import publishing, parse_options
+from harness.bench.runner import parse_options, publishing
 from harness.cluster.edges import Edge
 from harness.cluster.nodes import Node, eventually
 

@@ -1,4 +1,4 @@
-"""Fixtures of the drills: a cluster of real processes, and a voice for what was measured."""
+"""Fixtures of the drills: clusters of real processes, and a way to print measurements."""
 
 from __future__ import annotations
 
@@ -18,26 +18,31 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def say(capsys: pytest.CaptureFixture[str]) -> Callable[[str], None]:
-    """Print past pytest's capture: a drill's figures are its result."""
+def print_result(capsys: pytest.CaptureFixture[str]) -> Callable[[str], None]:
+    """Return a function that prints a drill's measurements, bypassing pytest's output capture."""
 
-    def speak(text: str) -> None:
+    def print_uncaptured(text: str) -> None:
         with capsys.disabled():
             print(f"\n    {text}", flush=True)
 
-    return speak
+    return print_uncaptured
+
+
+@pytest.fixture
+def say(print_result: Callable[[str], None]) -> Callable[[str], None]:
+    return print_result
 
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three nodes for all tests of a module, whose containers come and go."""
+    """Run three nodes that all tests of a module share."""
     with running_cluster(tmp_path_factory.mktemp("nodes")) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def scene(watching: ContainerEnv) -> Iterator[ContainerEnv]:
-    """What the module watches, and afterwards no container and no name is left of the test."""
+    """Yield the module's container scene, and remove the test's containers and names afterwards."""
     watching.start_test()
     yield watching
     watching.clear()

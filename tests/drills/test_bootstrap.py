@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.command import StartHistory, Meta, Put, Register, encode
+from discovery.command import Meta, Put, Register, StartHistory, encode
 from discovery.model import Instance
 from discovery.store import Store
 from discovery.store.snapshot import backup
@@ -20,7 +20,10 @@ from harness.cluster.site import probing
 def write_backup(file: Path, keys: int) -> str:
     """Write a backup with the service ``db`` and 100 kB per key. Return its path."""
     store = Store()
-    commands = [StartHistory("lost"), Register(Instance("default", "db", "0", ("10.0.0.8",)), True, None, True, 0, 0, 1)]
+    commands = [
+        StartHistory("lost"),
+        Register(Instance("default", "db", "0", ("10.0.0.8",)), True, None, True, 0, 0, 1),
+    ]
     for command in (*commands, *(Put(f"k{number}", bytes(100_000)) for number in range(keys))):
         store.apply(encode(command), Meta(1, 1, 1))
     header = backup.header(store.snapshot(), version="0.1.0", node="n1", zone="cluster.local", time_ms=1)

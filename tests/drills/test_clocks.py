@@ -84,7 +84,7 @@ def log_times(node: Node) -> list[datetime]:
 
 @pytest.mark.timeout(120)
 async def test_a_wall_clock_that_jumps_evicts_nobody_early_and_keeps_nobody_for_ever(
-    wound: tuple[Cluster, dict[str, ClockOffset]], say: Say
+    wound: tuple[Cluster, dict[str, ClockOffset]], print_result: Say
 ) -> None:
     cluster, dials = wound
     leader = await asyncio.to_thread(cluster.leader)
@@ -102,7 +102,9 @@ async def test_a_wall_clock_that_jumps_evicts_nobody_early_and_keeps_nobody_for_
         await promises.wait_for_writes(20)
         await asyncio.sleep(promises.live_instances.ttl_s)
     times = log_times(leader)
-    say(f"the leader's wall clock jumped a day ahead and back: dead ones gone {late[0]:.2f} and {late[1]:.2f} s late")
+    print_result(
+        f"the leader's wall clock jumped a day ahead and back: dead ones gone {late[0]:.2f} and {late[1]:.2f} s late"
+    )
     assert min(late) > 0, "nothing dies before its TTL"
     assert max(late) < LATE_S_MAX
     assert times == sorted(times), "log time never goes back"
@@ -114,7 +116,7 @@ async def test_a_wall_clock_that_jumps_evicts_nobody_early_and_keeps_nobody_for_
 @pytest.mark.long
 @pytest.mark.timeout(120)
 async def test_a_monotonic_clock_that_leaps_is_a_stall_that_is_counted_against_nobody(
-    require_tool: Need, tmp_path: Path, say: Say
+    require_tool: Need, tmp_path: Path, print_result: Say
 ) -> None:
     require_tool("faketime", "faketime")
     if not Path(FAKETIME).exists():
@@ -129,7 +131,7 @@ async def test_a_monotonic_clock_that_leaps_is_a_stall_that_is_counted_against_n
             await victim.register(leader)
             leader.turn(3600)
             late = await victim.wait_for_removal(next(node for node in cluster if node is not leader))
-        say(f"the leader's monotonic clock leapt an hour: the dead one gone {late:.2f} s late")
+        print_result(f"the leader's monotonic clock leapt an hour: the dead one gone {late:.2f} s late")
         assert 0 < late < LATE_S_MAX
     finally:
         cluster.close()
@@ -154,7 +156,7 @@ def elsewhere(require_root: Callable[[], None], require_tool: Need, tmp_path: Pa
 @pytest.mark.long
 @pytest.mark.timeout(120)
 async def test_hosts_whose_monotonic_clocks_differ_take_leases_over_from_each_other(
-    elsewhere: Cluster, say: Say
+    elsewhere: Cluster, print_result: Say
 ) -> None:
     late = []
     async with GuaranteeChecker(elsewhere, 3.0).checking():
@@ -169,6 +171,8 @@ async def test_hosts_whose_monotonic_clocks_differ_take_leases_over_from_each_ot
             finally:
                 await asyncio.to_thread(leader.signal_processes, signal.SIGCONT)
             await asyncio.to_thread(leader.request, "GET", "namespaces?consistency=strong")
-    say(f"leadership went to hosts up for days more or less: dead ones gone {late[0]:.2f} and {late[1]:.2f} s late")
+    print_result(
+        f"leadership went to hosts up for days more or less: dead ones gone {late[0]:.2f} and {late[1]:.2f} s late"
+    )
     assert min(late) > 0
     assert max(late) < LATE_S_MAX

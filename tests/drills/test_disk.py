@@ -92,7 +92,7 @@ def ready(node: Node, what: str) -> int:
     return node.request("GET", f"/readyz?for={what}").status
 
 
-def test_a_leader_with_a_full_disk_hands_over_and_the_cluster_goes_on(cluster: Cluster, say: Say) -> None:
+def test_a_leader_with_a_full_disk_hands_over_and_the_cluster_goes_on(cluster: Cluster, print_result: Say) -> None:
     leader = cluster.leader()
     assert leader.register("web", "one", "10.0.0.1").status == 201
     process = leader.node_process()
@@ -117,7 +117,9 @@ def test_a_leader_with_a_full_disk_hands_over_and_the_cluster_goes_on(cluster: C
     assert metric(leader, "discovery_disk_full_batches_total") > 0
     assert leader.query("web.default").addresses == ["10.0.0.1"]
     assert other.register("web", "two", "10.0.0.2").status == 201
-    eventually(lambda: sorted(leader.query("web.default").addresses) == ["10.0.0.1", "10.0.0.2"], what="DNS that follows")
+    eventually(
+        lambda: sorted(leader.query("web.default").addresses) == ["10.0.0.1", "10.0.0.2"], what="DNS that follows"
+    )
     assert leader.request("GET", "kv/elsewhere?consistency=strong").status == 200
     beat = "namespaces/default/services/web/instances/one/heartbeat"
     assert leader.request("PUT", beat).status == 200, "heartbeats need no room"
@@ -129,7 +131,7 @@ def test_a_leader_with_a_full_disk_hands_over_and_the_cluster_goes_on(cluster: C
     assert ready(leader, "writes") == 200
     assert metric(leader, "discovery_disk_full") == 0
     assert leader.node_process() == process, "it must not take a restart"
-    say(
+    print_result(
         f"full disk at the leader: a write elsewhere is done after {gap:.2f} s; room again: own ones after {back:.2f} s"
     )
 
@@ -139,7 +141,7 @@ def test_a_leader_with_a_full_disk_hands_over_and_the_cluster_goes_on(cluster: C
     assert keys(leader) == before
 
 
-def test_when_every_disk_is_full_all_refuse_go_on_answering_and_recover(cluster: Cluster, say: Say) -> None:
+def test_when_every_disk_is_full_all_refuse_go_on_answering_and_recover(cluster: Cluster, print_result: Say) -> None:
     first = cluster.nodes[0]
     assert first.register("web", "one", "10.0.0.1").status == 201
     acknowledged = [f"k{number}" for number in range(20) if written(first, f"k{number}")]
@@ -157,7 +159,9 @@ def test_when_every_disk_is_full_all_refuse_go_on_answering_and_recover(cluster:
     freed = time.monotonic()
     for node in cluster:
         eventually(lambda node=node: written(node, f"after-{node.id}"), what="writes once there is room")
-    say(f"all disks full: all refuse after {took:.1f} s; room again: all write after {time.monotonic() - freed:.2f} s")
+    print_result(
+        f"all disks full: all refuse after {took:.1f} s; room again: all write after {time.monotonic() - freed:.2f} s"
+    )
     assert set(acknowledged) <= keys(first)
     assert not any(node.starts > 1 for node in cluster)
 
@@ -241,7 +245,7 @@ def test_a_failed_sync_stops_the_node_at_once_and_what_was_acknowledged_is_there
 
 
 def test_slow_syncs_cost_time_and_nothing_else(
-    tmp_path: Path, require_root: Need, require_tool: Need, say: Say
+    tmp_path: Path, require_root: Need, require_tool: Need, print_result: Say
 ) -> None:
     require_root()
     strace = str(require_tool("strace", "strace"))
@@ -257,7 +261,7 @@ def test_slow_syncs_cost_time_and_nothing_else(
                 assert written(cluster.nodes[number % 3], f"k{number}")
                 times.append(time.monotonic() - began)
                 assert leader.query("web.default").addresses == ["10.0.0.1"]
-        say(f"a leader whose syncs take 0.3 s: a write takes {max(times):.2f} s at most")
+        print_result(f"a leader whose syncs take 0.3 s: a write takes {max(times):.2f} s at most")
         assert max(times) < 5
         assert leader.request("GET", "cluster").json()["term"] <= term + 1, "leadership must not go to and fro"
     finally:
@@ -265,7 +269,7 @@ def test_slow_syncs_cost_time_and_nothing_else(
 
 
 def test_a_disk_that_hangs_is_told_by_readiness_status_and_metrics_and_ends_by_itself(
-    tmp_path: Path, require_root: Need, require_tool: Need, say: Say
+    tmp_path: Path, require_root: Need, require_tool: Need, print_result: Say
 ) -> None:
     require_root()
     strace = str(require_tool("strace", "strace"))
@@ -289,7 +293,7 @@ def test_a_disk_that_hangs_is_told_by_readiness_status_and_metrics_and_ends_by_i
         freed = time.monotonic()
         eventually(lambda: ready(leader, "writes") == 200, 30, "a node that is ready again")
         eventually(lambda: not problems(other), 30, "nobody who says otherwise")
-        say(f"a disk that hung for {hung:.1f} s: ready again after {time.monotonic() - freed:.2f} s")
+        print_result(f"a disk that hung for {hung:.1f} s: ready again after {time.monotonic() - freed:.2f} s")
         assert leader.node_process() == process
         assert "elsewhere" in keys(leader)
     finally:

@@ -34,12 +34,12 @@ def edges(node: Node) -> Iterator[Callable[[str], Any]]:
         assert process.stdout is not None
         output = process.stdout
 
-        def say(text: str) -> Any:
+        def send_command(text: str) -> Any:
             print(text, file=process.stdin, flush=True)
             return json.loads(output.readline())
 
         try:
-            yield say
+            yield send_command
         finally:
             process.kill()
 
@@ -63,7 +63,7 @@ def idle(node: Node) -> float:
 
 @pytest.mark.long
 def test_a_hundred_edges_hear_of_a_change_at_once_and_cost_next_to_nothing(
-    cluster: Cluster, say: Callable[[str], None]
+    cluster: Cluster, print_result: Callable[[str], None]
 ) -> None:
     node, other = cluster.followers()
     alone = idle(node)
@@ -72,7 +72,11 @@ def test_a_hundred_edges_hear_of_a_change_at_once_and_cost_next_to_nothing(
         each = (idle(node) - alone) / COUNT
         heard = sorted(after for number in range(CHANGES) for after in change(other, f"change-{number}", told))
     p50, p99 = heard[len(heard) // 2], heard[len(heard) * 99 // 100]
-    say(f"{COUNT} edges, {CHANGES} changes, from the request at another node: p50 {p50}, p99 {p99}, max {heard[-1]} ms")
-    say(f"an idle edge costs a node {each:.3%} of a core ({COUNT} of them: {alone:.1%} to {alone + each * COUNT:.1%})")
+    print_result(
+        f"{COUNT} edges, {CHANGES} changes, from the request at another node: p50 {p50}, p99 {p99}, max {heard[-1]} ms"
+    )
+    print_result(
+        f"an idle edge costs a node {each:.3%} of a core ({COUNT} of them: {alone:.1%} to {alone + each * COUNT:.1%})"
+    )
     assert p99 < HEARD_MS_MAX
     assert each < CORE_EACH_MAX

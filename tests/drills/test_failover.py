@@ -69,7 +69,7 @@ async def applied_everywhere(http: aiohttp.ClientSession, cluster: Cluster) -> N
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("rounds", [3, pytest.param(50, marks=pytest.mark.long)])
 async def test_killed_leaders_cost_no_write_no_instance_and_no_dns_answer(
-    cluster: Cluster, rounds: int, say: Say
+    cluster: Cluster, rounds: int, print_result: Say
 ) -> None:
     writers = Writers(cluster.urls)
     instances = Instances(cluster.urls, ttl_s=6.0)  # a client on a busy host needs two tries to find the next node
@@ -97,16 +97,18 @@ async def test_killed_leaders_cost_no_write_no_instance_and_no_dns_answer(
             ended = time.monotonic()
         await applied_everywhere(http, cluster)
         lost = {node.id: await missing_writes(http, node, writers) for node in cluster}
-    say(f"write gap after kill -9 of the leader: {distribution(gaps)}")
+    print_result(f"write gap after kill -9 of the leader: {distribution(gaps)}")
     unanswered = sum(len(probe.unanswered(began, ended)) for probe in probes.values())
-    say(f"longest DNS silence of a survivor, asked every 20 ms: {distribution(silences)}")
-    say(f"questions without an answer, those to nodes that were dead included: {unanswered}")
-    say(f"{len(writers.acknowledged())} writes acknowledged of {len(writers.attempts)} sent")
+    print_result(f"longest DNS silence of a survivor, asked every 20 ms: {distribution(silences)}")
+    print_result(f"questions without an answer, those to nodes that were dead included: {unanswered}")
+    print_result(f"{len(writers.acknowledged())} writes acknowledged of {len(writers.attempts)} sent")
     assert lost == {node.id: [] for node in cluster}
     for name, probe in probes.items():
         for number in range(instances.services):
             service = f"svc{number}"
-            wrong = probe.wrong_replies(f"{service}.default.svc.cluster.local", instances.expected(service), began, ended)
+            wrong = probe.wrong_replies(
+                f"{service}.default.svc.cluster.local", instances.expected(service), began, ended
+            )
             assert not wrong, f"{name} left living instances out: {wrong[:2]}"
     assert not instances.re_registered, "a living instance was evicted"
     assert max(gaps) < KILL_GAP_S_MAX
@@ -115,7 +117,9 @@ async def test_killed_leaders_cost_no_write_no_instance_and_no_dns_answer(
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("rounds", [2, pytest.param(15, marks=pytest.mark.long)])
-async def test_a_killed_node_process_costs_no_dns_answer_on_its_node(cluster: Cluster, rounds: int, say: Say) -> None:
+async def test_a_killed_node_process_costs_no_dns_answer_on_its_node(
+    cluster: Cluster, rounds: int, print_result: Say
+) -> None:
     # A supervisor holds the HTTP port while there is no node process: clients wait there for a while. Hence the TTL.
     instances = Instances(cluster.urls, ttl_s=12.0)
     probes = probes_of(cluster, instances)
@@ -134,8 +138,8 @@ async def test_a_killed_node_process_costs_no_dns_answer_on_its_node(cluster: Cl
                 assert not probe.servfail_replies(moment, ended), f"{node.id} refused while its node process was dead"
                 for name, expected in instances.names().items():
                     assert not probe.wrong_replies(name, set(expected), moment, ended)
-    say(f"node process killed: {unanswered} questions without an answer on its node")
-    say(f"longest DNS silence of that node, asked every 20 ms: {distribution(silences)}")
+    print_result(f"node process killed: {unanswered} questions without an answer on its node")
+    print_result(f"longest DNS silence of that node, asked every 20 ms: {distribution(silences)}")
     assert not instances.re_registered, "a living instance was evicted"
     assert max(silences) < SILENCE_S_MAX
 
@@ -150,7 +154,7 @@ def _kill_node_process(node: Node) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-async def test_planned_handovers_hardly_hold_up_a_write(cluster: Cluster, say: Say) -> None:
+async def test_planned_handovers_hardly_hold_up_a_write(cluster: Cluster, print_result: Say) -> None:
     writers = Writers(cluster.urls, per_second=200, prefix="planned")
     gaps = []
     async with session() as http, running(writers.run(http)):
@@ -167,13 +171,15 @@ async def test_planned_handovers_hardly_hold_up_a_write(cluster: Cluster, say: S
         await applied_everywhere(http, cluster)
         for node in cluster:
             assert not await missing_writes(http, node, writers)
-    say(f"write gap of a planned hand-over: {distribution(gaps)}")
+    print_result(f"write gap of a planned hand-over: {distribution(gaps)}")
     assert max(gaps) < HANDOVER_S_MAX
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("rounds", [2, pytest.param(10, marks=pytest.mark.long)])
-async def test_killing_all_nodes_at_once_loses_no_acknowledged_write(cluster: Cluster, rounds: int, say: Say) -> None:
+async def test_killing_all_nodes_at_once_loses_no_acknowledged_write(
+    cluster: Cluster, rounds: int, print_result: Say
+) -> None:
     counts = []
     async with session() as http:
         for number in range(rounds):
@@ -188,7 +194,7 @@ async def test_killing_all_nodes_at_once_loses_no_acknowledged_write(cluster: Cl
             lost = {node.id: await missing_writes(http, node, writers) for node in cluster}
             assert lost == {node.id: [] for node in cluster}
             counts.append(len(writers.acknowledged()))
-    say(f"{sum(counts)} acknowledged writes over {rounds} kills of all nodes, none lost")
+    print_result(f"{sum(counts)} acknowledged writes over {rounds} kills of all nodes, none lost")
 
 
 async def test_leases_restart_with_their_full_ttl_after_all_nodes_died(cluster: Cluster) -> None:
@@ -207,7 +213,9 @@ async def test_leases_restart_with_their_full_ttl_after_all_nodes_died(cluster: 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("rounds", [1, pytest.param(20, marks=pytest.mark.long)])
-async def test_a_paused_leader_evicts_nobody_and_acknowledges_nothing(cluster: Cluster, rounds: int, say: Say) -> None:
+async def test_a_paused_leader_evicts_nobody_and_acknowledges_nothing(
+    cluster: Cluster, rounds: int, print_result: Say
+) -> None:
     gaps = []
     async with session() as http:
         instances = Instances(cluster.urls)
@@ -221,7 +229,7 @@ async def test_a_paused_leader_evicts_nobody_and_acknowledges_nothing(cluster: C
         for node in cluster:
             assert not await missing_writes(http, node, writers)
         events = cluster.nodes[0].request("GET", "events?namespace=default").json()["events"]
-    say(f"write gap after SIGSTOP of the leader: {distribution(gaps)}")
+    print_result(f"write gap after SIGSTOP of the leader: {distribution(gaps)}")
     assert not [event for event in events if event["kind"] == "expired" and event["service"] != "ghost"]
     assert not instances.re_registered
     assert max(gaps) < PAUSE_GAP_S_MAX

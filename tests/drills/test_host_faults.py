@@ -63,7 +63,7 @@ def root(require_root: Need) -> None:
 
 @pytest.mark.timeout(120)
 async def test_a_leader_with_a_fiftieth_of_a_core_keeps_its_promises_or_is_replaced(
-    root: None, cluster: Cluster, say: Say
+    root: None, cluster: Cluster, print_result: Say
 ) -> None:
     leader = await asyncio.to_thread(cluster.leader)
     async with GuaranteeChecker(cluster).checking() as promises:
@@ -71,15 +71,21 @@ async def test_a_leader_with_a_fiftieth_of_a_core_keeps_its_promises_or_is_repla
             (place / "cpu.cfs_quota_us").write_text("2000")
             slow = await promises.wait_for_writes(30)
             stat = place / "cpu.stat"
-            await wait_until(lambda: "nr_throttled 0\n" not in stat.read_text(), "a process that has to wait for the core")
+            await wait_until(
+                lambda: "nr_throttled 0\n" not in stat.read_text(), "a process that has to wait for the core"
+            )
             await promises.wait_for_writes(30)
             now = await asyncio.to_thread(cluster.leader, 30)
         fast = await promises.wait_for_writes(30)
-    say(f"a fiftieth of a core: a write after {slow:.2f} s, led by {now.id} (before: {leader.id}); freed: {fast:.2f} s")
+    print_result(
+        f"a fiftieth of a core: a write after {slow:.2f} s, led by {now.id} (before: {leader.id}); freed: {fast:.2f} s"
+    )
 
 
 @pytest.mark.timeout(120)
-async def test_a_leader_frozen_by_the_kernel_is_replaced_and_comes_back(root: None, cluster: Cluster, say: Say) -> None:
+async def test_a_leader_frozen_by_the_kernel_is_replaced_and_comes_back(
+    root: None, cluster: Cluster, print_result: Say
+) -> None:
     leader = await asyncio.to_thread(cluster.leader)
     promises = GuaranteeChecker(cluster, 2.0)
     async with promises.checking():
@@ -89,12 +95,12 @@ async def test_a_leader_frozen_by_the_kernel_is_replaced_and_comes_back(root: No
             gap = await promises.wait_for_writes(30)
             await asyncio.sleep(promises.live_instances.ttl_s)  # longer than a TTL: nobody's time ran out meanwhile
         await wait_until(lambda: leader.request("GET", "/readyz").status == 200, "a thawed node that is ready")
-    say(f"frozen by the kernel: a write elsewhere after {gap:.2f} s")
+    print_result(f"frozen by the kernel: a write elsewhere after {gap:.2f} s")
 
 
 @pytest.mark.timeout(120)
 async def test_a_node_process_that_is_killed_for_want_of_memory_is_started_again(
-    root: None, cluster: Cluster, say: Say
+    root: None, cluster: Cluster, print_result: Say
 ) -> None:
     leader = await asyncio.to_thread(cluster.leader)
     other = next(node for node in cluster if node is not leader)
@@ -110,12 +116,12 @@ async def test_a_node_process_that_is_killed_for_want_of_memory_is_started_again
         gap = await promises.wait_for_writes(30)
         await wait_until(lambda: leader.request("GET", "/readyz").status == 200, "the node that is ready again")
     assert leader.node_process() != process
-    say(f"the leader's node process killed for want of memory at write {number}: writes after {gap:.2f} s")
+    print_result(f"the leader's node process killed for want of memory at write {number}: writes after {gap:.2f} s")
 
 
 @pytest.mark.timeout(120)
 async def test_a_leader_whose_disk_does_twenty_operations_a_second_keeps_its_promises(
-    root: None, tmp_path: Path, require_tool: Need, say: Say
+    root: None, tmp_path: Path, require_tool: Need, print_result: Say
 ) -> None:
     require_tool("mkfs.ext4", "e2fsprogs")
     disk, image = tmp_path / "disk", tmp_path / "image"
@@ -135,7 +141,7 @@ async def test_a_leader_whose_disk_does_twenty_operations_a_second_keeps_its_pro
                 (place / "blkio.throttle.write_iops_device").write_text(limit)
                 slow = await promises.wait_for_writes(60)
             fast = await promises.wait_for_writes(30)
-        say(f"twenty operations a second: a write after {slow:.2f} s; freed: {fast:.2f} s")
+        print_result(f"twenty operations a second: a write after {slow:.2f} s; freed: {fast:.2f} s")
     finally:
         cluster.close()
         subprocess.run(["umount", "--lazy", disk], check=True)

@@ -140,7 +140,7 @@ def test_an_eviction_left_open_is_late_from_the_election_that_completes_it() -> 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("rounds", [1, pytest.param(10, marks=pytest.mark.long)])
 async def test_the_dead_are_gone_in_time_over_elections_and_never_early(
-    cluster: Cluster, rounds: int, say: Say
+    cluster: Cluster, rounds: int, print_result: Say
 ) -> None:
     between, after, early, too_late = [], [], [], []
     async with session() as http:
@@ -154,7 +154,7 @@ async def test_the_dead_are_gone_in_time_over_elections_and_never_early(
                 if seconds > 10 * GOAL_S:
                     too_late.append((seconds, one, now, elected))
                 early += [one.service for gone in one.gone.values() if gone < one.sent + TTL_S]
-    say(f"gone from all nodes after last heartbeat + TTL, between elections: {distribution(between)}")
-    say(f"gone from all nodes after the election + TTL, {rounds} election(s): {distribution(after)}")
+    print_result(f"gone from all nodes after last heartbeat + TTL, between elections: {distribution(between)}")
+    print_result(f"gone from all nodes after the election + TTL, {rounds} election(s): {distribution(after)}")
     assert early == []
     assert too_late == []

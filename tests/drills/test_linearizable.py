@@ -17,7 +17,7 @@ import pytest
 
 from harness.checkers.history import save
 from harness.checkers.linearizability import check
-from harness.checkers.models import TxnResult, GetResult, Get, Operation, Put, ConditionFailed, Txn, PutResult
+from harness.checkers.models import ConditionFailed, Get, GetResult, Operation, Put, PutResult, Txn, TxnResult
 from harness.checkers.operations import INSTANCE_PREFIX
 from harness.checkers.workload import Workload
 from harness.cluster.hosts import Hosts, cluster_on, hosts
@@ -160,7 +160,9 @@ def assert_telling(operations: list[Operation]) -> None:
     assert not [kind for kind in wanted if kinds[kind] < 3], f"this history tells little: {kinds}"
 
 
-async def judge(scene: Scene, fault: Fault, folder: Path, say: Say, histories: int, operations: int, seed: int) -> None:
+async def judge(
+    scene: Scene, fault: Fault, folder: Path, print_result: Say, histories: int, operations: int, seed: int
+) -> None:
     for number in range(histories):
         name = f"{fault.__name__}{number}"
         contenders = Workload(scene.cluster.urls, name, seed + number)
@@ -170,7 +172,9 @@ async def judge(scene: Scene, fault: Fault, folder: Path, say: Say, histories: i
         verdict = check(recorded)
         seconds = time.monotonic() - began
         outcomes = ", ".join(f"{count} {outcome}" for outcome, count in sorted(contenders.history.outcomes.items()))
-        say(f"{name}: {faults} faults; {outcomes}; {verdict.outcome} in {verdict.steps} steps, {seconds:.1f} s")
+        print_result(
+            f"{name}: {faults} faults; {outcomes}; {verdict.outcome} in {verdict.steps} steps, {seconds:.1f} s"
+        )
         if not verdict:
             save(folder / f"{name}.history", recorded)
             save(folder / f"{name}.refused", contenders.history.refused)
@@ -184,19 +188,21 @@ FORMS = [(1, 600), pytest.param((7, 2_000), marks=pytest.mark.long)]
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("form", FORMS, ids=["short", "long"])
 @pytest.mark.parametrize("fault", [kill, pause])
-async def test_a_history_is_linearizable_under(fault: Fault, form: tuple[int, int], tmp_path: Path, say: Say) -> None:
+async def test_a_history_is_linearizable_under(
+    fault: Fault, form: tuple[int, int], tmp_path: Path, print_result: Say
+) -> None:
     seed = random.randrange(1_000_000)
     with running_cluster(tmp_path) as cluster:
-        await judge(Scene(cluster, None, random.Random(seed)), fault, tmp_path, say, *form, seed)
+        await judge(Scene(cluster, None, random.Random(seed)), fault, tmp_path, print_result, *form, seed)
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("form", FORMS, ids=["short", "long"])
 async def test_a_history_is_linearizable_under_partition(
-    network: Hosts, apart: Cluster, form: tuple[int, int], tmp_path: Path, say: Say
+    network: Hosts, apart: Cluster, form: tuple[int, int], tmp_path: Path, print_result: Say
 ) -> None:
     seed = random.randrange(1_000_000)
-    await judge(Scene(apart, network, random.Random(seed)), partition, tmp_path, say, *form, seed)
+    await judge(Scene(apart, network, random.Random(seed)), partition, tmp_path, print_result, *form, seed)
 
 
 # A leader cut off
@@ -243,7 +249,7 @@ async def attempts(leader: Node, patience_s: float) -> dict[str, list[int]]:
 
 @pytest.mark.parametrize("way", ["cut off", "deaf", "mute"])
 async def test_an_isolated_leader_acknowledges_nothing_and_comes_back_by_itself(
-    network: Hosts, apart: Cluster, way: str, say: Say
+    network: Hosts, apart: Cluster, way: str, print_result: Say
 ) -> None:
     leader = apart.leader()
     others = [node for node in apart if node is not leader]
@@ -261,7 +267,9 @@ async def test_an_isolated_leader_acknowledges_nothing_and_comes_back_by_itself(
     network.heal()
     healed = time.monotonic()
     eventually(lambda: leader.request("GET", "kv/elsewhere?consistency=strong").body == b"elsewhere", 30, "the healing")
-    say(f"{way}: the others wrote after {gap:.2f} s, it was back {time.monotonic() - healed:.2f} s after the healing")
+    print_result(
+        f"{way}: the others wrote after {gap:.2f} s, it was back {time.monotonic() - healed:.2f} s after the healing"
+    )
     for told in (answers, after):
         acknowledged = {kind: statuses for kind, statuses in told.items() if set(statuses) - {0, 503, 504}}
         assert not acknowledged, "a leader that nobody follows acknowledged"

@@ -92,7 +92,7 @@ def cpu_shares(cluster: Cluster, usage: CpuUsage, count: int) -> str:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("count", [300, *(pytest.param(many, marks=pytest.mark.long) for many in (5_000, 20_000))])
 async def test_those_that_die_at_once_leave_the_dns_of_all_nodes_together(
-    cluster: Cluster, count: int, say: Say
+    cluster: Cluster, count: int, print_result: Say
 ) -> None:
     fleet = ExpiringGroup(cluster.urls, count, TTLS_S[count], "default", "mass", "cluster.local")
     leader = await asyncio.to_thread(cluster.leader)
@@ -103,7 +103,13 @@ async def test_those_that_die_at_once_leave_the_dns_of_all_nodes_together(
     askers = await asyncio.to_thread(watch, cluster, fleet)
     due = await asyncio.to_thread(last_heard, leader) + fleet.ttl_s
     late = [at - due for asker in askers for at in asker.gone.values()]
-    say(f"{count} died at once; their services left three nodes' DNS after last heartbeat + TTL: {distribution(late)}")
-    say(f"CPU of node process + DNS worker, the watching included: {cpu_shares(cluster, usage, count)} us an eviction")
-    assert min(at for asker in askers for at in asker.shrunk.values()) >= fleet.expires_at, f"evicted early; {leader.id} led"
+    print_result(
+        f"{count} died at once; their services left three nodes' DNS after last heartbeat + TTL: {distribution(late)}"
+    )
+    print_result(
+        f"CPU of node process + DNS worker, the watching included: {cpu_shares(cluster, usage, count)} us an eviction"
+    )
+    assert min(at for asker in askers for at in asker.shrunk.values()) >= fleet.expires_at, (
+        f"evicted early; {leader.id} led"
+    )
     assert max(late) <= 10 * GOALS_S[count]

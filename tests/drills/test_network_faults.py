@@ -92,7 +92,7 @@ def long(fault: Fault) -> Any:
 
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("fault", [loss, no_cable, long(resets), long(narrow_link), long(small_packets)])
-async def test_promises_are_kept_over(fault: Fault, scene: tuple[Hosts, Cluster], say: Say) -> None:
+async def test_promises_are_kept_over(fault: Fault, scene: tuple[Hosts, Cluster], print_result: Say) -> None:
     network, cluster = scene
     leader = await asyncio.to_thread(cluster.leader, 30)
     promises = GuaranteeChecker(cluster)
@@ -108,7 +108,9 @@ async def test_promises_are_kept_over(fault: Fault, scene: tuple[Hosts, Cluster]
         afterwards = await promises.wait_for_writes(20)
     for node in cluster:
         await asyncio.to_thread(_wait_for, node, large)
-    say(f"{fault.__name__}: a write after {meanwhile:.2f} s, a large one {put}, after its end {afterwards:.2f} s")
+    print_result(
+        f"{fault.__name__}: a write after {meanwhile:.2f} s, a large one {put}, after its end {afterwards:.2f} s"
+    )
 
 
 def _wait_for(node: Node, value: bytes) -> None:
@@ -146,11 +148,15 @@ def far_apart(tmp_path: Path) -> Iterator[Cluster]:
 
 
 @pytest.mark.timeout(180)
-async def test_promises_are_kept_where_frames_are_late_lost_doubled_and_overtake(far_apart: Cluster, say: Say) -> None:
+async def test_promises_are_kept_where_frames_are_late_lost_doubled_and_overtake(
+    far_apart: Cluster, print_result: Say
+) -> None:
     promises = GuaranteeChecker(far_apart)
     async with promises.checking():
         first = await promises.wait_for_writes(40)
         victim = await asyncio.to_thread(far_apart.leader, 30)
         await asyncio.to_thread(victim.kill_node_process)
         gap = await promises.wait_for_writes(40)
-    say(f"2 to 18 ms, 2 % lost, 5 % doubled: a write after {first:.2f} s, with the leader killed after {gap:.2f} s")
+    print_result(
+        f"2 to 18 ms, 2 % lost, 5 % doubled: a write after {first:.2f} s, with the leader killed after {gap:.2f} s"
+    )

@@ -45,7 +45,11 @@ def ram(point: Path, megabytes: int) -> Iterator[Path]:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("rounds", [1, pytest.param(10, marks=pytest.mark.long)])
 async def test_acknowledged_writes_survive_a_loss_of_power(
-    tmp_path: Path, rounds: int, say: Say, require_root: Callable[[], None], require_tool: Callable[[str, str], str]
+    tmp_path: Path,
+    rounds: int,
+    print_result: Say,
+    require_root: Callable[[], None],
+    require_tool: Callable[[str, str], str],
 ) -> None:
     require_root()
     require_tool("mkfs.ext4", "e2fsprogs")
@@ -53,7 +57,7 @@ async def test_acknowledged_writes_survive_a_loss_of_power(
     with ram(tmp_path / "ram", 512) as memory:
         for number in range(rounds):
             counts.append(await _lose_power(memory, tmp_path / f"round{number}"))
-    say(f"{sum(counts)} acknowledged writes over {rounds} losses of power, none lost")
+    print_result(f"{sum(counts)} acknowledged writes over {rounds} losses of power, none lost")
 
 
 async def _lose_power(memory: Path, folder: Path) -> int:

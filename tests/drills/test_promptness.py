@@ -34,7 +34,9 @@ def addresses(node: Node, name: str) -> set[str]:
 
 
 @pytest.mark.parametrize("count", [60, pytest.param(500, marks=pytest.mark.long)])
-def test_every_registration_is_resolvable_at_once_and_every_removal_too(cluster: Cluster, count: int, say: Say) -> None:
+def test_every_registration_is_resolvable_at_once_and_every_removal_too(
+    cluster: Cluster, count: int, print_result: Say
+) -> None:
     misses, ghosts = 0, 0
     for number in range(count):
         node = cluster.nodes[number % 3]
@@ -46,7 +48,7 @@ def test_every_registration_is_resolvable_at_once_and_every_removal_too(cluster:
         misses += addresses(node, name) != {"10.1.2.3"}
         assert node.request("DELETE", path).status == 204
         ghosts += addresses(node, name) != set()
-    say(f"{count} registrations: {misses} not resolvable at once; {count} removals: {ghosts} ghosts")
+    print_result(f"{count} registrations: {misses} not resolvable at once; {count} removals: {ghosts} ghosts")
     assert (misses, ghosts) == (0, 0)
 
 
@@ -61,11 +63,13 @@ def test_visible_cluster_waits_for_every_node(cluster: Cluster) -> None:
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("count", [5, pytest.param(50, marks=pytest.mark.long)])
-async def test_a_killed_service_leaves_dns_after_its_ttl_and_soon(cluster: Cluster, count: int, say: Say) -> None:
+async def test_a_killed_service_leaves_dns_after_its_ttl_and_soon(
+    cluster: Cluster, count: int, print_result: Say
+) -> None:
     lateness: list[float] = []
     for number in range(0, count, 5):
         lateness += await asyncio.gather(*(_die(cluster, f"d{number + i}") for i in range(min(5, count - number))))
-    say(f"gone from all three nodes' DNS after last heartbeat + TTL: {distribution(lateness)}")
+    print_result(f"gone from all three nodes' DNS after last heartbeat + TTL: {distribution(lateness)}")
     assert min(lateness) >= 0.0, "evicted early"
     assert max(lateness) <= LATE_S_MAX
 

@@ -196,7 +196,7 @@ def terms(cluster: Cluster) -> list[int]:
 
 @pytest.mark.parametrize("api", [*PATHS, *READS])
 def test_read_storm_causes_no_election_and_no_wrong_expiry(
-    populated: Cluster, say: Callable[[str], None], api: str
+    populated: Cluster, print_result: Callable[[str], None], api: str
 ) -> None:
     nodes = [populated.leader(), populated.followers()[0]]
     before, ids = terms(populated), [f"alive-{api}-{node.id}" for node in nodes]
@@ -209,7 +209,7 @@ def test_read_storm_causes_no_election_and_no_wrong_expiry(
     for role, counts, heartbeat_s, expiry_s in results:
         answered, deferred = sum(one.answered for one in counts), sum(one.deferred for one in counts)
         worst = f"slowest heartbeat {heartbeat_s:.2f} s, latest expiry {expiry_s:.2f} s"
-        say(f"{api}, {role}: {answered} reads, {deferred} deferred, {worst}")
+        print_result(f"{api}, {role}: {answered} reads, {deferred} deferred, {worst}")
         assert answered
         assert not {one.error for one in counts if one.failed}
         assert 0 < expiry_s <= TTL_S + 1

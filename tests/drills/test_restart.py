@@ -22,7 +22,9 @@ GOAL_S = 3.0
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("times", [1, 4], ids=["from the log", "from a snapshot"])
-async def test_dns_answers_soon_after_the_start_with_100_000_instances(tmp_path: Path, times: int, say: Say) -> None:
+async def test_dns_answers_soon_after_the_start_with_100_000_instances(
+    tmp_path: Path, times: int, print_result: Say
+) -> None:
     count = 100_000
     await populate(tmp_path / "n1", "n1", count, times)
     files = sorted((tmp_path / "n1" / "raft").iterdir())
@@ -30,7 +32,9 @@ async def test_dns_answers_soon_after_the_start_with_100_000_instances(tmp_path:
     size = sum(file.stat().st_size for file in files) / 2**20
     measured = [await asyncio.to_thread(_until_answered, Node("n1", tmp_path)) for _ in range(3)]
     wall_s, cpu_s = map(min, zip(*measured, strict=True))
-    say(f"{count} instances, {len(files)} files of {size:.0f} MiB: DNS after {wall_s:.2f} s, {cpu_s:.2f} s of them CPU")
+    print_result(
+        f"{count} instances, {len(files)} files of {size:.0f} MiB: DNS after {wall_s:.2f} s, {cpu_s:.2f} s of them CPU"
+    )
     # Next to nothing of it runs in parallel or waits for the disk: on a host with nothing else to do it takes the CPU's
     # time. On a busy one the clock also measures the others.
     assert cpu_s < GOAL_S

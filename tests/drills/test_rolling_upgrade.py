@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from discovery.core.feature_levels import BASE, LEVEL, MEMBERS, NETWORKS
-from harness.cluster.nodes import HttpResponse, Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, HttpResponse, Node, eventually
 
 OLDER = ("env", f"DISCOVERY_TESTING_LEVEL={BASE}")
 N4 = {"id": "n4", "raft": "127.0.0.1:1", "http": "http://127.0.0.1:1"}

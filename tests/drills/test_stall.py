@@ -73,7 +73,7 @@ async def own_stalls(longest: list[float]) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-async def test_no_heartbeat_waits_long_at_100_000_instances(cluster: Cluster, say: Say) -> None:
+async def test_no_heartbeat_waits_long_at_100_000_instances(cluster: Cluster, print_result: Say) -> None:
     fleet = ExpiringGroup(cluster.urls, COUNT, TTL_S, "default", "many", "cluster.local")
     leader = await asyncio.to_thread(cluster.leader)
     own: list[float] = []
@@ -87,7 +87,9 @@ async def test_no_heartbeat_waits_long_at_100_000_instances(cluster: Cluster, sa
         for task in others:
             task.cancel()
     shares = {node.id: usage.node_s(node.id) / took for node in cluster}
-    say(f"{COUNT} instances, {CHANGES_PER_S} changes/s: {BATCH} heartbeats waited {distribution(beats.waits)}")
-    say(f"the client itself stood still {distribution(own)}; busiest node process {max(shares.values()):.0%} of a core")
+    print_result(f"{COUNT} instances, {CHANGES_PER_S} changes/s: {BATCH} heartbeats waited {distribution(beats.waits)}")
+    print_result(
+        f"the client itself stood still {distribution(own)}; busiest node process {max(shares.values()):.0%} of a core"
+    )
     assert beats.missing == 0, "living instances were evicted"
     assert max(beats.waits) <= WAIT_S_MAX

@@ -113,7 +113,7 @@ def change(node: Node, mark: str) -> int:
 
 
 @pytest.mark.parametrize("kind", ["watch", "blocking", "consul"])
-def test_five_thousand_hear_of_a_change_soon(node: Node, kind: str, say: Callable[[str], None]) -> None:
+def test_five_thousand_hear_of_a_change_soon(node: Node, kind: str, print_result: Callable[[str], None]) -> None:
     index = change(node, "first")
     before = memory(node)
     with load(node, kind) as tell:
@@ -132,7 +132,7 @@ def test_five_thousand_hear_of_a_change_soon(node: Node, kind: str, say: Callabl
                 eventually(lambda: followers(node) == COUNT, 60, "all who follow again")
         used = (cpu_s(node.node_process()) - used) / len(rounds)
     best = {name: min(one[name] for one in rounds) for name in ("p50", "p99")}
-    say(
+    print_result(
         f"{COUNT:,} by {kind}, best of {len(rounds)}: p50 {best['p50']} ms, p99 {best['p99']} ms (worst of all: "
         f"{max(one['max'] for one in rounds)} ms); {each / 1024:.1f} KiB each; {used * 1000:.0f} ms of CPU a change; "
         f"heartbeats of others meanwhile: {max(others.took, default=0):.0f} ms at worst of {len(others.took)}"

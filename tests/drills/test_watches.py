@@ -121,11 +121,13 @@ def settle(cluster: Cluster, clients: list[tuple[WatchClient, dict[str, str]]]) 
         eventually(seen, 60, f"the last change, seen by {client.name}")
     for client, query in clients:
         client.stop()
-        client.checker.assert_matches(eventually(lambda query=query: read_current_state(node, query), 60, "a strong read"))
+        client.checker.assert_matches(
+            eventually(lambda query=query: read_current_state(node, query), 60, "a strong read")
+        )
 
 
 def test_nobody_misses_a_change_over_kills_ends_and_compaction(
-    cluster: Cluster, clients: list[tuple[WatchClient, dict[str, str]]], say: Callable[[str], None]
+    cluster: Cluster, clients: list[tuple[WatchClient, dict[str, str]]], print_result: Callable[[str], None]
 ) -> None:
     sleeper = WatchClient(cluster.urls, CATALOG, 8)
     sleeper.start()
@@ -151,14 +153,16 @@ def test_nobody_misses_a_change_over_kills_ends_and_compaction(
     assert again.compacted, "what it slept through was compacted"
     judges = [client.checker for client, _ in clients]
     ends = [reason for judge in judges for reason in judge.ends]
-    say(
+    print_result(
         f"{sum(judge.changes for judge in judges):,} changes told over {sum(judge.connections for judge in judges)} "
         f"connections, {sum(judge.restarts for judge in judges)} begun anew, ends {sorted(set(ends))}"
     )
     assert sum(judge.connections for judge in judges) > 20
 
 
-def test_nobody_misses_a_change_at_an_edge(cluster: Cluster, tmp_path: Path, say: Callable[[str], None]) -> None:
+def test_nobody_misses_a_change_at_an_edge(
+    cluster: Cluster, tmp_path: Path, print_result: Callable[[str], None]
+) -> None:
     """Leader and followed node are killed; the edge sleeps until what it missed is compacted, and dies."""
     with running_edge(tmp_path, cluster.urls) as edge:
         places = [([edge.url], CATALOG), ([edge.url], ALL_KEYS), ([edge.url, *cluster.urls], SOME_KEYS)]
@@ -170,7 +174,9 @@ def test_nobody_misses_a_change_at_an_edge(cluster: Cluster, tmp_path: Path, say
             for choose in (cluster.leader, lambda: edge.followed_node(cluster)):
                 node = eventually(choose, 30, "a node to kill")
                 node.kill()
-                eventually(lambda node=node: edge.followed_url() not in ("", node.url), 30, "another one that is followed")
+                eventually(
+                    lambda node=node: edge.followed_url() not in ("", node.url), 30, "another one that is followed"
+                )
                 node.restart()
             node = eventually(lambda: edge.followed_node(cluster), 30, "whom it follows")
             edge.signal_processes(signal.SIGSTOP)
@@ -182,13 +188,13 @@ def test_nobody_misses_a_change_at_an_edge(cluster: Cluster, tmp_path: Path, say
             edge.kill_node_process()
         settle(cluster, clients)
     judges = [client.checker for client, _ in clients]
-    say(f"{sum(judge.changes for judge in judges):,} changes told by an edge, none missed")
+    print_result(f"{sum(judge.changes for judge in judges):,} changes told by an edge, none missed")
     assert any(client.compacted for client, _ in clients), "watchers too were sent away when it read the state anew"
 
 
 @pytest.mark.long
 def test_nobody_misses_a_change_over_many_faults(
-    cluster: Cluster, clients: list[tuple[WatchClient, dict[str, str]]], say: Callable[[str], None]
+    cluster: Cluster, clients: list[tuple[WatchClient, dict[str, str]]], print_result: Callable[[str], None]
 ) -> None:
     chance = random.Random(1)
     until = time.monotonic() + 90
@@ -211,4 +217,4 @@ def test_nobody_misses_a_change_over_many_faults(
                     compact(cluster.leader(30))
     settle(cluster, clients)
     judges = [client.checker for client, _ in clients]
-    say(f"{rounds} faults, {sum(judge.changes for judge in judges):,} changes told")
+    print_result(f"{rounds} faults, {sum(judge.changes for judge in judges):,} changes told")

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from discovery import limits
-from discovery.command import Deregister, StartHistory, Meta, Register, encode
+from discovery.command import Deregister, Meta, Register, StartHistory, encode
 from discovery.model import Instance
 from discovery.raft.core.engine import Engine
 from discovery.raft.protocol.types import Job, Settings, run_job

@@ -19,35 +19,35 @@ from harness.fakes.raft_network import FakeNetwork
 from harness.sim.invariants import Violation
 from harness.sim.membership import MemberNode, MemberSimulation
 from harness.sim.mutants import (
-    AcknowledgesBeforeQuorum,
-    AcknowledgesDuringEviction,
-    AcknowledgesUnconfirmed,
-    AcknowledgesChangeBeforeCommit,
-    StartsChangeBeforeCommit,
     AcceptsStaleAcks,
-    UsesRawWallClock,
+    AcknowledgesBeforeQuorum,
+    AcknowledgesChangeBeforeCommit,
+    AcknowledgesDuringEviction,
+    AcknowledgesOnFullDisk,
+    AcknowledgesUnconfirmed,
+    AppliesLocalTime,
     CommitsEarlierTerms,
     CountsNoVotes,
     CountsStalls,
     EvictsUnconditionally,
-    IgnoresIdempotencyKeys,
     ForgetsVotes,
     ForwardsEvictions,
+    GainsSecondPerEntry,
     GrantsAfterWinning,
     IgnoresFailedSyncs,
-    KeepsCheckpoints,
-    GainsSecondPerEntry,
     IgnoresHigherTerms,
-    ScansTooRarely,
+    IgnoresIdempotencyKeys,
+    KeepsCheckpoints,
     ObeysStaleResets,
-    AcknowledgesOnFullDisk,
     ReadsLocally,
+    ScansTooRarely,
     SkipsGroups,
+    StartsChangeBeforeCommit,
     TrustsThePageCache,
-    AppliesLocalTime,
+    UsesRawWallClock,
     WipedVoter,
-    mutant_simulation,
     first_caught,
+    mutant_simulation,
     mutated,
 )
 from harness.sim.node import SimNode
@@ -111,7 +111,7 @@ def test_chaos_catches_a_node_that(name):
 
 
 def test_a_log_that_is_not_synced_is_caught():
-    assert first_caught(Simulation, range(1, 10), lying_disk=True) is not None
+    assert first_caught(Simulation, range(1, 10), skip_syncs=True) is not None
 
 
 def votes_twice(core_class: type[Core]) -> bool:

@@ -32,7 +32,9 @@ def test_transfers_do_not_keep_dead_leases_alive():
 
 
 def test_dropping_the_remaining_ttls_is_caught():
-    caught = mutants.first_caught(mutants.mutant_simulation(registry=mutants.DropsRemainingTtls), range(1, 20), TRANSFERS)
+    caught = mutants.first_caught(
+        mutants.mutant_simulation(registry=mutants.DropsRemainingTtls), range(1, 20), TRANSFERS
+    )
     assert caught is not None
     assert "is alive" in caught[1]
 

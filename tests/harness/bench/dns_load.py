@@ -208,7 +208,9 @@ def measure_latencies(
 def median_round_latencies(port: int, questions: Sequence[bytes]) -> tuple[list[float], int]:
     """Of three seconds the one with the middle p99, and what was lost in all: a pause of the machine spoils one."""
     rounds = [measure_latencies(port, questions, 1.0, probes_per_s=500) for _ in range(3)]
-    ranked = sorted((times for times, _ in rounds), key=lambda one: quantile(one, 0.99) if len(one) > 100 else _RESPONSE_TIMEOUT_S)
+    ranked = sorted(
+        (times for times, _ in rounds), key=lambda one: quantile(one, 0.99) if len(one) > 100 else _RESPONSE_TIMEOUT_S
+    )
     return ranked[1], sum(lost for _, lost in rounds)
 
 

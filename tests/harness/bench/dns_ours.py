@@ -90,17 +90,17 @@ def running_workers(
 ) -> Iterator[tuple[Server, FeedNode]]:
     """Workers of one port, fed by this process; the feed of the first."""
     with ExitStack() as stack:
-        running_workers: list[DnsWorker] = []
+        started: list[DnsWorker] = []
         feeds: list[FeedNode] = []
         for index in range(workers):
             node = FeedNode(folder / f"feed{services}-{workers}-{len(settings)}-{index}")
             stack.callback(node.close)
-            shared = running_workers[0].listener.dup() if index else None
+            shared = started[0].listener.dup() if index else None
             worker = DnsWorker(node.path, settings=settings, index=index, listener=shared)
             stack.enter_context(worker)
             node.accept()
             node.sync(records(services))
-            running_workers.append(worker)
+            started.append(worker)
             feeds.append(node)
-        pids = tuple(worker.process.pid for worker in running_workers)
-        yield Server("ours", running_workers[0].port, pids), feeds[0]
+        pids = tuple(worker.process.pid for worker in started)
+        yield Server("ours", started[0].port, pids), feeds[0]

@@ -67,7 +67,9 @@ class Report:
         digits = 0 if unit else 2
         figure, lowest, highest = (f"{value:,.{digits}f}" for value in found)
         verdict = f"not judged: {invalid}" if invalid else "yes" if holds else "**no**"
-        shown = f"{'≥' if at_least else '≤'} {goal:,.{digits}f}{unit}" if unit else f"{'≥' if at_least else '≤'} {goal:g}"
+        shown = (
+            f"{'≥' if at_least else '≤'} {goal:,.{digits}f}{unit}" if unit else f"{'≥' if at_least else '≤'} {goal:g}"
+        )
         self._goals.append((promise, shown, figure + unit, f"{lowest}{EN_DASH}{highest}", verdict))
         return holds
 

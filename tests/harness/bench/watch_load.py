@@ -54,7 +54,9 @@ class WatchConnection(asyncio.Protocol):
         self._buffer += data  # an answer may come in parts
         if self._load.marker and self._load.marker in self._buffer:
             self.received_at = time.monotonic()
-            if self._load.count_receipt(self._buffer):  # what has arrived for others is read first, as on hosts of their own
+            if self._load.count_receipt(
+                self._buffer
+            ):  # what has arrived for others is read first, as on hosts of their own
                 asyncio.get_running_loop().call_soon(self.send_request)
             self._buffer = b""
         elif not self._load.blocking:
@@ -106,7 +108,9 @@ class WatchLoad:
 
     async def _connect_one(self, loop: asyncio.AbstractEventLoop, number: int) -> WatchConnection:
         own = (f"127.0.1.{1 + number // PER_ADDRESS}", 0)
-        _, follower = await loop.create_connection(lambda: WatchConnection(self), "127.0.0.1", self._port, local_addr=own)
+        _, follower = await loop.create_connection(
+            lambda: WatchConnection(self), "127.0.0.1", self._port, local_addr=own
+        )
         return follower
 
     def expect(self, mark: str) -> None:

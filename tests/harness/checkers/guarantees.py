@@ -55,7 +55,11 @@ class GuaranteeChecker:
         async with session() as http:
             await self.live_instances.register(http)
             self.started = time.monotonic()
-            clients = [self.writers.run(http), self.live_instances.run(http), *(one.run() for one in self.probes.values())]
+            clients = [
+                self.writers.run(http),
+                self.live_instances.run(http),
+                *(one.run() for one in self.probes.values()),
+            ]
             async with running(*clients):
                 await self.wait_for_writes(20)
                 yield self

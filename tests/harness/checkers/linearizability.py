@@ -130,7 +130,9 @@ def shortest_violation(operations: Sequence[Operation], model: Model, steps_max:
         except StepLimitExceeded:
             return False
 
-    return history_until(operations, moments[bisect(range(len(moments) - 1), False, key=lambda place: bad(moments[place]))])
+    return history_until(
+        operations, moments[bisect(range(len(moments) - 1), False, key=lambda place: bad(moments[place]))]
+    )
 
 
 def history_until(operations: Iterable[Operation], end: float) -> list[Operation]:
@@ -257,7 +259,9 @@ def _equivalent_predecessors(operations: Sequence[Operation]) -> list[int]:
     return alike
 
 
-def _earliest_later_deadlines(operations: Sequence[Operation], answers: Sequence[int], deadlines: Sequence[float]) -> list[float]:
+def _earliest_later_deadlines(
+    operations: Sequence[Operation], answers: Sequence[int], deadlines: Sequence[float]
+) -> list[float]:
     """For each answer the earliest deadline of the operations that were sent after it."""
     unsent = sorted(range(len(operations)), key=lambda bit: operations[bit].invoked)
     later, least = [], inf

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from harness.checkers.models import TxnResult, Delete, DeleteResult, GetResult, Get, Input, Output, Put, Txn, PutResult
+from harness.checkers.models import Delete, DeleteResult, Get, GetResult, Input, Output, Put, PutResult, Txn, TxnResult
 from harness.cluster.nodes import HttpResponse
 
 INSTANCE_PREFIX: Final = "instance:"
@@ -30,7 +30,9 @@ def request_of(call: Input) -> Request:
     if isinstance(call, Txn):
         return Request("POST", "txn", _txn_body(call), (200,), _parse_txn)
     if call.key.startswith(INSTANCE_PREFIX):
-        return _instance_request(call, f"namespaces/default/services/contended/instances/{call.key.removeprefix(INSTANCE_PREFIX)}")
+        return _instance_request(
+            call, f"namespaces/default/services/contended/instances/{call.key.removeprefix(INSTANCE_PREFIX)}"
+        )
     path = f"kv/{call.key}"
     match call:
         case Get():

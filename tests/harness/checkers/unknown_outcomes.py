@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from harness.checkers.models import TxnResult, Delete, GetResult, Get, Input, Operation, Output, Put, Txn, PutResult
+from harness.checkers.models import Delete, Get, GetResult, Input, Operation, Output, Put, PutResult, Txn, TxnResult
 
 UNREAD: Final = "(a value that nobody read)"
 

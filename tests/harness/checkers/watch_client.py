@@ -15,7 +15,7 @@ from itertools import chain
 from typing import Final
 from urllib.parse import urlencode, urlsplit
 
-from harness.checkers.watches import WatchChecker, ResourceId, WatchViolation
+from harness.checkers.watches import ResourceId, WatchChecker, WatchViolation
 from harness.cluster.nodes import HttpResponse, Node
 
 TIMEOUT_S: Final = 40.0

@@ -15,7 +15,19 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from harness.checkers.history import History
-from harness.checkers.models import TxnResult, Delete, DeleteResult, GetResult, Get, Input, Output, Put, ConditionFailed, Txn, PutResult
+from harness.checkers.models import (
+    ConditionFailed,
+    Delete,
+    DeleteResult,
+    Get,
+    GetResult,
+    Input,
+    Output,
+    Put,
+    PutResult,
+    Txn,
+    TxnResult,
+)
 from harness.checkers.operations import INSTANCE_PREFIX, Request, request_of
 from harness.checkers.single_request import NotSent, SingleRequestClient
 
@@ -150,7 +162,9 @@ class UnexpectedResponse(Exception):
 async def _send(url: str, request: Request, idempotency: str, patience_s: float) -> Output | int:
     """What was answered, or the status when it says that there is no answer (503, 504)."""
     headers = {"Idempotency-Key": idempotency} if idempotency else {}
-    told = await SingleRequestClient(url).send(request.method, f"/api/v1/{request.path}", request.body, headers, patience_s)
+    told = await SingleRequestClient(url).send(
+        request.method, f"/api/v1/{request.path}", request.body, headers, patience_s
+    )
     if told.status in (REFUSED_STATUS, UNKNOWN_STATUS):
         return told.status
     if told.status == CONDITION_STATUS:

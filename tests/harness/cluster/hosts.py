@@ -124,7 +124,9 @@ class Hosts:
 
     def _set_rules(self, rules: str) -> None:
         chain = f"chain forward {{ type filter hook forward priority 0; {rules} }};"
-        run("ip", "netns", "exec", self.bridge, "nft", "-f", "-", text=f"{_CLEAR_TABLE} table {_TABLE} {{ {chain} }};\n")
+        run(
+            "ip", "netns", "exec", self.bridge, "nft", "-f", "-", text=f"{_CLEAR_TABLE} table {_TABLE} {{ {chain} }};\n"
+        )
 
 
 _CLEAR_TABLE: Final = f"table {_TABLE} {{ }}; delete table {_TABLE};"

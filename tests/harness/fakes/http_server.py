@@ -55,7 +55,9 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _respond(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        self.stub.requests.append(RecordedRequest(self.command, self.path, body, dict(self.headers.items()), self.client_address[1]))
+        self.stub.requests.append(
+            RecordedRequest(self.command, self.path, body, dict(self.headers.items()), self.client_address[1])
+        )
         status, content, *headers = self.stub.next_response()
         data = content if isinstance(content, bytes) else json.dumps(content).encode()
         self.send_response(status)

@@ -116,7 +116,9 @@ class IdempotentWriter:
         if isinstance(result, Exception):
             try_number = self._attempts
             wait = self._world.between(0.01, 0.5)
-            self._world.after(wait, lambda: self.send() if self._attempts == try_number and not self._acknowledged else None)
+            self._world.after(
+                wait, lambda: self.send() if self._attempts == try_number and not self._acknowledged else None
+            )
             return
         self._invariants.exactly_once.write_completed(self.name, result)
         self._invariants.acknowledge(self.name, result)
@@ -196,7 +198,11 @@ class Clients:
 
     def check_end(self, store: Store) -> None:
         """Dead means gone, living means there (after a quiet time); who repeats until he knows knows."""
-        unknown = [name for name in self.invariants.exactly_once.effects if name[0] == "k" and name not in self.invariants.acknowledged]
+        unknown = [
+            name
+            for name in self.invariants.exactly_once.effects
+            if name[0] == "k" and name not in self.invariants.acknowledged
+        ]
         if unknown:
             raise Violation(f"{unknown} took effect, and nobody was told in all the quiet time")
         present = store.instances("default", "web")

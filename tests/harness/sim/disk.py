@@ -26,7 +26,7 @@ class _File:
     Up to ``same`` bytes cache and medium are equal.
     """
 
-    __slots__ = ("cache", "medium", "clean_bytes", "visible")
+    __slots__ = ("cache", "clean_bytes", "medium", "visible")
 
     def __init__(self) -> None:
         self.visible = bytearray()

@@ -15,7 +15,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 from discovery.command import Checkpoint, Evict, Meta, Written
 from discovery.errors import NotApplied
-from harness.sim.store_invariants import FeedSubscriber, GroupEquality, LeaseExpiry, LogTime, ExactlyOnce, ReplicaEquality, StrongReads, Violation
+from harness.sim.store_invariants import (
+    ExactlyOnce,
+    FeedSubscriber,
+    GroupEquality,
+    LeaseExpiry,
+    LogTime,
+    ReplicaEquality,
+    StrongReads,
+    Violation,
+)
 
 if TYPE_CHECKING:
     from discovery.command import Envelope
@@ -23,7 +32,7 @@ if TYPE_CHECKING:
     from harness.sim.network import Network, World
     from harness.sim.node import SimNode
 
-__all__ = ["LIVENESS_S", "Violation", "Invariants"]
+__all__ = ["LIVENESS_S", "Invariants", "Violation"]
 
 LIVENESS_S: Final = 5.0
 
@@ -81,7 +90,9 @@ class Invariants:
         if isinstance(result, NotApplied):
             self.refused.add(name)
             if name in self.exactly_once.effects:
-                raise Violation(f"{name} was refused as surely not applied, but took effect: {self.exactly_once.effects[name]}")
+                raise Violation(
+                    f"{name} was refused as surely not applied, but took effect: {self.exactly_once.effects[name]}"
+                )
         elif isinstance(result, Exception):
             self.unknown += 1
         elif isinstance(result, Written):

@@ -10,7 +10,7 @@ from itertools import combinations
 from typing import Final
 
 from discovery.raft.protocol.configuration import Configuration
-from harness.sim.invariants import LIVENESS_S, Violation, Invariants
+from harness.sim.invariants import LIVENESS_S, Invariants, Violation
 from harness.sim.network import Network, World
 from harness.sim.node import SimNode
 from harness.sim.store_invariants import LeaseExpiry

@@ -38,7 +38,14 @@ class SimNode:
     engine_class: type[Engine] = Engine
 
     def __init__(
-        self, name: str, peers: list[str], world: World, network: Network, watch: Invariants, *, skip_syncs: bool = False
+        self,
+        name: str,
+        peers: list[str],
+        world: World,
+        network: Network,
+        watch: Invariants,
+        *,
+        skip_syncs: bool = False,
     ) -> None:
         self.name = name
         self.peers = peers

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from discovery.command import Envelope, Meta, decode
 from discovery.feed.server import FeedHub
-from discovery.lease.lessor import Lessor, LeaseTerms
+from discovery.lease.lessor import LeaseTerms, Lessor
 from discovery.model import Group
 from discovery.raft.protocol.types import Role
 from discovery.registry.service import Registry

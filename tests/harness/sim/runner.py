@@ -21,7 +21,7 @@ from discovery import limits
 from discovery.lease import checkpoints, lessor
 from harness.sim.clients import Clients
 from harness.sim.faults import DEFAULT_WEIGHTS, FaultInjector, Weights, draw_faults
-from harness.sim.invariants import Violation, Invariants
+from harness.sim.invariants import Invariants, Violation
 from harness.sim.network import NORMAL_LATENCY, Network, World
 from harness.sim.node import SimNode
 from harness.sim.shrink import failure_signature, shrink
@@ -100,7 +100,7 @@ class Simulation:
                 self.world,
                 self.network,
                 self.invariants,
-                lying_disk=skip_syncs,
+                skip_syncs=skip_syncs,
             )
             for name in names
         ]

@@ -240,7 +240,9 @@ class LeaseExpiry:
 
     def transferring(self, leader: SimNode) -> None:
         """Record that a leader is asked to transfer its leadership."""
-        silent_s = {lease: leader.awake_s() - at for (name, lease), at in self._renewed_awake_s.items() if name == leader.name}
+        silent_s = {
+            lease: leader.awake_s() - at for (name, lease), at in self._renewed_awake_s.items() if name == leader.name
+        }
         self._transfers.setdefault(leader.registry.lead.term, []).append(_Transfer(leader, leader.world.now, silent_s))
 
     def renewed(self, lease: int, leader: SimNode) -> None:
@@ -267,7 +269,9 @@ class LeaseExpiry:
 
     def check_periodically(self, nodes: list[SimNode], network: Network, now: float) -> None:
         """Called often."""
-        leader = max((node for node in nodes if _is_ready_leader(node)), key=lambda n: n.engine.status().term, default=None)
+        leader = max(
+            (node for node in nodes if _is_ready_leader(node)), key=lambda n: n.engine.status().term, default=None
+        )
         if leader is None:
             return
         reign = (leader.name, leader.process, leader.engine.status().term)
@@ -312,7 +316,8 @@ class LeaseExpiry:
         link_since = network.connected_since(leader.name, transfer.leader.name)
         majority_since = self._quorum_since(leader, nodes, network)
         return (
-            max(network.normal_since, link_since, majority_since, transfer.leader.healthy_since) > transfer.at - TRANSFER_S
+            max(network.normal_since, link_since, majority_since, transfer.leader.healthy_since)
+            > transfer.at - TRANSFER_S
         )
 
     def _on_new_leader(self, leader: SimNode, now: float) -> None:
@@ -321,7 +326,9 @@ class LeaseExpiry:
     def _quorum_since(self, leader: SimNode, nodes: list[SimNode], network: Network) -> float:
         """Since when the leader and as many others as it needs are well and connected with it."""
         others = sorted(
-            max(node.healthy_since, network.connected_since(leader.name, node.name)) for node in nodes if node is not leader
+            max(node.healthy_since, network.connected_since(leader.name, node.name))
+            for node in nodes
+            if node is not leader
         )
         return max([leader.healthy_since, *others[: self._majority - 1]])
 

@@ -15,20 +15,20 @@ from harness.checkers import history
 from harness.checkers.linearizability import CheckResult, check, partition
 from harness.checkers.models import (
     Cell,
-    TxnResult,
+    ConditionFailed,
     Delete,
     DeleteResult,
-    GetResult,
     Get,
+    GetResult,
     Input,
     Operation,
     Output,
     Put,
-    ConditionFailed,
+    PutResult,
     RegistryModel,
     State,
     Txn,
-    PutResult,
+    TxnResult,
 )
 from harness.checkers.unknown_outcomes import resolve_unknown
 
@@ -364,9 +364,17 @@ def mutated(output: Output, choice: int) -> Output:
             ]
         case PutResult():
             made = output.created
-            other = [ConditionFailed(), PutResult((output.revision or 0) + step, made), PutResult(output.revision, not made)]
+            other = [
+                ConditionFailed(),
+                PutResult((output.revision or 0) + step, made),
+                PutResult(output.revision, not made),
+            ]
         case DeleteResult():
-            other = [ConditionFailed(), DeleteResult(1 - (output.count or 0), output.revision), DeleteResult(output.count, choice % 9)]
+            other = [
+                ConditionFailed(),
+                DeleteResult(1 - (output.count or 0), output.revision),
+                DeleteResult(output.count, choice % 9),
+            ]
         case ConditionFailed():
             other = [PutResult(choice % 30), DeleteResult(1, choice % 30)]
         case TxnResult():
