@@ -29,8 +29,8 @@ import click
 
 from discovery import limits
 from discovery.cli import oci_hook
-from discovery.containers.hooks.records import NOTIFICATION_BYTES_MAX, InvalidRecord, RecordDirectory, Record
-from discovery.containers.hooks.tracked_container import ERROR_RETRY_S, IDLE_S, TrackedContainer, ClientPool
+from discovery.containers.hooks.records import NOTIFICATION_BYTES_MAX, InvalidRecord, Record, RecordDirectory
+from discovery.containers.hooks.tracked_container import ERROR_RETRY_S, IDLE_S, ClientPool, TrackedContainer
 from discovery.containers.linux import liveness, pidfd
 from discovery.system import process
 

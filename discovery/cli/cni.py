@@ -16,8 +16,8 @@ from typing import Any, Final, NamedTuple
 from discovery import limits
 from discovery.containers.hooks import cni_config
 from discovery.containers.hooks.cni_config import CniError
-from discovery.containers.hooks.notify import report_stopped, report_started
-from discovery.containers.hooks.records import InvalidRecord, RecordDirectory, Record, record_key
+from discovery.containers.hooks.notify import report_started, report_stopped
+from discovery.containers.hooks.records import InvalidRecord, Record, RecordDirectory, record_key
 from discovery.containers.linux import liveness
 
 POLL_S: Final = 0.005
@@ -65,7 +65,9 @@ def add(call: Invocation) -> Any:
         return previous
     if not _wait(lambda: bool(folder.read_leases(call.key, began)), network.wait_s) and network.required:
         report_stopped(folder, call.key)
-        raise CniError(cni_config.ERR_TRY_AGAIN_LATER, f"not registered within {network.wait_s:g} s", folder.read_message(call.key))
+        raise CniError(
+            cni_config.ERR_TRY_AGAIN_LATER, f"not registered within {network.wait_s:g} s", folder.read_message(call.key)
+        )
     return previous
 
 
@@ -102,7 +104,9 @@ def check(call: Invocation) -> None:
     if record is None or folder.is_gone(call.key):
         raise CniError(cni_config.ERR_PLUGIN, "not attended to: no ADD has told of it", folder.read_message(call.key))
     if list(record.addresses) != told:
-        raise CniError(cni_config.ERR_PLUGIN, f"registered as {', '.join(record.addresses)}, but it has {', '.join(told)}")
+        raise CniError(
+            cni_config.ERR_PLUGIN, f"registered as {', '.join(record.addresses)}, but it has {', '.join(told)}"
+        )
     if not folder.notify(call.key):
         report_started(folder, call.key, record)
     if not folder.read_leases(call.key, record.began):
@@ -112,7 +116,8 @@ def check(call: Invocation) -> None:
 def _previous_result(call: Invocation) -> Any:
     if not isinstance(call.config.get("prevResult"), dict):
         raise CniError(
-            cni_config.ERR_INVALID_CONFIG, "prevResult is missing: discovery-cni must stand behind another plugin in a list"
+            cni_config.ERR_INVALID_CONFIG,
+            "prevResult is missing: discovery-cni must stand behind another plugin in a list",
         )
     return call.config["prevResult"]
 
@@ -166,7 +171,9 @@ def dispatch(command: str, environment: Mapping[str, str], data: bytes) -> tuple
         if command == "DEL":
             return _delete_ignoring_errors(environment, data)
         if command not in ("ADD", "CHECK"):
-            raise CniError(cni_config.ERR_INVALID_ENVIRONMENT, f"CNI_COMMAND {command!r} is none of ADD, DEL, CHECK, VERSION")
+            raise CniError(
+                cni_config.ERR_INVALID_ENVIRONMENT, f"CNI_COMMAND {command!r} is none of ADD, DEL, CHECK, VERSION"
+            )
         config = _decode_config(data)
         call = _parse_invocation(environment, config)
         version = cni_config.check_version(config)

@@ -88,8 +88,8 @@ def handle(state: Any, options: Options) -> str:
         OSError: the record cannot be written.
         ValueError, TypeError, KeyError: it is no state.
     """
-    from discovery.containers.hooks.notify import report_stopped, report_started
-    from discovery.containers.hooks.records import RecordDirectory, Record, record_key
+    from discovery.containers.hooks.notify import report_started, report_stopped
+    from discovery.containers.hooks.records import Record, RecordDirectory, record_key
     from discovery.containers.linux import liveness
 
     id, status, annotations = str(state["id"]), state["status"], state.get("annotations") or {}

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterable
 from typing import Final
 
-from discovery.drill.cluster import PAGE_SIZE, RequestDenied, TargetCluster, ClusterError
+from discovery.drill.cluster import PAGE_SIZE, ClusterError, RequestDenied, TargetCluster
 from discovery.model import DEFAULTS_SERVICE
 
 PREFIX: Final = "dead-"  # of the services whose instances stop heartbeating

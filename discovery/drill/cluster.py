@@ -112,7 +112,9 @@ class TargetCluster:
 
     async def leader(self) -> tuple[str, int] | None:
         """The leader by the newest term that any node knows one in, and that term."""
-        seen = [view for view in await asyncio.gather(*map(self.cluster_view, self.nodes)) if view and view.get("leader")]
+        seen = [
+            view for view in await asyncio.gather(*map(self.cluster_view, self.nodes)) if view and view.get("leader")
+        ]
         newest = max(seen, key=lambda view: int(view["term"]), default=None)
         return None if newest is None else (str(newest["leader"]), int(newest["term"]))
 
@@ -219,7 +221,9 @@ async def discover_cluster(http: aiohttp.ClientSession, servers: Sequence[str], 
             raise ClusterError(f"the cluster has no member {', '.join(unknown)}")
         names = [name for one in catalogue.values() for name in one["dns"]]
         zone = plan.zone or next((name.partition(".svc.")[2] for name in names), DEFAULT_ZONE)
-        return TargetCluster(http, [_node_address(member, catalogue.get(member["id"]), plan) for member in members], zone)
+        return TargetCluster(
+            http, [_node_address(member, catalogue.get(member["id"]), plan) for member in members], zone
+        )
     raise ClusterError("no server answered; " + "; ".join(reasons))
 
 
@@ -236,6 +240,8 @@ def _node_address(member: Mapping[str, Any], own: Mapping[str, Any] | None, plan
         return NodeAddress(node, url.rstrip("/"), dns)
     port = next((one["port"] for one in (own or {}).get("ports", ()) if one["name"] == "dns"), None)
     if own is None or port is None:
-        raise ClusterError(f"the DNS address of {node} is not in the catalogue: write it into the file as nodes.{node}.dns")
+        raise ClusterError(
+            f"the DNS address of {node} is not in the catalogue: write it into the file as nodes.{node}.dns"
+        )
     host = own["addresses"][0] if own["addresses"] else urlsplit(url).hostname
     return NodeAddress(node, url.rstrip("/"), (str(host), int(port)))

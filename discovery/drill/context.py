@@ -11,13 +11,13 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from discovery.drill import brake
-from discovery.drill.cluster import TargetCluster, ClusterError
+from discovery.drill.cluster import ClusterError, TargetCluster
 from discovery.drill.expiry_workload import ExpiringGroup, watch_removal
 from discovery.drill.fault_injector import FaultInjector, InjectionError
 from discovery.drill.faults import Fault, confirm
 from discovery.drill.plan import UNDO
 from discovery.drill.report.evaluation import Observations, Removal, lateness_goal
-from discovery.drill.report.observations import Mark, ReadCounts, LeaderTerm, Span
+from discovery.drill.report.observations import LeaderTerm, Mark, ReadCounts, Span
 from discovery.drill.workload import DnsProbe, Instances, Writers, running
 
 NAMESPACE: Final = "drill"
@@ -89,7 +89,14 @@ class DrillContext:
         say: takes each line of progress.
     """
 
-    def __init__(self, target: TargetCluster, injector: FaultInjector | None, scale: Scale, run_id: str, progress: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        target: TargetCluster,
+        injector: FaultInjector | None,
+        scale: Scale,
+        run_id: str,
+        progress: Callable[[str], None],
+    ) -> None:
         self.target, self.injector, self.scale, self.run_id = target, injector, scale, run_id
         self._progress = progress
         self._started = time.monotonic()
@@ -100,7 +107,9 @@ class DrillContext:
         self.log = ScenarioLog(self._started, 0)
         urls = target.urls
         self.writers = Writers(urls, scale.writes_per_second, f"{KEY_PREFIX}/{run_id}")
-        self.live_instances = Instances(urls, LIVE_INSTANCES, LIVE_SERVICES, scale.ttl_s, NAMESPACE, f"live-{run_id}-", target.zone)
+        self.live_instances = Instances(
+            urls, LIVE_INSTANCES, LIVE_SERVICES, scale.ttl_s, NAMESPACE, f"live-{run_id}-", target.zone
+        )
         self.expected = self.live_instances.names()
         names = list(self.expected)
         self.probes = {
@@ -124,7 +133,11 @@ class DrillContext:
             await self.live_instances.register(http)
         except RuntimeError as problem:
             raise ClusterError(str(problem)) from problem
-        clients = [self.writers.run(http), self.live_instances.run(http), *(probe.run() for probe in self.probes.values())]
+        clients = [
+            self.writers.run(http),
+            self.live_instances.run(http),
+            *(probe.run() for probe in self.probes.values()),
+        ]
         async with running(*clients, self._watch_leader(), self._measure_stalls(), self._report_progress()):
             await asyncio.sleep(POLL_INTERVAL_S)
             yield
@@ -188,7 +201,9 @@ class DrillContext:
         deadline = time.monotonic() + self.scale.confirm_s
         while not any(reign.since > since and reign.leader not in (None, node) for reign in self.leader_terms):
             if time.monotonic() > deadline:
-                raise ClusterError(f"no other node became leader during the {fault.action} of {node}; check the nodes' logs")
+                raise ClusterError(
+                    f"no other node became leader during the {fault.action} of {node}; check the nodes' logs"
+                )
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def recover(self, node: str) -> None:
@@ -349,7 +364,9 @@ class DrillContext:
         while True:
             await asyncio.sleep(PROGRESS_INTERVAL_S)
             now = time.monotonic()
-            recent = [attempt for attempt in self.writers.attempts[-2000:] if attempt.answered > now - PROGRESS_INTERVAL_S]
+            recent = [
+                attempt for attempt in self.writers.attempts[-2000:] if attempt.answered > now - PROGRESS_INTERVAL_S
+            ]
             done = sum(attempt.acknowledged for attempt in recent)
             mute = [node for node, probe in self.probes.items() if probe.longest_gap(now - 1.0, now) >= 1.0]
             self.progress(

@@ -147,7 +147,9 @@ class RemovalWatcher:
         self._client = client
         self._group = group
         most = group.max_answers.get(node, INSTANCES_PER_SERVICE)
-        self._remaining = {name: min(count, most) for name, count in group.names().items()}  # name → records while all live
+        self._remaining = {
+            name: min(count, most) for name, count in group.names().items()
+        }  # name → records while all live
         self._first: dict[str, float] = {}
         self._last: dict[str, float] = {}
 
@@ -184,5 +186,7 @@ async def watch_removal(fleet: ExpiringGroup, nodes: Mapping[str, tuple[str, int
     """Watch at all of the nodes (id → DNS address) until the fleet has left, or ``until`` (monotonic seconds)."""
     async with AsyncExitStack() as stack:
         clients = {node: await stack.enter_async_context(dns_client(*address)) for node, address in nodes.items()}
-        found = await asyncio.gather(*(RemovalWatcher(node, client, fleet).run(until) for node, client in clients.items()))
+        found = await asyncio.gather(
+            *(RemovalWatcher(node, client, fleet).run(until) for node, client in clients.items())
+        )
     return [leaving for of_one in found for leaving in of_one]

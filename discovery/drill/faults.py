@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import aiohttp
 
-from discovery.drill.cluster import POLL_TIMEOUT, POLL_S, TargetCluster
+from discovery.drill.cluster import POLL_S, POLL_TIMEOUT, TargetCluster
 from discovery.drill.workload import running
 
 SILENCE_MS: Final = 1000  # after this long without a response, a node counts as unreachable
@@ -65,7 +65,9 @@ def _in_contact(member: Mapping[str, Any]) -> bool:
     return bool(member["alive"] and silence_ms is not None and silence_ms < SILENCE_MS)
 
 
-async def confirm(target: TargetCluster, fault: Fault, timeout_s: float, command: Awaitable[None] | None = None) -> None:
+async def confirm(
+    target: TargetCluster, fault: Fault, timeout_s: float, command: Awaitable[None] | None = None
+) -> None:
     """Poll the nodes while ``command`` runs and for up to ``timeout_s`` after it, until the fault is confirmed."""
     done = asyncio.Event()
 

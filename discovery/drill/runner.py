@@ -20,12 +20,12 @@ import aiohttp
 
 from discovery import __version__
 from discovery.drill.brake import remove_exemptions
-from discovery.drill.cluster import RequestDenied, TargetCluster, ClusterError, discover_cluster
-from discovery.drill.context import NAMESPACE, KEY_PREFIX, Scale, DrillContext
-from discovery.drill.fault_injector import FaultInjector, InjectionError, CommandInjector
+from discovery.drill.cluster import ClusterError, RequestDenied, TargetCluster, discover_cluster
+from discovery.drill.context import KEY_PREFIX, NAMESPACE, DrillContext, Scale
+from discovery.drill.fault_injector import CommandInjector, FaultInjector, InjectionError
 from discovery.drill.local_injector import LocalInjector
 from discovery.drill.plan import InvalidPlan, Plan
-from discovery.drill.report.evaluation import Limits, is_answer, evaluate
+from discovery.drill.report.evaluation import Limits, evaluate, is_answer
 from discovery.drill.report.model import Report, Result, build_timeline
 from discovery.drill.scenarios import SCENARIOS, Scenario
 from discovery.drill.workload import session
@@ -178,7 +178,15 @@ async def _run_scenario(scenario: Scenario, stage: DrillContext, order: DrillOpt
     try:
         await _run_until(stop, scenario.run(stage))
         await stage.target.wait_healthy(CLEANUP_TIMEOUT_S)
-    except (Interrupted, InjectionError, ClusterError, RuntimeError, aiohttp.ClientError, OSError, TimeoutError) as problem:
+    except (
+        Interrupted,
+        InjectionError,
+        ClusterError,
+        RuntimeError,
+        aiohttp.ClientError,
+        OSError,
+        TimeoutError,
+    ) as problem:
         failure = f"{problem or type(problem).__name__}"
         if isinstance(problem, RequestDenied) and scenario.floods and scenario.name not in order.names:
             stage.progress(f"  skipped: {failure}")

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from discovery.drill.context import ScenarioFunction, DrillContext
+from discovery.drill.context import DrillContext, ScenarioFunction
 from discovery.drill.storm import LargeService
 
 SMALL_GROUP_SIZE: Final = 5
@@ -121,7 +121,9 @@ async def _rolling_restart(stage: DrillContext) -> None:
         await asyncio.sleep(stage.scale.settle_s)
 
 
-_EXPECTATION: Final = "The other nodes must go on: answer every question rightly, accept writes again soon, evict nobody."
+_EXPECTATION: Final = (
+    "The other nodes must go on: answer every question rightly, accept writes again soon, evict nobody."
+)
 SCENARIOS: Final[Mapping[str, Scenario]] = {
     scenario.name: scenario
     for scenario in (

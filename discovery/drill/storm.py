@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from ipaddress import IPv4Address
 from typing import Final
 
-from discovery.drill.cluster import READ_TIMEOUT, TargetCluster, ClusterError
+from discovery.drill.cluster import READ_TIMEOUT, ClusterError, TargetCluster
 from discovery.drill.readers import run_readers
 from discovery.drill.report.observations import ReadCounts
 from discovery.drill.workload import running
@@ -55,7 +55,9 @@ class LargeService:
         """
         url = self._target.nodes[node].url
         await self._check_listed(url)
-        async with run_readers([url + self._native_path, url + self._consul_path], clients, self._target.token) as reads:
+        async with run_readers(
+            [url + self._native_path, url + self._consul_path], clients, self._target.token
+        ) as reads:
             yield reads
         for read_url, counts in reads.items():
             if not counts.answered:

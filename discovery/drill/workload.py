@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 import aiohttp
 
 from discovery.drill.dns_client import DnsClient, dns_client
-from discovery.drill.report.observations import NO_ANSWER, SERVFAIL, WriteAttempt, HeartbeatAttempt, Reply, longest_gap
+from discovery.drill.report.observations import NO_ANSWER, SERVFAIL, HeartbeatAttempt, Reply, WriteAttempt, longest_gap
 from discovery.security import client_tls
 
 TIMEOUT = aiohttp.ClientTimeout(total=5.0, connect=1.0)

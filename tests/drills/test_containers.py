@@ -102,7 +102,9 @@ def test_a_container_that_starts_again_has_the_address_of_now(scene: ContainerEn
 
 
 @pytest.mark.parametrize(("label", "value"), NONSENSE)
-def test_a_label_that_makes_no_sense_is_told_and_the_container_runs_on(scene: ContainerEnv, label: str, value: str) -> None:
+def test_a_label_that_makes_no_sense_is_told_and_the_container_runs_on(
+    scene: ContainerEnv, label: str, value: str
+) -> None:
     bad, good = scene.run("bad", labels={label: value}), scene.run("good")
     scene.wait_resolvable(good)
     eventually(lambda: scene.agent.has_logged("bad", label, value), 60, "a word about the label")
@@ -287,7 +289,9 @@ class Chance:
 @pytest.mark.parametrize(
     ("count", "seed"), [(40, 1), *(pytest.param(200, seed, marks=pytest.mark.long) for seed in (2, 3))]
 )
-def test_after_random_operations_there_is_no_ghost_and_nobody_is_missing(scene: ContainerEnv, count: int, seed: int) -> None:
+def test_after_random_operations_there_is_no_ghost_and_nobody_is_missing(
+    scene: ContainerEnv, count: int, seed: int
+) -> None:
     chance = Chance(scene, seed)
     for number in range(1, count + 1):
         chance.step()

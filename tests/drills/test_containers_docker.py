@@ -58,7 +58,9 @@ def test_a_container_killed_for_want_of_memory_is_gone_and_the_event_says_why(sc
     eventually(lambda: scene.agent.has_logged("web", "OOM"), 60, "a word about memory")
 
 
-def test_an_engine_that_restarts_takes_its_containers_along_and_brings_some_back(scene: ContainerEnv, engine: Docker) -> None:
+def test_an_engine_that_restarts_takes_its_containers_along_and_brings_some_back(
+    scene: ContainerEnv, engine: Docker
+) -> None:
     once, again = scene.run("once"), scene.run("again", host=ALWAYS)
     scene.wait_resolvable(once, again)
     engine.kill(signal.SIGTERM)

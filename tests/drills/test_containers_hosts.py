@@ -41,7 +41,10 @@ def watching(
 ) -> Iterator[ContainerEnv]:
     """An engine and an agent on the first host."""
     folder = tmp_path_factory.mktemp("agent")
-    with request.param(network.names[0]) as engine, running_agent(nodes, engine, folder, prefix=network.prefix(0)) as scene:
+    with (
+        request.param(network.names[0]) as engine,
+        running_agent(nodes, engine, folder, prefix=network.prefix(0)) as scene,
+    ):
         yield scene
 
 

@@ -27,7 +27,9 @@ def engine(scene: ContainerEnv) -> Podman:
     return scene.engine
 
 
-def test_a_container_whose_conmon_was_killed_is_gone_when_it_dies_and_stays_gone(scene: ContainerEnv, engine: Podman) -> None:
+def test_a_container_whose_conmon_was_killed_is_gone_when_it_dies_and_stays_gone(
+    scene: ContainerEnv, engine: Podman
+) -> None:
     web, other = scene.run("web"), scene.run("other")
     scene.wait_resolvable(web, other)
     pid = web.pid

@@ -202,7 +202,9 @@ def test_the_line_for_three_hosts_founds_a_cluster_whose_nodes_advertise_their_h
         for address in hosts.values():
             url = f"http://{address}:8500"
             eventually(lambda u=url: request(u, "GET", "/readyz").status == 200, PATIENCE_S, url)  # type: ignore[misc]
-            eventually(lambda a=address: query_dns((a, 53), SYSTEM).addresses == sorted(hosts.values()), PATIENCE_S, SYSTEM)  # type: ignore[misc]
+            eventually(
+                lambda a=address: query_dns((a, 53), SYSTEM).addresses == sorted(hosts.values()), PATIENCE_S, SYSTEM
+            )  # type: ignore[misc]
 
 
 @pytest.mark.timeout(400)

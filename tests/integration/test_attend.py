@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from discovery.containers.hooks import notify
-from discovery.containers.hooks.records import RecordDirectory, Record
-from discovery.containers.hooks.tracked_container import TrackedContainer, ClientPool
+from discovery.containers.hooks.records import Record, RecordDirectory
+from discovery.containers.hooks.tracked_container import ClientPool, TrackedContainer
 from discovery.containers.linux import liveness
 from discovery.system.process import OPEN_FILES_WANTED
 from harness.cluster.nodes import eventually

@@ -69,7 +69,9 @@ def parse_event(line: bytes) -> Event | None:
         return Event(f"network {action}", id, None) if id else None
     if kind != "container" or not id:
         return None
-    return Event(action, id, services.has_discovery_labels(attributes), container.signal_number(attributes.get("signal", "")), at)
+    return Event(
+        action, id, services.has_discovery_labels(attributes), container.signal_number(attributes.get("signal", "")), at
+    )
 
 
 class Engine:
@@ -140,7 +142,11 @@ class Engine:
         found = await self._inspect(id)
         other, deep = found, 0
         while (
-            found is not None and other is not None and not found.networks and other.network_owner and deep < SHARED_NETWORK_DEPTH_MAX
+            found is not None
+            and other is not None
+            and not found.networks
+            and other.network_owner
+            and deep < SHARED_NETWORK_DEPTH_MAX
         ):
             other, deep = await self._inspect(other.network_owner), deep + 1
             if other is not None and (other.networks or other.network_mode == "host"):
@@ -166,7 +172,10 @@ class Engine:
 
 
 def _is_candidate(one: dict[str, Any]) -> bool:
-    return services.has_discovery_labels(container.parse_labels(one.get("Labels"))) and str(one.get("State", "")).lower() not in _NOT_RUNNING_STATES
+    return (
+        services.has_discovery_labels(container.parse_labels(one.get("Labels")))
+        and str(one.get("State", "")).lower() not in _NOT_RUNNING_STATES
+    )
 
 
 async def _read_events(response: aiohttp.ClientResponse) -> AsyncIterator[Event]:

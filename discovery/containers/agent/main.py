@@ -57,7 +57,8 @@ class Agent:
         self.listen_address: tuple[str, int] | None = None
         self._resynced = asyncio.Event()
         self._watchers = [
-            EngineWatcher(url, self._reconciler, options, self._telemetry, self._tasks, self._on_resync) for url in settings.engines
+            EngineWatcher(url, self._reconciler, options, self._telemetry, self._tasks, self._on_resync)
+            for url in settings.engines
         ]
 
     async def run(self) -> None:
@@ -104,7 +105,9 @@ class Agent:
                 await self._wait_for_next_sweep(swept)
                 continue
             try:
-                await self._reconciler.sweep(paths, [one.short_id for watcher in complete for one in watcher.running.values()])
+                await self._reconciler.sweep(
+                    paths, [one.short_id for watcher in complete for one in watcher.running.values()]
+                )
                 swept.update(paths)
                 failures = 0
             except REGISTRY_ERRORS as problem:
@@ -146,7 +149,13 @@ class Agent:
             watcher.engine.path: {"listed": watcher.synced, "living": len(watcher.running)}
             for watcher in self._watchers
         }
-        return _json({"engines": seen, "registered": len(self._reconciler.planner.registered), "registry": self._client.reachable})
+        return _json(
+            {
+                "engines": seen,
+                "registered": len(self._reconciler.planner.registered),
+                "registry": self._client.reachable,
+            }
+        )
 
     async def _events(self, request: web.Request) -> web.Response:
         return _json({"events": list(self._telemetry.recent_events)})

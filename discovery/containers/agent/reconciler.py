@@ -14,10 +14,20 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from discovery import limits
-from discovery.client.async_http import API, Response, AsyncClient, Unreachable, instance_path
-from discovery.containers.agent.plan import DIED, NO_CAUSE, Planner, Cause, Registered, Register, Remove, SetStatus, Update
+from discovery.client.async_http import API, AsyncClient, Response, Unreachable, instance_path
+from discovery.containers.agent.plan import (
+    DIED,
+    NO_CAUSE,
+    Cause,
+    Planner,
+    Register,
+    Registered,
+    Remove,
+    SetStatus,
+    Update,
+)
 from discovery.containers.agent.tasks import BackgroundTasks, wait_for_event
-from discovery.containers.agent.telemetry import REJECTED_BY_REGISTRY, ID_TAKEN, Telemetry
+from discovery.containers.agent.telemetry import ID_TAKEN, REJECTED_BY_REGISTRY, Telemetry
 from discovery.containers.model import desired as marks
 from discovery.containers.model.desired import Claim, Key
 
@@ -73,7 +83,9 @@ class Reconciler:
             for loser in self.planner.rejected_claims(key):
                 owner = self.planner.owner(key)
                 assert owner is not None
-                self._report_refusal(loser, ID_TAKEN, f"id {key[2]} of {key[1]} belongs to container {owner.name}, which lives")
+                self._report_refusal(
+                    loser, ID_TAKEN, f"id {key[2]} of {key[1]} belongs to container {owner.name}, which lives"
+                )
             self._trigger(key)
 
     def _trigger(self, key: Key) -> None:
@@ -122,13 +134,21 @@ class Reconciler:
             return self._on_rejected(claim, answer)
         whose = answer.value["meta"]
         ours = all(whose.get(name) == _meta(claim)[name] for name in (marks.META_HOST, marks.META_ENGINE))
-        mine = [one for one in (claim, *self.planner.rejected_claims(key)) if whose.get(marks.META_ID) == _meta(one)[marks.META_ID]]
+        mine = [
+            one
+            for one in (claim, *self.planner.rejected_claims(key))
+            if whose.get(marks.META_ID) == _meta(one)[marks.META_ID]
+        ]
         if ours and mine:
             return await self._update(key, Update(mine[0], _from_response(mine[0].container, answer.value)))
         if ours:  # of a container of this engine that claims it no longer
             cause = Cause(DIED, f"found dead; container {whose.get(marks.META_NAME)}")
             return await self._remove(key, Remove(_from_response("", answer.value), cause))
-        other = f"container {whose.get(marks.META_NAME) or whose.get(marks.META_ID)}" if marks.META_ID in whose else "another holder"
+        other = (
+            f"container {whose.get(marks.META_NAME) or whose.get(marks.META_ID)}"
+            if marks.META_ID in whose
+            else "another holder"
+        )
         text = f"id {key[2]} of {key[1]} belongs to {other} on host {whose.get(marks.META_HOST, 'unknown')}"
         self._report_refusal(claim, ID_TAKEN, text)
         return ID_TAKEN_RETRY_S
@@ -174,7 +194,9 @@ class Reconciler:
     def _record_success(self, key: Key, claim: Claim, answer: Response, what: str, *, renewed: bool = True) -> float:
         lease = answer.value["lease"]
         ttl_s = float(lease["ttl"]) if lease else 0.0
-        held = Registered(claim.container, lease and lease["id"], ttl_s, answer.value["revision"], claim.body, claim.status)
+        held = Registered(
+            claim.container, lease and lease["id"], ttl_s, answer.value["revision"], claim.body, claim.status
+        )
         self.planner.mark_registered(key, held)
         if lease and (renewed or key not in self._renew_at):  # a status that changes often postpones no heartbeat
             self._renew_at[key] = asyncio.get_running_loop().time() + ttl_s / HEARTBEATS_PER_TTL
@@ -229,9 +251,7 @@ class Reconciler:
         begun = asyncio.get_running_loop().time()
         timeout_s = max(0.5, min(HEARTBEAT_TIMEOUT_S_MAX, *(held.ttl_s / 4 for _, held in due)))
         items = [[*key, held.lease] for key, held in due]
-        answer = await self._client.send(
-            "POST", f"{API}/heartbeats", None, {"instances": items}, timeout_s=timeout_s
-        )
+        answer = await self._client.send("POST", f"{API}/heartbeats", None, {"instances": items}, timeout_s=timeout_s)
         if not answer.ok:
             raise Unreachable(f"{answer.server}: {answer.error_text()}")
         gone = {tuple(names) for kind in ("missing", "conflict") for names in answer.value[kind]}

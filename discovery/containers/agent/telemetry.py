@@ -41,7 +41,9 @@ class Telemetry:
         self._reachable = gauge("registry_up", "Whether a server of the registry answers")
         self._refused = gauge("refused", "Containers that are not registered, for a fault in labels or a taken id")
         self._connects = counter("engine_connects", "Times the engine's events were subscribed", "engine")
-        self._engine_failures = counter("engine_failures", "Times the engine could not be reached or did not answer", "engine")
+        self._engine_failures = counter(
+            "engine_failures", "Times the engine could not be reached or did not answer", "engine"
+        )
         self._events = counter("engine_events", "Events of containers", "engine")
         self._listings = counter("listings", "Times all containers were listed and inspected", "engine")
         self._deaths = counter("deaths", "Deaths, by what told of them: kernel or engine", "engine", "source")

@@ -21,7 +21,7 @@ from discovery.containers.agent.engine import Engine, EngineUnavailable, Event
 from discovery.containers.agent.plan import DIED, Cause
 from discovery.containers.agent.reconciler import Reconciler, backoff_s
 from discovery.containers.agent.tasks import BackgroundTasks, wait_for_event
-from discovery.containers.agent.telemetry import INVALID_LABELS, REJECTED_BY_REGISTRY, ID_TAKEN, Telemetry
+from discovery.containers.agent.telemetry import ID_TAKEN, INVALID_LABELS, REJECTED_BY_REGISTRY, Telemetry
 from discovery.containers.linux import pidfd
 from discovery.containers.model.container import Container
 from discovery.containers.model.desired import Options, desired_state
@@ -57,7 +57,13 @@ class EngineWatcher:
     """
 
     def __init__(
-        self, url: str, reconciler: Reconciler, options: Options, telemetry: Telemetry, tasks: BackgroundTasks, on_resync: Callable[[], None]
+        self,
+        url: str,
+        reconciler: Reconciler,
+        options: Options,
+        telemetry: Telemetry,
+        tasks: BackgroundTasks,
+        on_resync: Callable[[], None],
     ) -> None:
         self.engine = Engine(url)
         self.running: dict[str, Container] = {}
@@ -103,7 +109,9 @@ class EngineWatcher:
             keeper = asyncio.create_task(self._ping_and_resync())
             try:
                 await self._resync()
-                self._telemetry.engine_status(self.engine.path, True, f"is followed: {name}{self._pid_namespace_note()}")
+                self._telemetry.engine_status(
+                    self.engine.path, True, f"is followed: {name}{self._pid_namespace_note()}"
+                )
                 self._failures = 0
                 done, _ = await asyncio.wait({reader, keeper}, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
@@ -114,7 +122,9 @@ class EngineWatcher:
                 await asyncio.gather(reader, keeper, return_exceptions=True)
 
     def _pid_namespace_note(self) -> str:
-        return "" if self._shares_pid_namespace else "; its processes are not ours to see, deaths come by its events alone"
+        return (
+            "" if self._shares_pid_namespace else "; its processes are not ours to see, deaths come by its events alone"
+        )
 
     async def _read_events(self, events: AsyncIterator[Event]) -> None:
         async for event in events:
@@ -125,7 +135,9 @@ class EngineWatcher:
         """Look whether it answers, and from time to time at all containers."""
         loop = asyncio.get_running_loop()
         while True:
-            if await wait_for_event(self._resync_requested, min(PING_INTERVAL_S, max(0.0, self._resync_at - loop.time()))):
+            if await wait_for_event(
+                self._resync_requested, min(PING_INTERVAL_S, max(0.0, self._resync_at - loop.time()))
+            ):
                 await asyncio.sleep(INSPECT_RETRY_S)
                 self._resync_at = loop.time()
             if loop.time() < self._resync_at:
@@ -238,7 +250,11 @@ class EngineWatcher:
 
     def _resync_delay_s(self) -> float:
         """Seconds until the next look at all."""
-        again_s = INSPECT_RETRY_S * 2.0 ** min(self._incomplete_resyncs - 1, 10) if self._incomplete_resyncs else RESYNC_INTERVAL_S
+        again_s = (
+            INSPECT_RETRY_S * 2.0 ** min(self._incomplete_resyncs - 1, 10)
+            if self._incomplete_resyncs
+            else RESYNC_INTERVAL_S
+        )
         return min(again_s, RESYNC_INTERVAL_S) * random.uniform(0.8, 1.0)  # noqa: S311 -- no secret
 
     # Life and death
@@ -268,7 +284,9 @@ class EngineWatcher:
             watch = pidfd.ProcessWatch(container.pid, lambda: self._on_process_exit(container))
         except pidfd.ProcessGone:
             self._exited[container.id] = container.incarnation
-            self._telemetry.container_died(self.engine.path, "kernel", container.name, "has no process, although its engine says so")
+            self._telemetry.container_died(
+                self.engine.path, "kernel", container.name, "has no process, although its engine says so"
+            )
             return False
         except OSError as problem:
             logger.warning(
@@ -320,7 +338,9 @@ class EngineWatcher:
             found = await self._wait_for_exit_state(container)
             if found is not None:
                 code, oom = found.exit_code if code is None else code, oom or found.oom_killed
-            oom = oom or (code in (None, SIGKILL_EXIT_CODE) and container.id in self._oom)  # the event may have come meanwhile
+            oom = oom or (
+                code in (None, SIGKILL_EXIT_CODE) and container.id in self._oom
+            )  # the event may have come meanwhile
         known = self.running.get(container.id)
         if known is not None and known.incarnation == container.incarnation:
             del self.running[container.id]

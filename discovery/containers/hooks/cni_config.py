@@ -20,7 +20,15 @@ from discovery import limits
 from discovery.containers.model import labels, services
 
 VERSIONS: Final = ("0.4.0", "1.0.0")
-ERR_INCOMPATIBLE_VERSION, ERR_UNSUPPORTED_FIELD, ERR_INVALID_ENVIRONMENT, ERR_DECODING_FAILURE, ERR_INVALID_CONFIG, ERR_TRY_AGAIN_LATER, ERR_PLUGIN = 1, 2, 4, 6, 7, 11, 100
+(
+    ERR_INCOMPATIBLE_VERSION,
+    ERR_UNSUPPORTED_FIELD,
+    ERR_INVALID_ENVIRONMENT,
+    ERR_DECODING_FAILURE,
+    ERR_INVALID_CONFIG,
+    ERR_TRY_AGAIN_LATER,
+    ERR_PLUGIN,
+) = 1, 2, 4, 6, 7, 11, 100
 KEYS: Final = frozenset(
     {"cniVersion", "name", "type", "prevResult", "args", "runtimeConfig", "capabilities", "ipMasq", "ipam", "dns",
      "servers", "token_file", "directory", "wait", "required", "service", "namespace", "ports", "ttl", "tags", "meta",
@@ -60,7 +68,9 @@ def check_version(config: Mapping[str, Any]) -> str:
     """The version the configuration is written for. Raises :class:`CniError`."""
     version = config.get("cniVersion")
     if version not in VERSIONS:
-        raise CniError(ERR_INCOMPATIBLE_VERSION, f"cniVersion {version!r} is not supported", f"supported: {', '.join(VERSIONS)}")
+        raise CniError(
+            ERR_INCOMPATIBLE_VERSION, f"cniVersion {version!r} is not supported", f"supported: {', '.join(VERSIONS)}"
+        )
     return str(version)
 
 

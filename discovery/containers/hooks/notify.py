@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from discovery.containers.hooks.records import RecordDirectory, Record
+from discovery.containers.hooks.records import Record, RecordDirectory
 
 HOOK_AGENT_MODULE = "discovery.cli.attend"
 

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from discovery.client.http import DEFAULT_SERVER, Response, Client, Unreachable, path
+from discovery.client.http import DEFAULT_SERVER, Client, Response, Unreachable, path
 from discovery.client.registration import HEARTBEATS_PER_TTL, Registration
-from discovery.containers.hooks.records import RecordDirectory, Record
+from discovery.containers.hooks.records import Record, RecordDirectory
 from discovery.containers.linux import liveness, netns
 from discovery.containers.model import labels, services
 
@@ -71,7 +71,13 @@ class TrackedContainer:
     """
 
     def __init__(
-        self, key: str, record: Record, records: RecordDirectory, clients: ClientPool, log: LogFunction, leases: Mapping[str, str]
+        self,
+        key: str,
+        record: Record,
+        records: RecordDirectory,
+        clients: ClientPool,
+        log: LogFunction,
+        leases: Mapping[str, str],
     ) -> None:
         self.key = key
         self.record = record
@@ -175,7 +181,9 @@ class TrackedContainer:
                 self._deregister_deadline = None
                 return None
             if not self._registrations and self._leases:  # it died while nobody attended: addresses do not matter
-                self._registrations = [self._new_registration(one, ["192.0.2.1"]) for one in services.parse_services(self.record.labels)]
+                self._registrations = [
+                    self._new_registration(one, ["192.0.2.1"]) for one in services.parse_services(self.record.labels)
+                ]
             done = [one.deregister(*self.cause) for one in self._registrations]
             if not all(done):
                 now = time.monotonic()

@@ -100,7 +100,9 @@ def is_pid_reused(pid: int, id: str, started_at: str) -> bool:
     except (OSError, ValueError):
         return False
     groups = [line.split(":", 2)[2] for line in text.splitlines() if line.count(":") >= 2]
-    return began > claimed + PID_REUSE_MARGIN_S and id not in text and any(_is_container_cgroup(group) for group in groups)
+    return (
+        began > claimed + PID_REUSE_MARGIN_S and id not in text and any(_is_container_cgroup(group) for group in groups)
+    )
 
 
 def _start_timestamp(pid: int) -> float:

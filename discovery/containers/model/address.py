@@ -69,7 +69,9 @@ def _published_endpoint(container: Container, wish: ServiceSpec, options: Option
             f"{PREFIX}address", "needs ports that are published on the same address", ", ".join(sorted(hosts))
         )
     only = next(iter(hosts), "")
-    return Endpoint((validation.canonical_address(only),), tuple(ports)) if only else _host_endpoint(tuple(ports), options)
+    return (
+        Endpoint((validation.canonical_address(only),), tuple(ports)) if only else _host_endpoint(tuple(ports), options)
+    )
 
 
 def _network_endpoint(container: Container, wish: ServiceSpec, options: Options) -> Endpoint | FieldError:

@@ -81,7 +81,9 @@ def desired_state(container: Container, options: Options, *, stopping: bool = Fa
         if isinstance(place, FieldError):
             faults.append(place)
         else:
-            claims.append(_build_claim(container, wish, place, options, instance_status(container, wish, stopping=stopping)))
+            claims.append(
+                _build_claim(container, wish, place, options, instance_status(container, wish, stopping=stopping))
+            )
     return DesiredState(tuple(claims), tuple(faults))
 
 
@@ -94,7 +96,9 @@ def instance_status(container: Container, wish: ServiceSpec, *, stopping: bool =
     return "not_ready" if wish.require_healthy and not container.healthy else "ready"
 
 
-def _build_claim(container: Container, wish: ServiceSpec, place: address.Endpoint, options: Options, status: Status) -> Claim:
+def _build_claim(
+    container: Container, wish: ServiceSpec, place: address.Endpoint, options: Options, status: Status
+) -> Claim:
     own = {META_ID: container.short_id, META_HOST: options.host, META_ENGINE: container.engine}
     own |= {META_NAME: container.name} if container.name else {}
     settled = dataclasses.replace(

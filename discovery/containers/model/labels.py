@@ -38,7 +38,9 @@ DEFAULT_NAMESPACE: Final = "default"
 RESERVED_META_PREFIX: Final = "container."
 """How names in ``meta`` begin that the agent writes, and nobody else."""
 HOST, PUBLISHED = "host", "published"
-_PLACEHOLDER_ADDRESSES: Final = ("192.0.2.1",)  # RFC 5737: stands for addresses that are not known yet while the rest is judged
+_PLACEHOLDER_ADDRESSES: Final = (
+    "192.0.2.1",
+)  # RFC 5737: stands for addresses that are not known yet while the rest is judged
 _UNITS_MS: Final = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, None: 1000}
 _DURATION: Final = re.compile(r"(\d{1,9}(?:\.\d{1,6})?)(ms|s|m|h)?")
 _PORT: Final = re.compile(rf"(\d{{1,5}})(?:/({'|'.join(PROTOCOLS)}))?")
@@ -214,7 +216,9 @@ def _parse_label(reading: _ParseState, label: str, text: str) -> None:
         for part in _list(text) or (text,):
             reading.add_port(label, part, None)
     elif kind == "meta" and rest.startswith(RESERVED_META_PREFIX):
-        reading.errors.append(FieldError(label, f"must not begin with {RESERVED_META_PREFIX}, which is the agent's", text[:128]))
+        reading.errors.append(
+            FieldError(label, f"must not begin with {RESERVED_META_PREFIX}, which is the agent's", text[:128])
+        )
     elif kind == "meta" and rest:
         reading.meta[rest] = text
     elif kind == "address" and not rest and text in (HOST, PUBLISHED):

@@ -14,7 +14,14 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from discovery.containers.model.labels import DEFAULT_NAMESPACE, PREFIX, SERVICE, InvalidLabels, ServiceSpec, parse_service
+from discovery.containers.model.labels import (
+    DEFAULT_NAMESPACE,
+    PREFIX,
+    SERVICE,
+    InvalidLabels,
+    ServiceSpec,
+    parse_service,
+)
 from discovery.errors import FieldError
 
 _NUMBERED_SERVICE: Final = re.compile(r"discovery\.service\.([1-9][0-9]?)")

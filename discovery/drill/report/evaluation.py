@@ -14,10 +14,10 @@ from typing import Final
 from discovery.drill.report.observations import (
     NO_ANSWER,
     SERVFAIL,
-    WriteAttempt,
     ReadCounts,
     Reply,
     Span,
+    WriteAttempt,
     longest_gap,
     subtract_spans,
 )

@@ -14,7 +14,7 @@ from discovery.drill.report.evaluation import Measure
 from discovery.drill.report.model import FAILED, PASSED, SKIPPED, Report, Result
 from discovery.drill.report.plot import to_svg
 from discovery.drill.report.style import STYLE
-from discovery.drill.report.text import format_value, format_limit
+from discovery.drill.report.text import format_limit, format_value
 
 NO_VALUE: Final = "\N{EN DASH}"
 VERDICT_LABELS: Final = {PASSED: "passed", FAILED: "FAILED", SKIPPED: "not rehearsed"}

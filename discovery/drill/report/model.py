@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
-from discovery.drill.report.evaluation import Observations, Measure, is_answer, is_wrong
-from discovery.drill.report.observations import SERVFAIL, Mark, LeaderTerm, Reply, Span
+from discovery.drill.report.evaluation import Measure, Observations, is_answer, is_wrong
+from discovery.drill.report.observations import SERVFAIL, LeaderTerm, Mark, Reply, Span
 
 BUCKETS_MAX: Final = 300
 BUCKET_S_MIN: Final = 0.1
@@ -106,9 +106,7 @@ class Report:
     @property
     def ok(self) -> bool:
         """Whether something was rehearsed, all of it passed, and nobody called it off."""
-        return (
-            bool(self.executed) and not self.called_off and all(result.verdict == PASSED for result in self.executed)
-        )
+        return bool(self.executed) and not self.called_off and all(result.verdict == PASSED for result in self.executed)
 
     def worst(self, key: str) -> Measure | None:
         """The worst measure named ``key``, or below it as ``dns_gap.n1``: first what failed, then the greatest."""
@@ -163,7 +161,11 @@ def build_timeline(evidence: Observations, marks: Sequence[Mark], reigns: Sequen
         failed,
         {node: _dns_buckets(span, step, count, names, evidence.expected) for node, names in evidence.replies.items()},
         {node: _relative_spans(outages, span) for node, outages in evidence.outages.items()},
-        [Mark(mark.at - span.begin, mark.text, mark.act) for mark in sorted(marks, key=_time) if span.contains(mark.at)],
+        [
+            Mark(mark.at - span.begin, mark.text, mark.act)
+            for mark in sorted(marks, key=_time)
+            if span.contains(mark.at)
+        ],
         _relative_terms(reigns, span),
     )
 
@@ -187,7 +189,8 @@ def _dns_buckets(
             if span.contains(moment):
                 found[int((moment - span.begin) / step)].add(_classify(name, reply, expected))
     return "".join(
-        next((letter for letter in (DNS_WRONG, DNS_CORRECT, DNS_SERVFAIL, DNS_TIMEOUT) if letter in seen), DNS_NO_QUERY) for seen in found
+        next((letter for letter in (DNS_WRONG, DNS_CORRECT, DNS_SERVFAIL, DNS_TIMEOUT) if letter in seen), DNS_NO_QUERY)
+        for seen in found
     )
 
 

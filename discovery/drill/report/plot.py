@@ -11,7 +11,7 @@ from itertools import groupby
 from statistics import median
 from typing import Final
 
-from discovery.drill.report.model import DNS_NO_QUERY, DNS_SERVFAIL, DNS_CORRECT, DNS_TIMEOUT, DNS_WRONG, Timeline
+from discovery.drill.report.model import DNS_CORRECT, DNS_NO_QUERY, DNS_SERVFAIL, DNS_TIMEOUT, DNS_WRONG, Timeline
 from discovery.drill.report.observations import Mark
 
 WIDTH: Final = 960
@@ -113,7 +113,9 @@ def _leaders(line: Timeline, top: int) -> Iterator[str]:
 def _writes(line: Timeline, top: int) -> Iterator[str]:
     sums = [kept + failed for kept, failed in zip(line.acknowledged, line.failed, strict=True)]
     usual = max(1, median([count for count in sums if count] or [1]))
-    most = WRITES_HEADROOM * usual  # what was held up and comes at once would flatten all the rest: it is cut off at the top
+    most = (
+        WRITES_HEADROOM * usual
+    )  # what was held up and comes at once would flatten all the rest: it is cut off at the top
     yield _label("writes", top + 14)
     middle = top + WRITES_HEIGHT * (1 - 1 / WRITES_HEADROOM)
     yield f'<line class="grid" x1="{LEFT_EDGE}" y1="{middle}" x2="{RIGHT_EDGE}" y2="{middle}"/>'
@@ -149,7 +151,9 @@ def _dns(line: Timeline, top: int) -> Iterator[str]:
                 yield _rect(CSS_CLASSES[letter], left, y, right - left, DNS_HEIGHT, title)
         for span in line.down.get(node, ()):
             left, right = x(line, span.begin), x(line, span.end)
-            yield _rect("down", left, y, right - left, DNS_HEIGHT, f"{node} was down by the drill for {span.seconds:.1f} s")
+            yield _rect(
+                "down", left, y, right - left, DNS_HEIGHT, f"{node} was down by the drill for {span.seconds:.1f} s"
+            )
             if right - left > 40:
                 yield _bar_label("down", (left + right) / 2, y + 14)
 

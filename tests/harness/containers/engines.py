@@ -27,7 +27,7 @@ from harness.cluster.nodes import eventually
 from harness.cluster.requirements import require_tool
 from harness.containers import busybox
 from harness.containers.engine_base import IMAGE, Container, Engine
-from harness.containers.sandbox import TIMEOUT_S, Sandbox, require_sandbox, open_sandbox
+from harness.containers.sandbox import TIMEOUT_S, Sandbox, open_sandbox, require_sandbox
 
 
 class Docker(Engine):
@@ -99,7 +99,9 @@ class Podman(Engine):
 
     def make_pod(self, name: str) -> None:
         """Make an empty pod. Its control group is the room's: one of the pod's own needs every controller there is."""
-        self.command("pod", "create", "--name", name, "--share-parent=false", "--cgroup-parent", f"/{self.sandbox.name}")
+        self.command(
+            "pod", "create", "--name", name, "--share-parent=false", "--cgroup-parent", f"/{self.sandbox.name}"
+        )
 
     def run_in_pod(self, pod: str, name: str, labels: Mapping[str, str]) -> Container:
         """Run a container that sleeps in a pod."""

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import dnslib
 
-from harness.cluster.hosts import run, in_namespace
+from harness.cluster.hosts import in_namespace, run
 from harness.cluster.nodes import HttpResponse, Node
 from harness.cluster.requirements import require_root, require_tool
 from harness.fakes.dns_upstream import Upstream, reply_to

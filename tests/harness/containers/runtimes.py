@@ -23,7 +23,7 @@ from typing import Any
 from harness.cluster.nodes import eventually
 from harness.cluster.requirements import require_tool
 from harness.containers import busybox
-from harness.containers.sandbox import TIMEOUT_S, Sandbox, require_sandbox, open_sandbox
+from harness.containers.sandbox import TIMEOUT_S, Sandbox, open_sandbox, require_sandbox
 
 Hooks = Mapping[str, Sequence[Mapping[str, Any]]]
 
@@ -108,7 +108,17 @@ class Runtime:
         made = self.bundle(id, *line, **settings)
         log = made.folder / "output"  # a pipe would keep the runtime's caller waiting for the container's end
         script = 'exec "$@" >"$0" 2>&1 </dev/null'
-        start = ["sh", "-c", script, str(log), self.program, "--root", f"{self.sandbox.folder}/state", "run", "--detach"]
+        start = [
+            "sh",
+            "-c",
+            script,
+            str(log),
+            self.program,
+            "--root",
+            f"{self.sandbox.folder}/state",
+            "run",
+            "--detach",
+        ]
         try:
             self.sandbox.run(*start, "--bundle", str(made.folder), id)
         except OSError as error:

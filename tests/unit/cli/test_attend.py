@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from discovery.cli.attend import HookAgent
-from discovery.containers.hooks.records import RecordDirectory, Record
-from discovery.containers.hooks.tracked_container import IDLE_S, TrackedContainer, ClientPool
+from discovery.containers.hooks.records import Record, RecordDirectory
+from discovery.containers.hooks.tracked_container import IDLE_S, ClientPool, TrackedContainer
 from discovery.containers.linux import liveness
 from harness.cluster.nodes import eventually
 from harness.fakes import http_server

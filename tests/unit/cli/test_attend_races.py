@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from discovery.cli import attend
-from discovery.containers.hooks.records import RecordDirectory, Record
+from discovery.containers.hooks.records import Record, RecordDirectory
 from discovery.containers.linux import liveness
 
 NETNS = "/proc/self/ns/net"

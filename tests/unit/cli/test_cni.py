@@ -13,7 +13,7 @@ import pytest
 
 from discovery.cli.cni import dispatch
 from discovery.containers.hooks import cni_config, notify
-from discovery.containers.hooks.records import RecordDirectory, Record
+from discovery.containers.hooks.records import Record, RecordDirectory
 
 PREVIOUS = {
     "cniVersion": "1.0.0",
@@ -134,7 +134,9 @@ def test_an_add_after_a_del_tells_of_another_container_and_a_repeated_one_of_the
     plugin.folder.write_leases("cni-c1-eth0", {"/p": "00aa"}, first.began)
     plugin("DEL")
     assert told() != first
-    assert plugin("ADD", required=True, wait="10ms")[1]["code"] == cni_config.ERR_TRY_AGAIN_LATER  # the lease is the former one's
+    assert (
+        plugin("ADD", required=True, wait="10ms")[1]["code"] == cni_config.ERR_TRY_AGAIN_LATER
+    )  # the lease is the former one's
 
 
 def test_del_has_it_deregistered_and_succeeds_also_for_the_unknown(plugin: Plugin) -> None:

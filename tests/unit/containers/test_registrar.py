@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 
 from discovery.client import async_http as room
-from discovery.client.async_http import Response, AsyncClient, Unreachable, instance_path
+from discovery.client.async_http import AsyncClient, Response, Unreachable, instance_path
 
 NOWHERE = "http://127.0.0.1:1"
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.drill.fault_injector import InjectionError, CommandInjector
+from discovery.drill.fault_injector import CommandInjector, InjectionError
 from discovery.drill.plan import InvalidPlan, parse
 
 BOTH = '[commands]\nkill = "ssh {id} kill"\nstart = "ssh {id} start"\n'

@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from discovery.containers.agent.plan import DIED, Planner, Cause, Registered, Register, Remove, SetStatus, Update
+from discovery.containers.agent.plan import DIED, Cause, Planner, Register, Registered, Remove, SetStatus, Update
 from discovery.containers.model.desired import Claim, Key
 
 WEB: Key = ("default", "web", "web-0")

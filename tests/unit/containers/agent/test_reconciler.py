@@ -217,7 +217,9 @@ async def test_a_dead_predecessor_of_this_engine_makes_room_at_once(desk: Reconc
     assert [query["reason"] for method, _, query in registry.asked if method == "DELETE"] == ["container_died"]
 
 
-async def test_after_a_restart_the_second_of_two_that_live_is_still_the_second(desk: Reconciler, registry: Registry) -> None:
+async def test_after_a_restart_the_second_of_two_that_live_is_still_the_second(
+    desk: Reconciler, registry: Registry
+) -> None:
     registry.put(claim("c2", id="web-0"), "old")
     desk.set_claims("c1", [claim("c1", id="web-0")])
     desk.set_claims("c2", [claim("c2", id="web-0")])
@@ -239,7 +241,9 @@ async def test_an_id_of_another_host_is_not_fought_over_but_taken_when_it_is_fre
     await until(lambda: desk.planner.registered)
 
 
-async def test_of_two_living_containers_here_the_second_is_refused_and_named(desk: Reconciler, registry: Registry) -> None:
+async def test_of_two_living_containers_here_the_second_is_refused_and_named(
+    desk: Reconciler, registry: Registry
+) -> None:
     desk.set_claims("c1", [claim("c1", id="web-0")])
     await until(lambda: desk.planner.registered)
     desk.set_claims("c2", [claim("c2", id="web-0")])
@@ -296,7 +300,9 @@ async def test_what_answers_nonsense_is_no_registry_and_tried_again(desk: Reconc
     assert "none of a registry" in told(desk, "registry_away")[0]
 
 
-async def test_heartbeats_go_together_and_what_is_missing_is_registered_again(desk: Reconciler, registry: Registry) -> None:
+async def test_heartbeats_go_together_and_what_is_missing_is_registered_again(
+    desk: Reconciler, registry: Registry
+) -> None:
     for name in ("c1", "c2", "c3"):
         desk.set_claims(name, [claim(name)])
     await until(lambda: len(desk.planner.registered) == 3)

@@ -38,7 +38,9 @@ def test_everything_that_a_network_can_say() -> None:
         "weight": 5,
         "args": {"cni": {"labels": [{"key": "discovery.hostname", "value": "w0"}, {"key": "app", "value": "x"}]}},
     }
-    assert cni_config.parse_network(config) == cni_config.NetworkConfig(["http://10.0.0.1:8500"], "", "/run/x", 0.25, True)
+    assert cni_config.parse_network(config) == cni_config.NetworkConfig(
+        ["http://10.0.0.1:8500"], "", "/run/x", 0.25, True
+    )
     assert cni_config.instance_labels(config, {}) == {
         "discovery.service": "web",
         "discovery.namespace": "shop",

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from discovery.containers.hooks import notify, records
-from discovery.containers.hooks.records import InvalidRecord, RecordDirectory, Record, record_key
+from discovery.containers.hooks.records import InvalidRecord, Record, RecordDirectory, record_key
 
 WEB = Record("web-0", {"discovery.service": "web"}, ["http://n1"], pid=42, began=7)
 
@@ -109,7 +109,9 @@ def test_a_poke_never_waits_for_an_attendant_that_hangs(folder: RecordDirectory)
         assert all(folder.notify("oci-a") for _ in range(5000))
 
 
-def test_telling_starts_an_attendant_only_when_there_is_none(folder: RecordDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_telling_starts_an_attendant_only_when_there_is_none(
+    folder: RecordDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     started: list[str] = []
     monkeypatch.setattr(notify, "start_agent", lambda folder: started.append(folder.path))
     notify.report_started(folder, "oci-a", WEB)

@@ -69,7 +69,10 @@ def test_a_refusal_of_the_kernel_is_an_error() -> None:
 
 
 def test_loopback_and_what_comes_twice_is_left_out_and_ipv4_comes_first() -> None:
-    assert netns.usable_addresses(iter(["fd00::7", "127.0.0.1", "10.0.0.7", "::1", "10.0.0.7"])) == ["10.0.0.7", "fd00::7"]
+    assert netns.usable_addresses(iter(["fd00::7", "127.0.0.1", "10.0.0.7", "::1", "10.0.0.7"])) == [
+        "10.0.0.7",
+        "fd00::7",
+    ]
 
 
 @given(st.binary(max_size=200))

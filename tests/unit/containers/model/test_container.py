@@ -10,7 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.containers.model.container import Binding, MalformedInspection, Network, format_exit, parse_inspection, signal_number
+from discovery.containers.model.container import (
+    Binding,
+    MalformedInspection,
+    Network,
+    format_exit,
+    parse_inspection,
+    signal_number,
+)
 from harness.containers.samples import ID, container, inspection
 
 CHECKS = [{"End": "2026-01-01T00:00:00Z"}, {"End": "2026-01-01T01:00:01.234567891+01:00"}]

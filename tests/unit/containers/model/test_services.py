@@ -52,7 +52,10 @@ def test_a_further_service_has_settings_of_its_own_over_the_common_ones() -> Non
 
 
 def test_numbered_services_need_no_first_one_and_come_in_the_order_of_their_numbers() -> None:
-    assert [one.service for one in parse_services({"discovery.service.10": "b", "discovery.service.9": "a"})] == ["a", "b"]
+    assert [one.service for one in parse_services({"discovery.service.10": "b", "discovery.service.9": "a"})] == [
+        "a",
+        "b",
+    ]
 
 
 def test_the_agents_namespace_counts_for_who_names_none() -> None:

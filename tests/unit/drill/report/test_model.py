@@ -13,10 +13,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.drill.report.evaluation import Observations, Measure
+from discovery.drill.report.evaluation import Measure, Observations
 from discovery.drill.report.html import to_html
 from discovery.drill.report.model import Report, Result, Timeline, build_timeline, to_json
-from discovery.drill.report.observations import NO_ANSWER, SERVFAIL, WriteAttempt, Mark, LeaderTerm, Reply, Span
+from discovery.drill.report.observations import NO_ANSWER, SERVFAIL, LeaderTerm, Mark, Reply, Span, WriteAttempt
 from discovery.drill.report.plot import badge_rows, to_svg, x
 from discovery.drill.report.text import summary, verdict
 
@@ -44,7 +44,9 @@ def reply(answered: float, rcode: int = 0) -> Reply:
 
 def line() -> Timeline:
     marks = [Mark(102, "kill the leader n1"), Mark(102.2, "n2 leads (term 2)", act=False), Mark(99, "before")]
-    return build_timeline(evidence(), marks, [LeaderTerm(50, "n1", 1), LeaderTerm(102.1, None, 1), LeaderTerm(102.2, "n2", 2)])
+    return build_timeline(
+        evidence(), marks, [LeaderTerm(50, "n1", 1), LeaderTerm(102.1, None, 1), LeaderTerm(102.2, "n2", 2)]
+    )
 
 
 def report(*results: Result) -> Report:
