@@ -24,7 +24,9 @@ CONNECT_TIMEOUT_S: Final = 2.0
 TIMEOUT_S: Final = 15.0  # longer than the server's own 10 s for a write
 FAILOVER_STATUSES: Final = frozenset({502, 503, 504})
 API: Final = "/api/v1/"
-ENCODING_ERRORS: Final = "surrogateescape"  # bytes of the command line that are no UTF-8 are sent, and the server says so
+ENCODING_ERRORS: Final = (
+    "surrogateescape"  # bytes of the command line that are no UTF-8 are sent, and the server says so
+)
 _BINARY_PATHS: Final = (f"{API}kv/", f"{API}snapshot")
 
 Body = bytes | BinaryIO | None
@@ -263,7 +265,9 @@ class Client:
     def _redirect_target(self, location: str) -> Connection:
         """Of an edge, the node that it names."""
         parts = urlsplit(location)
-        return self._redirect_targets.setdefault(parts.netloc, Connection(f"{parts.scheme}://{parts.netloc}", self.tls_context))
+        return self._redirect_targets.setdefault(
+            parts.netloc, Connection(f"{parts.scheme}://{parts.netloc}", self.tls_context)
+        )
 
     def _prefer(self, connection: Connection) -> None:
         """Ask ``connection`` first from now on; the others keep their turn."""

@@ -131,7 +131,9 @@ class Registration:
         return self._on_register_response(answer)
 
     def _read(self) -> Response:
-        return self._client.send("GET", with_query(self.path, {"consistency": "strong"}), timeout_s=self._heartbeat_timeout_s)
+        return self._client.send(
+            "GET", with_query(self.path, {"consistency": "strong"}), timeout_s=self._heartbeat_timeout_s
+        )
 
     def _report_status(self, status: str | None) -> float | None:
         """Say a new status, unless somebody else has taken the instance out: that is not ours to undo.
@@ -144,7 +146,9 @@ class Registration:
             self._reported_status = None  # our last report was overwritten, so report again after the drain
             return None
         if found.ok:
-            found = self._send("PUT", "/status", json.dumps({"status": status}).encode(), timeout_s=self._heartbeat_timeout_s)
+            found = self._send(
+                "PUT", "/status", json.dumps({"status": status}).encode(), timeout_s=self._heartbeat_timeout_s
+            )
         if not found.ok:
             return self._on_renew_response(found)
         self._reported_status = status

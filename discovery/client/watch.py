@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from discovery.client.http import API, DEFAULT_SERVER, FAILOVER_STATUSES, Response, Connection, Unreachable, with_query
+from discovery.client.http import API, DEFAULT_SERVER, FAILOVER_STATUSES, Connection, Response, Unreachable, with_query
 
 READ_TIMEOUT_S: Final = 40.0  # a node says something every 15 s
 RETRY_S_MIN: Final = 0.2

@@ -63,4 +63,8 @@ def _check_node_only_options(config: Config, settings: RawConfig) -> None:
             settings.reject(key, f"is not for an edge: {way_out}")
 
 
-RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (_check_edge_follow, _check_edge_token, _check_node_only_options)
+RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (
+    _check_edge_follow,
+    _check_edge_token,
+    _check_node_only_options,
+)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from discovery.config.schema import Config, RawConfig, with_value, value_of
+from discovery.config.schema import Config, RawConfig, value_of, with_value
 from discovery.errors import ConfigError
 
 

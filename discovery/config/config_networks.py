@@ -64,4 +64,9 @@ def _json_size(value: object) -> int:
     return len(json.dumps(msgspec.to_builtins(value)))
 
 
-RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (_check_cidrs, _check_allowlist_size, _check_client_networks, _check_total_size)
+RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (
+    _check_cidrs,
+    _check_allowlist_size,
+    _check_client_networks,
+    _check_total_size,
+)

@@ -53,4 +53,9 @@ def _check_encrypted_dns(config: Config, settings: RawConfig) -> None:
             settings.reject(key, "needs a certificate: --http-cert with --http-key", addresses[0])
 
 
-RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (_check_tsig_keys, _check_notify, _check_update_keys, _check_encrypted_dns)
+RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (
+    _check_tsig_keys,
+    _check_notify,
+    _check_update_keys,
+    _check_encrypted_dns,
+)

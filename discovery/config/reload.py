@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.config.schema import OPTIONS, Config, with_value, value_of
+from discovery.config.schema import OPTIONS, Config, value_of, with_value
 
 RELOADABLE: Final = frozenset({
     "networks", "dns.ttl", "dns.udp_max", "dns.max_answers", "dns.rate_limit", "dns.rate_slip", "dns.rate_exempt",
@@ -40,5 +40,7 @@ def compare(before: Config, after: Config) -> Change:
     for key in RELOADABLE.intersection(changed):
         config = with_value(config, key, value_of(after, key))
     return Change(
-        config, tuple(key for key in changed if key in RELOADABLE), tuple(key for key in changed if key not in RELOADABLE)
+        config,
+        tuple(key for key in changed if key in RELOADABLE),
+        tuple(key for key in changed if key not in RELOADABLE),
     )

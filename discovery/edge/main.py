@@ -184,7 +184,9 @@ class Edge:
         self._hub.on_serving(self._control.serving)
         self._control.listen(self._set_workers, self._reload)
         self._state_file.load(self._replica)
-        self._tasks.spawn("pulse", report_liveness(liveness.LivenessSlot(self._settings.pulse)))  # loading takes as long as it takes
+        self._tasks.spawn(
+            "pulse", report_liveness(liveness.LivenessSlot(self._settings.pulse))
+        )  # loading takes as long as it takes
         if self._frontend.cert_reloader is not None:
             self._tasks.spawn("certificate", self._frontend.cert_reloader.run())
         self._tasks.spawn("feed", self._feed_client.run())

@@ -68,7 +68,10 @@ class Frontend:
         self.local_token = _create_local_token(settings.config)
 
     async def start(
-        self, allowlist: Allowlist = EMPTY_ALLOWLIST, streams: XdsStats | None = None, redirect_target: Callable[[], str] | None = None
+        self,
+        allowlist: Allowlist = EMPTY_ALLOWLIST,
+        streams: XdsStats | None = None,
+        redirect_target: Callable[[], str] | None = None,
     ) -> None:
         """Answer on the sockets of the supervisor; the arguments are those of the API (:mod:`discovery.api.app`)."""
         config = self._settings.config
@@ -76,11 +79,15 @@ class Frontend:
         known = frozenset([host] if host else [])
         names = own_names(config.id, config.zone, config.dns.consul_zone)
         http = config.http
-        told = app.Settings(config.zone, known, http.anonymous, self.local_token, http.rate_limit, allowlist, redirect_target, names)
+        told = app.Settings(
+            config.zone, known, http.anonymous, self.local_token, http.rate_limit, allowlist, redirect_target, names
+        )
         self._server = app.make_app(self._registry, resolver=self._resolver, settings=told, streams=streams)
         self._server.certificate = lambda: certificate_status(self.cert_reloader)
         listeners = [socket.socket(fileno=fd) for fd in self._settings.http_fds]
-        self._runner = await app.serve(self._server, listeners, ssl_context=self.tls_context(), shutdown_timeout_s=SHUTDOWN_TIMEOUT_S)
+        self._runner = await app.serve(
+            self._server, listeners, ssl_context=self.tls_context(), shutdown_timeout_s=SHUTDOWN_TIMEOUT_S
+        )
 
     def tls_context(self) -> SSLContext | None:
         """For listening sockets; ``None``: plain."""

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from discovery.security.server_tls import Credentials, TlsFiles, InvalidCertificate, load, format_time
+from discovery.security.server_tls import Credentials, InvalidCertificate, TlsFiles, format_time, load
 
 _log: Final = logging.getLogger(__name__)
 POLL_INTERVAL_S: Final = 2.0

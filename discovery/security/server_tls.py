@@ -52,7 +52,9 @@ class Credentials(msgspec.Struct, frozen=True):
     def validity_warning(self, now: float) -> str:
         """What the time says against them, or an empty text."""
         if now < self.not_before:
-            return f"is not valid before {format_time(self.not_before)}: {self.verifiers} refuse it. Is the clock right?"
+            return (
+                f"is not valid before {format_time(self.not_before)}: {self.verifiers} refuse it. Is the clock right?"
+            )
         if now >= self.expires:
             return f"has expired on {format_time(self.expires)}: {self.verifiers} refuse it. Put a new one in its place"
         if self.expires - now < EXPIRY_WARNING_S:
@@ -84,7 +86,9 @@ def load(files: TlsFiles, node: str) -> Credentials:
     names = dns_names(certificate)
     if node not in names:
         found = ", ".join(sorted(names)) or "no DNS name at all"
-        raise InvalidCertificate("cert", f"{files.cert} is not for node {node}, whose id must be a DNS name in it (it has {found})")
+        raise InvalidCertificate(
+            "cert", f"{files.cert} is not for node {node}, whose id must be a DNS name in it (it has {found})"
+        )
     begins, expires = _validity(certificate, _intermediates(files), client.get_ca_certs())
     return Credentials(server, client, begins, expires)
 
@@ -172,10 +176,14 @@ def _require_readable(part: Part, path: str) -> None:
 def _raise_pair_error(files: TlsFiles, error: OSError) -> NoReturn:
     reason = _reason(error)
     if "KEY_VALUES_MISMATCH" in reason or "KEY_TYPE_MISMATCH" in reason:
-        raise InvalidCertificate("key", f"{files.key} is not the key of {files.cert}: they were not issued together") from error
+        raise InvalidCertificate(
+            "key", f"{files.key} is not the key of {files.cert}: they were not issued together"
+        ) from error
     if "PEM" not in reason:
         raise InvalidCertificate("cert", f"{files.cert} with {files.key} cannot be used ({reason})") from error
-    raise InvalidCertificate("cert", f"{files.cert} with {files.key} is no certificate with its private key, both in PEM") from error
+    raise InvalidCertificate(
+        "cert", f"{files.cert} with {files.key} is no certificate with its private key, both in PEM"
+    ) from error
 
 
 def _reason(error: OSError) -> str:

@@ -73,7 +73,9 @@ def _decode_secret(text: str) -> bytes:
     try:
         secret = base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError):
-        raise InvalidKeyFile('must hold a key as tsig-keygen writes it, key "NAME" { … };, or its secret in base64') from None
+        raise InvalidKeyFile(
+            'must hold a key as tsig-keygen writes it, key "NAME" { … };, or its secret in base64'
+        ) from None
     if len(secret) < SECRET_BYTES_MIN:
         raise InvalidKeyFile(f"must hold a secret of at least {SECRET_BYTES_MIN} bytes")
     return secret

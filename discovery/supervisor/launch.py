@@ -237,4 +237,6 @@ class Launcher:
         line = f"ready id={self.config.id} http={self.http_url} dns={self.dns_address}"
         line += "" if self.config.edge.follow else f" raft={self.raft_address}"
         others = {"dns-tls": self.sockets.dns_tls, "dns-https": self.sockets.dns_https, "xds": self.sockets.xds}
-        return " ".join([line, *(f"{name}={listen.preferred_address(group)}" for name, group in others.items() if group)])
+        return " ".join(
+            [line, *(f"{name}={listen.preferred_address(group)}" for name, group in others.items() if group)]
+        )

@@ -118,7 +118,9 @@ class Supervisor:
         self._children = Children(lines, self._selector, self._on_message)
         self._manager = sd_notify.Notifier()
         self._watchdog = watchdog.Watchdog(self._manager, self._unresponsive, time.monotonic())
-        self._progress = upgrade_status.ProgressWriter(lines.directory, __version__, handover.counts if handover else (0, 0, 0))
+        self._progress = upgrade_status.ProgressWriter(
+            lines.directory, __version__, handover.counts if handover else (0, 0, 0)
+        )
         self._preflight: upgrade.Preflight | None = None
         self._rollout: upgrade.Rollout | None = None
         self._phase = "running"
@@ -161,7 +163,9 @@ class Supervisor:
         moments = [self._watchdog.due]
         moments += [child.due for child in self._children.all() if child.due is not None]
         moments += [] if self._deadline is None else [self._deadline]
-        moments += [at for one in (self._preflight, self._rollout) if one is not None and (at := one.deadline()) is not None]
+        moments += [
+            at for one in (self._preflight, self._rollout) if one is not None and (at := one.deadline()) is not None
+        ]
         moments += [] if self._children.ready else [self._report_at]
         return max(0.0, min(moments) - time.monotonic())
 
@@ -319,7 +323,11 @@ class Supervisor:
             return
         self._rollout.step(self._children.node_ready, self._children.serving)
         if self._rollout.done:
-            what = "node and workers are of the installed version" if self._rollout.is_upgrade else "DNS has the new options"
+            what = (
+                "node and workers are of the installed version"
+                if self._rollout.is_upgrade
+                else "DNS has the new options"
+            )
             self._rollout = None
             self._manager.ready(self._launcher.ready_line())
             logger.info("%s", what)

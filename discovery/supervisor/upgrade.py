@@ -152,7 +152,9 @@ class Preflight(Child):
             os.killpg(self.popen.pid, number)
 
 
-def adopt_old_workers(pids: Sequence[int], start: Callable[[Child], subprocess.Popen[bytes]]) -> list[tuple[int, Child]]:
+def adopt_old_workers(
+    pids: Sequence[int], start: Callable[[Child], subprocess.Popen[bytes]]
+) -> list[tuple[int, Child]]:
     """The workers of the former version, each with its index.
 
     Args:

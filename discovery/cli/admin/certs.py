@@ -39,8 +39,12 @@ def _days_option(default: int) -> Callable[[Callable[..., Any]], Callable[..., A
     )
 
 
-_names_option = click.option("--dns-name", "names", multiple=True, metavar="NAME", help="Host name of the node (repeat)")
-_addresses_option = click.option("--address", "addresses", multiple=True, metavar="IP", help="IP address of the node (repeat)")
+_names_option = click.option(
+    "--dns-name", "names", multiple=True, metavar="NAME", help="Host name of the node (repeat)"
+)
+_addresses_option = click.option(
+    "--address", "addresses", multiple=True, metavar="IP", help="IP address of the node (repeat)"
+)
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON")
 
 

@@ -103,7 +103,9 @@ def update(id: str, raft: str, http: str, as_json: bool, **connection: Any) -> N
 
     This needs a quorum. If most nodes have moved, first restart all of them with the new --peer list.
     """
-    body = options.request("PUT", client.path("cluster", "members", id), {"raft": raft, "http": http}, **connection).json()
+    body = options.request(
+        "PUT", client.path("cluster", "members", id), {"raft": raft, "http": http}, **connection
+    ).json()
     if as_json:
         output.print_json({"members": body["members"]})
     else:

@@ -19,7 +19,7 @@ from discovery.client.http import DEFAULT_SERVER
 if TYPE_CHECKING:
     from discovery.drill.plan import Plan
     from discovery.drill.report.model import Report
-    from discovery.drill.runner import Selection, DrillOptions
+    from discovery.drill.runner import DrillOptions, Selection
 
 SCENARIO_NAMES: Final = (
     "leader-kill", "leader-pause", "partition", "node-kill", "heartbeat-stop", "mass-expiry", "read-storm",
@@ -161,7 +161,9 @@ def _confirm(chosen: Selection, yes: bool) -> None:
     if chosen.injects_faults:
         assert chosen.injector is not None
         names = ", ".join(scenario.name for scenario in chosen.scenarios if scenario.actions)
-        click.echo(f"Its nodes will be killed, frozen or restarted ({names}) by {chosen.injector.description}.", err=True)
+        click.echo(
+            f"Its nodes will be killed, frozen or restarted ({names}) by {chosen.injector.description}.", err=True
+        )
     if chosen.floods:
         click.echo("Its nodes will be flooded with reads, which delays the reads of other clients.", err=True)
     if not sys.stdin.isatty():

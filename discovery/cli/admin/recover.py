@@ -51,7 +51,9 @@ def recover(config: Path | None, data_dir: str | None, copy_to: Path | None, unf
     Every log entry on the node is kept, and the data directory is copied first. If interrupted, run it again.
     """
     from discovery.raft.recovery import open_survivor
-    from discovery.raft.storage.data_dir import DirectoryInUse  # imported late to keep the client commands quick to start
+    from discovery.raft.storage.data_dir import (
+        DirectoryInUse,  # imported late to keep the client commands quick to start
+    )
 
     if unfence and copy_to:
         raise click.UsageError("--unfence makes no copy; omit --copy-to")

@@ -16,7 +16,7 @@ import msgspec
 
 from discovery.cli.common import options, output
 from discovery.client import http as client
-from discovery.client.http import Response, Client, Unreachable
+from discovery.client.http import Client, Response, Unreachable
 from discovery.errors import CorruptData
 from discovery.store.snapshot import backup
 from discovery.store.snapshot.backup import Header

@@ -16,8 +16,8 @@ import msgspec
 
 from discovery import limits
 from discovery.cli.common import options, output
-from discovery.cli.common.diagnosis import Finding, Samples, NodeReport, ClusterView, diagnose, summarize
-from discovery.client.http import API, Response, Client, Unreachable
+from discovery.cli.common.diagnosis import ClusterView, Finding, NodeReport, Samples, diagnose, summarize
+from discovery.client.http import API, Client, Response, Unreachable
 
 PATH: Final = f"{API}cluster"
 NODE_TIMEOUT_S: Final = 3.0  # for each question to a node; one that hangs must not hold up the rest
@@ -55,7 +55,11 @@ def _collect_view(cluster: Mapping[str, Any], server: str, token: str, timeout_s
     """By the node at ``server``; if it knows no leader but another does, by that: the first one is cut off."""
     nodes = _probe_members(cluster, server, token, timeout_s)
     leading = None if cluster["leader"] else next((node for node in nodes if node.cluster.get("leader")), None)
-    return ClusterView(cluster, nodes) if leading is None else _collect_view(leading.cluster, leading.url, token, timeout_s)
+    return (
+        ClusterView(cluster, nodes)
+        if leading is None
+        else _collect_view(leading.cluster, leading.url, token, timeout_s)
+    )
 
 
 def _probe_members(cluster: Mapping[str, Any], server: str, token: str, timeout_s: float) -> list[NodeReport]:

@@ -56,13 +56,21 @@ def bootstrap(
     """
     if context.get_parameter_source("token") is not ParameterSource.COMMANDLINE:
         token = ""  # that of the environment may be the one that was lost or revoked
-    _create({"name": name, "allow": ["operate"]}, as_json, servers=servers, token=token or _read_local_token(data_dir), **rest)
+    _create(
+        {"name": name, "allow": ["operate"]},
+        as_json,
+        servers=servers,
+        token=token or _read_local_token(data_dir),
+        **rest,
+    )
 
 
 def _read_local_token(data_dir: Path | None) -> str:
     """The token that the node on this host has written for us."""
     places = (
-        [data_dir] if data_dir else [Path(one) for one in (os.environ.get("STATE_DIRECTORY"), *_DEFAULT_DATA_DIRS) if one]
+        [data_dir]
+        if data_dir
+        else [Path(one) for one in (os.environ.get("STATE_DIRECTORY"), *_DEFAULT_DATA_DIRS) if one]
     )
     for place in places:
         try:
@@ -95,7 +103,9 @@ def _create(body: object, as_json: bool, *, servers: Sequence[str], token: str, 
     """Asked of one server after the other only while none took it: the answer to a repeated request has no secret."""
     with Client(servers, token, timeout_s) as node:
         try:
-            answer = output.require_success(node.send("POST", PATH, json.dumps(body).encode(), failover_on=frozenset({503})))
+            answer = output.require_success(
+                node.send("POST", PATH, json.dumps(body).encode(), failover_on=frozenset({503}))
+            )
         except Unreachable as problem:
             output.fail(str(problem))
     made = answer.json()

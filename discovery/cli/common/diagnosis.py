@@ -127,7 +127,13 @@ def summarize(view: ClusterView, found: Sequence[Finding]) -> str:
         return "healthy" + (f", with {_plural(len(found), 'piece')} of advice" if found else "")
     if not view.bootstrapped:
         return "not in use yet"
-    works = "works, but needs a hand" if view.has_leader else SUMMARY_NO_LEADER if view.half_reachable else SUMMARY_PARTITIONED
+    works = (
+        "works, but needs a hand"
+        if view.has_leader
+        else SUMMARY_NO_LEADER
+        if view.half_reachable
+        else SUMMARY_PARTITIONED
+    )
     return f"{works}: {_plural(len(problems), 'problem')}"
 
 
@@ -137,7 +143,9 @@ def _plural(number: int, what: str) -> str:
 
 def _not_bootstrapped(view: ClusterView) -> Finding:
     """Before it began nothing else is wrong with a cluster; to a node that was emptied it looks like that too."""
-    if reason := next((text for node in view.reachable for name, text in node.readiness_failures if name == "bootstrap"), ""):
+    if reason := next(
+        (text for node in view.reachable for name, text in node.readiness_failures if name == "bootstrap"), ""
+    ):
         return Finding("problem", "", f"is not founded yet: {reason}", "see docs/recovery.md, All are lost")
     away = ", ".join(str(member["id"]) for member in view.members if not member["alive"])
     way = "start them, with the same peers everywhere (docs/recovery.md, The peer list is wrong)"

@@ -12,7 +12,7 @@ import click
 
 from discovery.cli.common import output
 from discovery.cli.common.diagnosis import CERTIFICATE_EXPIRED, RENEW_REMEDY
-from discovery.client.http import API, DEFAULT_SERVER, TIMEOUT_S, Response, InvalidServer, Client, Unreachable
+from discovery.client.http import API, DEFAULT_SERVER, TIMEOUT_S, Client, InvalidServer, Response, Unreachable
 from discovery.security import client_tls
 
 Command = TypeVar("Command", bound=Callable[..., Any])

@@ -59,6 +59,9 @@ edge = options.ca_file(
         callback=_edge,
         help=_edge.__doc__,
         epilog=EPILOG,
-        params=[CONFIG_OPTION, *(to_click_option(option) for option in OPTIONS if not option.key.startswith(NODE_ONLY_KEYS))],
+        params=[
+            CONFIG_OPTION,
+            *(to_click_option(option) for option in OPTIONS if not option.key.startswith(NODE_ONLY_KEYS)),
+        ],
     )
 )

@@ -61,7 +61,9 @@ def _serve(config: Path | None, **flags: Any) -> None:
     sys.exit(main.serve(loaded, lambda: load(config, os.environ, flags)))
 
 
-CONFIG_OPTION: Final = click.Option(["--config"], type=click.Path(path_type=Path), metavar="FILE", help="TOML file of options")
+CONFIG_OPTION: Final = click.Option(
+    ["--config"], type=click.Path(path_type=Path), metavar="FILE", help="TOML file of options"
+)
 serve = click.Command(
     "serve",
     callback=_serve,

@@ -147,7 +147,9 @@ def deregister(
 ) -> None:  # fmt: skip
     """Remove the instance ID of SERVICE; fine when it was gone already."""
     query = {"lease": lease, "if_revision": if_revision, "visible": _visible_parameter(visible)}
-    answer = options.request("DELETE", http.with_query(instance_path(namespace, service, instance_id), query), **connection)
+    answer = options.request(
+        "DELETE", http.with_query(instance_path(namespace, service, instance_id), query), **connection
+    )
     if as_json:
         output.print_json({"revision": int(answer.headers.get("x-registry-revision", "0"))})
 

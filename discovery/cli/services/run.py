@@ -13,7 +13,7 @@ import click
 
 from discovery.cli.common import options
 from discovery.cli.services import instance, run_check
-from discovery.cli.services.run_process import TERMINATION_SIGNALS, StartError, Child
+from discovery.cli.services.run_process import TERMINATION_SIGNALS, Child, StartError
 from discovery.client.http import Client
 from discovery.client.registration import LEAVE_TIMEOUT_S, KeepAlive, Registration
 from discovery.core import validation
@@ -106,7 +106,9 @@ def run(
     if child.subreaper_error:
         _log(child.subreaper_error)
     path = instance.instance_path(namespace, service, name)
-    registration = Registration(Client(servers, token_file=token_file), path, instance.registration_body(**given), ttl, _log)
+    registration = Registration(
+        Client(servers, token_file=token_file), path, instance.registration_body(**given), ttl, _log
+    )
     keeper = KeepAlive(registration, drain_s)
     if asked:
         keeper.set_ready(False)

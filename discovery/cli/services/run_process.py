@@ -29,7 +29,11 @@ WAITED_SIGNALS: Final = frozenset(signal.valid_signals()) - frozenset(UNFORWARDE
 NOT_FOUND: Final = 127  # as a shell says it
 NOT_EXECUTABLE: Final = 126
 _SI_KERNEL: Final = 0x80  # siginfo_t.si_code: sent by the kernel, here by the terminal
-_TERMINAL_SIGNALS: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH)  # to all in front; SIGHUP to the leader alone
+_TERMINAL_SIGNALS: Final = (
+    signal.SIGINT,
+    signal.SIGQUIT,
+    signal.SIGWINCH,
+)  # to all in front; SIGHUP to the leader alone
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _KILL_TIMEOUT_S: Final = 2.0  # for what was killed to be gone; longer only when stuck in the kernel

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.client.http import InvalidServer, Client, Unreachable, path, with_query
+from discovery.client.http import Client, InvalidServer, Unreachable, path, with_query
 from harness.cluster.certificates import Authority
 from harness.fakes import http_server
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from discovery.command import StartHistory, Meta, Put, encode
+from discovery.command import Meta, Put, StartHistory, encode
 from discovery.config.loader import load
 from discovery.config.schema import Config, with_value
-from discovery.edge.main import STATE_FILE, METADATA_FILE, StateFile
+from discovery.edge.main import METADATA_FILE, STATE_FILE, StateFile
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError
 from discovery.feed.server import FeedHub

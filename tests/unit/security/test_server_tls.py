@@ -13,7 +13,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from discovery.errors import InvalidInput
 from discovery.security import ca, server_tls
-from discovery.security.server_tls import TlsFiles, InvalidCertificate
+from discovery.security.server_tls import InvalidCertificate, TlsFiles
 from harness.cluster.certificates import Authority
 
 DAY_S = 24 * 3600

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from discovery.command import StartHistory, Meta, Put, encode
+from discovery.command import Meta, Put, StartHistory, encode
 from discovery.store import Store
 from discovery.store.snapshot import backup
 

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery.cli.common.diagnosis import Finding, NodeReport, ClusterView, diagnose, summarize
+from discovery.cli.common.diagnosis import ClusterView, Finding, NodeReport, diagnose, summarize
 
 NOW = 1_800_000_000.0
 DAY_S = 86_400.0
@@ -26,7 +26,9 @@ def member(id: str, **more: Any) -> dict[str, Any]:
 
 def node(id: str, cluster: dict[str, Any] | None = None, **more: Any) -> NodeReport:
     said = {"node": id, "leader": "n1", "history": "abc", "processes": [], **(cluster or {})}
-    return msgspec.structs.replace(NodeReport(id, f"http://{id}:8500", cluster=said, clock_offset_s=0.0, now=NOW), **more)
+    return msgspec.structs.replace(
+        NodeReport(id, f"http://{id}:8500", cluster=said, clock_offset_s=0.0, now=NOW), **more
+    )
 
 
 def seen(*members: dict[str, Any], cluster: dict[str, Any] | None = None, **others: NodeReport) -> ClusterView:

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.cli.services import run_check
-from discovery.cli.services.run_check import InvalidCheck, Checker, Readiness, HttpCheck, TcpCheck
+from discovery.cli.services.run_check import Checker, HttpCheck, InvalidCheck, Readiness, TcpCheck
 
 PORTS = [
     {"name": "dns", "port": 53, "protocol": "udp"},
@@ -224,7 +224,9 @@ def test_all_checks_must_pass_and_after_the_first_that_fails_no_other_is_asked()
 
 def test_the_thread_asks_until_it_is_stopped() -> None:
     opened = threading.Event()
-    checker = Checker([Scripted("no", "no", *[None] * 1000)], 0.01, 1, Readiness(), lambda _: opened.set(), lambda _: None)
+    checker = Checker(
+        [Scripted("no", "no", *[None] * 1000)], 0.01, 1, Readiness(), lambda _: opened.set(), lambda _: None
+    )
     checker.start()
     assert opened.wait(30)
     checker.stop()
