@@ -149,7 +149,11 @@ class Admin:
 
     async def _change(self, change: Change) -> bytes:
         if isinstance(change, Remove) and change.node == self._raft.node and self._is_leader():
-            if self._raft.status().member_role == "voter" and not await self._raft.hand_over() and self._is_only_live_voter():
+            if (
+                self._raft.status().member_role == "voter"
+                and not await self._raft.hand_over()
+                and self._is_only_live_voter()
+            ):
                 raise Conflict(f"{change.node} leads, and nobody is there to take over: it cannot be removed")
             raise Unavailable(f"{change.node} led and hands over first: the next leader removes it")
         await self._raft.change(change, limits.MEMBERSHIP_TIMEOUT_S)

@@ -14,7 +14,14 @@ import msgspec
 from discovery.core import feature_levels
 from discovery.errors import ConfigError
 from discovery.raft.protocol.addresses import is_mismatch, same_address
-from discovery.raft.protocol.bootstrap import REJOIN_HINT, Announcement, join_cluster, bootstrap_cluster, is_foreign, classify_peer
+from discovery.raft.protocol.bootstrap import (
+    REJOIN_HINT,
+    Announcement,
+    bootstrap_cluster,
+    classify_peer,
+    is_foreign,
+    join_cluster,
+)
 from discovery.raft.protocol.configuration import Configuration, Member
 from discovery.raft.protocol.identity import Identity
 from discovery.raft.storage.data_dir import DataDirectory, check_level
@@ -379,7 +386,9 @@ class Membership:
         if self.identity.bootstrapped:
             return False
         adopted = (join_cluster(self.identity, peer) for peer in self.announcements.values())
-        identity = next(filter(None, adopted), None) or bootstrap_cluster(self.identity, self.configured, self.announcements)
+        identity = next(filter(None, adopted), None) or bootstrap_cluster(
+            self.identity, self.configured, self.announcements
+        )
         if identity is None:
             return False
         first_write()

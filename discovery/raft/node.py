@@ -110,7 +110,13 @@ class Raft:
         self._members.check_size()
         self._members.warn_about_peer_options()
         self._peers = PeerManager(
-            self._members, self._directory, config.secret, config.keeper, self._wal.initialize, self._create_engine, self._fatal
+            self._members,
+            self._directory,
+            config.secret,
+            config.keeper,
+            self._wal.initialize,
+            self._create_engine,
+            self._fatal,
         )
         self._engine: Engine | None = None
         self._driver: Driver | None = None
@@ -295,7 +301,9 @@ class Raft:
         """Role, term, indices and all members as this node sees them."""
         certificate = status_report.certificate_status(self._config.keeper)
         if self._engine is None:
-            return status_report.status_before_bootstrap(self._members, time.monotonic() - self._created_at, certificate)
+            return status_report.status_before_bootstrap(
+                self._members, time.monotonic() - self._created_at, certificate
+            )
         told = self._engine.status()
         disk = status_report.disk_status(told.full, self._disk.path, self._wal, self._snapshots, self._driver)
         return status_report.status(told, self._members, disk, certificate)

@@ -204,7 +204,9 @@ class PeerManager:
             self.transport.disconnect(peer)
         if self._members.identity is not self._stored_identity:
             self._stored_identity = self._members.identity
-            self._store_task = asyncio.get_running_loop().create_task(self._store(self._store_task, self._stored_identity))
+            self._store_task = asyncio.get_running_loop().create_task(
+                self._store(self._store_task, self._stored_identity)
+            )
 
     async def _store(self, before: asyncio.Task[None] | None, identity: Identity) -> None:
         """Keep the identity. Log and snapshot go before it: what a crash takes of it is told again at the start."""
@@ -221,7 +223,11 @@ class PeerManager:
         """After each pass: log or snapshot may say something else of the members."""
         assert self.running is not None
         members = self.running[0].members()
-        if self._last_configurations is not None and members[0] is self._last_configurations[0] and members[1] is self._last_configurations[1]:
+        if (
+            self._last_configurations is not None
+            and members[0] is self._last_configurations[0]
+            and members[1] is self._last_configurations[1]
+        ):
             return
         self._last_configurations = members
         self._members.update(*members)

@@ -22,7 +22,14 @@ from discovery.core import feature_levels
 from discovery.errors import ConfigError, CorruptData
 from discovery.raft.core.install_snapshot import reconcile
 from discovery.raft.protocol import entries
-from discovery.raft.protocol.configuration import FORMER_MAX, Configuration, ConfigurationHistory, FormerMember, Member, split_snapshot
+from discovery.raft.protocol.configuration import (
+    FORMER_MAX,
+    Configuration,
+    ConfigurationHistory,
+    FormerMember,
+    Member,
+    split_snapshot,
+)
 from discovery.raft.protocol.types import SaveSnapshot, save_snapshot
 from discovery.raft.storage.data_dir import IDENTITY_FILE, DataDirectory, check_level
 from discovery.raft.storage.disk import RealDisk
@@ -126,7 +133,10 @@ class Survivor:
         """Return the new configuration. The other members become former ones, so they are dialed and notified."""
         identity, old = self.identity, self.configuration
         members = identity.members | old.members
-        known = [*old.former, *(FormerMember(node, member.incarnation, member.raft) for node, member in members.items())]
+        known = [
+            *old.former,
+            *(FormerMember(node, member.incarnation, member.raft) for node, member in members.items()),
+        ]
         address = next((one.raft for one in reversed(known) if one.incarnation == identity.incarnation), "")
         former = dict.fromkeys(one for one in known if one.incarnation and one.node != identity.node)
         return Configuration(

@@ -22,7 +22,9 @@ from discovery.raft.storage.wal import Wal
 from discovery.security.cert_reloader import CertReloader
 
 
-def status_before_bootstrap(members: Membership, leaderless_s: float, certificate: CertificateStatus | None) -> RaftStatus:
+def status_before_bootstrap(
+    members: Membership, leaderless_s: float, certificate: CertificateStatus | None
+) -> RaftStatus:
     """While there is no engine: whom this node looks for."""
     peers = (PeerStatus(peer, peer in members.announcements, None, None, None) for peer in sorted(members.configured))
     shown = tuple(_member_status(members, peer, None) for peer in peers)

@@ -79,7 +79,9 @@ async def test_an_expired_certificate_is_refused_and_both_say_so(authority, tmp_
 @pytest.mark.parametrize("liar", IDS)
 async def test_a_certificate_for_another_name_is_refused(authority, caplog, liar):
     files = {node: authority.files(node) for node in (*IDS, "n3")}
-    keepers = {node: CertReloader(files["n3"], "n3") if node == liar else CertReloader(files[node], node) for node in IDS}
+    keepers = {
+        node: CertReloader(files["n3"], "n3") if node == liar else CertReloader(files[node], node) for node in IDS
+    }
     async with running(*((keepers[node], None) for node in IDS)) as nodes:
         await stays_refused(nodes, caplog, f"{liar} at 127.0.0.1", f"shows a certificate for n3, not for {liar}")
 

@@ -226,7 +226,7 @@ class LeadershipTransfer:
         if not asked and self._core.ready and _is_in_sync(self._core, self._settings, peer):
             self._target = (peer, frozen.now + self._settings.transfer_s, False)
 
-    def close(self) -> None:
+    def reset(self) -> None:
         """Leadership ended, with or without success."""
         self._target = None
 

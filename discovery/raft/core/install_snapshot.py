@@ -119,8 +119,7 @@ class SnapshotInstaller:
         if not has_entry(core.wal, index, term):
             core.reset_log(index, term)
         core.applied = index
-        core._SyncObj__raftCommitIndex = index
-        core.wal.setRaftCommitIndex(core.commit)
+        core.advance_commit(index)
         core.configurations.rebuild(members, core.wal, index)
         core.members_changed()
 

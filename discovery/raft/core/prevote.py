@@ -96,7 +96,7 @@ class PreVoter:
     def _outranks(self, peer: str, message: PreVote) -> bool:
         """Of two that ask each other, exactly one goes on."""
         core = self._core
-        ours = (core.wal[-1][2], core.last_index, core._SyncObj__selfNode.id)
+        ours = (core.wal[-1][2], core.last_index, core.node_id)
         return ours > (message.last_log_term, message.last_log_index, peer)
 
     def on_response(self, peer: str, message: PreVoteResponse) -> None:

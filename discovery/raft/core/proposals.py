@@ -122,7 +122,9 @@ class Proposals:
             return
         for proposal in self._queue:
             if proposal.bound_term is not None and proposal.bound_term != lead_term and not proposal.done:
-                self._resolve(proposal, NotApplied(f"decided by the leader of term {proposal.bound_term}, which is over"))
+                self._resolve(
+                    proposal, NotApplied(f"decided by the leader of term {proposal.bound_term}, which is over")
+                )
         self._prune_queue()
 
     def reject_queued(self, error: Exception) -> None:
@@ -205,7 +207,9 @@ class Proposals:
         if proposal.bound_term is None:
             self._queue.appendleft(proposal)
         else:
-            self._resolve(proposal, NotApplied(f"the leadership of term {proposal.bound_term} ended before it was applied"))
+            self._resolve(
+                proposal, NotApplied(f"the leadership of term {proposal.bound_term} ended before it was applied")
+            )
 
     def _resolve(self, proposal: Proposal, result: object) -> None:
         proposal.done = True

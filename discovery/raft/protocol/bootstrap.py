@@ -75,7 +75,9 @@ def cluster_id(pairs: Sequence[tuple[str, str]]) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:32]
 
 
-def bootstrap_cluster(identity: Identity, configured: Mapping[str, str], peers: Mapping[str, Announcement]) -> Identity | None:
+def bootstrap_cluster(
+    identity: Identity, configured: Mapping[str, str], peers: Mapping[str, Announcement]
+) -> Identity | None:
     """The identity after founding, or ``None`` while it must not be founded.
 
     Args:
@@ -111,7 +113,10 @@ def join_cluster(identity: Identity, peer: Announcement) -> Identity | None:
     if own is None or own.incarnation != identity.incarnation or its is None or its.incarnation != peer.incarnation:
         return None
     return msgspec.structs.replace(
-        _with_cluster(identity, peer.cluster, members), index=peer.index, level=peer.cluster_level, supersedes=peer.supersedes
+        _with_cluster(identity, peer.cluster, members),
+        index=peer.index,
+        level=peer.cluster_level,
+        supersedes=peer.supersedes,
     )
 
 

@@ -30,7 +30,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     members: dict[str, Member] = {}
     former: tuple[FormerMember, ...] = ()
     index: int = 0
-    removed_at: int = 0
+    removed_at: int = msgspec.field(default=0, name="told")
     level: int = feature_levels.BASE
     supersedes: tuple[str, ...] = ()
     fenced_by: str = ""

@@ -67,7 +67,11 @@ class DataDirectory:
             ConfigError: the directory is another node's or zone's, or of a later format.
             CorruptData: the file is damaged, or missing where a log exists.
         """
-        return _read_identity(self.path, node, zone) if IDENTITY_FILE in self._disk.list() else self._create_identity(node, zone)
+        return (
+            _read_identity(self.path, node, zone)
+            if IDENTITY_FILE in self._disk.list()
+            else self._create_identity(node, zone)
+        )
 
     def stored_identity(self) -> Identity:
         """Read the identity without checking it against a node's options. Raises ConfigError or CorruptData."""

@@ -26,7 +26,7 @@ import msgspec
 from discovery import limits
 from discovery.errors import DiskFull
 from discovery.raft.storage import wal_format
-from discovery.raft.storage.wal_segment import Batch, Entry, Segment, corruption_error, is_segment_name
+from discovery.raft.storage.wal_format import Batch, Entry, Segment, corruption_error, is_segment_name
 
 if TYPE_CHECKING:
     from discovery.raft.storage.disk import Disk
@@ -174,9 +174,6 @@ class Wal:
 
     def onOneSecondTimer(self) -> None:
         """Nothing: the driver decides when to write."""
-
-    def _destroy(self) -> None:
-        """Nothing: what was not written was not promised."""
 
     # -- writing ------------------------------------------------------------------------------------------------
 
@@ -343,7 +340,9 @@ class Wal:
         try:
             batch = _decoder.decode(frame.payload)
         except msgspec.MsgspecError as error:
-            raise corruption_error(segment.name, segment.size, f"its checksum is right, its content is not ({error})") from error
+            raise corruption_error(
+                segment.name, segment.size, f"its checksum is right, its content is not ({error})"
+            ) from error
         for start, entries in batch.parts:
             self._replace(segment, start, entries)
         self._term, self._vote, self._commit = batch.term, batch.vote, batch.commit
@@ -368,6 +367,8 @@ class Wal:
         if not last:
             raise corruption_error(segment.name, offset, "but a later segment exists")
         if wal_format.has_foreign_frames(data, offset):
-            raise corruption_error(segment.name, offset, "what follows was written for another data directory (its identity)")
+            raise corruption_error(
+                segment.name, offset, "what follows was written for another data directory (its identity)"
+            )
         self._disk.truncate(segment.name, offset)
         self._disk.sync(segment.name)

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from discovery import limits
 from discovery.errors import InvalidInput
 from discovery.raft.protocol import messages
-from discovery.raft.transport.handshake import TAG_BYTES, Dialer, Handshake, Listener, Refused, FrameMac
+from discovery.raft.transport.handshake import TAG_BYTES, Dialer, FrameMac, Handshake, Listener, Refused
 from discovery.raft.transport.tls import RECORD_PREFIXES, TlsStream
 
 if TYPE_CHECKING:

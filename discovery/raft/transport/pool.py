@@ -98,7 +98,11 @@ class Transport:
     @property
     def certificate_error(self) -> str:
         """Why no peer can be spoken to: this node should have a certificate and has none that fits."""
-        return self._cert_reloader.load_error if self._cert_reloader is not None and self._cert_reloader.current is None else ""
+        return (
+            self._cert_reloader.load_error
+            if self._cert_reloader is not None and self._cert_reloader.current is None
+            else ""
+        )
 
     def create_tls_stream(self, *, server: bool) -> TlsStream | None:
         """TLS for a new connection, with the certificate of the moment; ``None``: this node speaks plainly."""
@@ -288,7 +292,9 @@ class Transport:
             if connection is not None:
                 await asyncio.shield(connection.closed)
                 heard = connection.accepted_by_peer
-            wait = _FOREIGN_REDIAL_S if connection is not None and connection.received_data else _SLOW_REDIAL_S  # a starting node is silent
+            wait = (
+                _FOREIGN_REDIAL_S if connection is not None and connection.received_data else _SLOW_REDIAL_S
+            )  # a starting node is silent
             await asyncio.sleep(random.uniform(*wait))  # noqa: S311 - as above
 
     async def _dial(self, peer: str, place: str) -> Connection | None:

@@ -11,7 +11,7 @@ import pytest
 
 from discovery.command import Put, encode
 from discovery.errors import NotApplied
-from discovery.raft.core import install_snapshot, member, replication
+from discovery.raft.core import engine, install_snapshot, replication
 from discovery.raft.core.proposals import Proposals
 from discovery.raft.core.syncobj import Core
 from discovery.raft.protocol import entries, messages
@@ -289,7 +289,7 @@ def test_hazard_24_a_command_enters_the_log_in_the_term_it_was_aimed_at(monkeypa
     def takes_all(self, peer, message):
         self._accepted.offer(peer, message.items)
 
-    monkeypatch.setattr(member.Member, "_on_propose", takes_all)
+    monkeypatch.setattr(engine.Engine, "_on_propose", takes_all)
     applied = aimed_at_a_former_term()["a"].machine.applied
     assert applied == [b"x"], "a command that its proposer may have found dead and proposed again"
 

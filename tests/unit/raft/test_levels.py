@@ -9,8 +9,16 @@ from discovery.core import feature_levels
 from discovery.core.feature_levels import BASE, LEVEL, UnsupportedFeatureLevel
 from discovery.errors import ConfigError, Conflict, NotApplied
 from discovery.raft.membership import Membership
-from discovery.raft.protocol.bootstrap import Announcement, join_cluster, classify_peer
-from discovery.raft.protocol.configuration import Add, Configuration, ConfigurationHistory, Member, Remove, encode_entry, initial_configuration
+from discovery.raft.protocol.bootstrap import Announcement, classify_peer, join_cluster
+from discovery.raft.protocol.configuration import (
+    Add,
+    Configuration,
+    ConfigurationHistory,
+    Member,
+    Remove,
+    encode_entry,
+    initial_configuration,
+)
 from discovery.raft.protocol.identity import Identity
 from discovery.raft.storage.data_dir import FORMAT, DataDirectory
 from harness.fakes.raft_network import FakeNetwork

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from discovery import limits
 from discovery.errors import Conflict, CorruptData, InvalidInput, NotApplied, NotFound, OutcomeUnknown
-from discovery.raft.core import member
+from discovery.raft.core import engine
 from discovery.raft.core.conf_change import ConfChanges
 from discovery.raft.core.syncobj import Core
 from discovery.raft.protocol import messages
@@ -22,12 +22,12 @@ from discovery.raft.protocol.configuration import (
     FormerMember,
     Member,
     Remove,
-    prepend_configuration,
     decode_change,
+    decode_entry,
     encode_entry,
     initial_configuration,
-    decode_entry,
     is_single_change,
+    prepend_configuration,
     split_snapshot,
 )
 from harness.fakes.raft_network import SMALL, FakeNetwork
@@ -247,7 +247,7 @@ def test_hazard_22_late_acks_of_a_removed_member_are_dropped(message):
 
 def test_hazard_22_without_the_guard_a_late_ack_ends_the_leader(monkeypatch):
     rig = after_a_removal(Core)
-    monkeypatch.setattr(member, "_MEMBER_ONLY_MESSAGES", ())
+    monkeypatch.setattr(engine, "_MEMBER_ONLY_MESSAGES", ())
     monkeypatch.setattr(Core, "is_member", lambda self, peer: True)
     with pytest.raises(KeyError):
         rig.inject("c", "a", LATE[0])
@@ -480,7 +480,9 @@ def test_what_the_former_directory_acknowledged_does_not_count_for_the_new_one()
     rig = grown(led_by_a())
     match = rig["a"].core.match[rig["a"].core.nodes["d"]]
     assert match > 1
-    rig["a"].core.wal.add(encode_entry(rig["a"].engine.members()[0].remove_member("d")), rig["a"].core.last_index + 1, 1)
+    rig["a"].core.wal.add(
+        encode_entry(rig["a"].engine.members()[0].remove_member("d")), rig["a"].core.last_index + 1, 1
+    )
     rig["a"].core.configurations.on_append(rig["a"].core.wal[-1][0], rig["a"].core.last_index)
     again = rig["a"].engine.members()[0].add_learner(D, "d-1")
     rig["a"].core.configurations.on_append(encode_entry(again), rig["a"].core.last_index)
@@ -532,7 +534,9 @@ members = st.dictionaries(
     ),
     min_size=1,
 )
-configurations = st.builds(Configuration, members, st.lists(st.builds(FormerMember, ids, ids, ids), max_size=9).map(tuple))
+configurations = st.builds(
+    Configuration, members, st.lists(st.builds(FormerMember, ids, ids, ids), max_size=9).map(tuple)
+)
 
 
 @given(configurations, st.integers(1, 2**60))

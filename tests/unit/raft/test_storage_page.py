@@ -14,7 +14,7 @@ from discovery.raft.protocol.entries import NO_OP, REGULAR
 from discovery.raft.protocol.types import Settings
 from discovery.raft.storage import snapshots, wal_format
 from discovery.raft.storage.snapshots import SnapshotStore
-from discovery.raft.storage.wal_segment import PREFIX, SUFFIX, Batch, Segment
+from discovery.raft.storage.wal_format import PREFIX, SUFFIX, Batch, Segment
 from harness.sim.disk import SimDisk
 
 PAGE = (Path(__file__).parents[3] / "docs/internals/storage.md").read_text()

@@ -11,7 +11,7 @@ import pytest
 
 from discovery import limits
 from discovery.errors import CorruptData, DiskFull
-from discovery.raft.core.disk_space import RECEIVE_POLL_S, RECEIVE_EXPIRY_S, SAVE_RETRY_S_MAX, DiskSpace
+from discovery.raft.core.disk_space import RECEIVE_EXPIRY_S, RECEIVE_POLL_S, SAVE_RETRY_S_MAX, DiskSpace
 from discovery.raft.core.install_snapshot import SnapshotInstaller
 from discovery.raft.core.replication import SnapshotTransfer
 from discovery.raft.protocol.messages import SnapshotChunk

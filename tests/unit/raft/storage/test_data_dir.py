@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery.errors import ConfigError, CorruptData
-from discovery.raft.protocol.bootstrap import Announcement, join_cluster, cluster_id, bootstrap_cluster, classify_peer
+from discovery.raft.protocol.bootstrap import Announcement, bootstrap_cluster, classify_peer, cluster_id, join_cluster
 from discovery.raft.protocol.configuration import Member
 from discovery.raft.protocol.identity import Identity
 from discovery.raft.storage.data_dir import FORMAT, DataDirectory
