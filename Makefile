@@ -1,143 +1,97 @@
-# The whole developer interface. Every target does its own set-up: `.venv` from the locked, hashed requirements and
-# this tree installed editable; again only when the lock has changed. uv is used when it is there, never required.
+# Every target does its own setup: it creates `.venv` from the hashed lock file and installs this tree in editable
+# mode. The setup runs again when the lock file changes. uv is used if it is installed, but is not required.
 
 SHELL := /bin/bash
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-LOCK := requirements/dev.txt
-STAMP := $(VENV)/.installed-$(shell sha256sum $(LOCK) | cut -c1-16)
+PYTEST := $(BIN)/pytest
 CLIENTS := .clients
 WHEELS := .wheels
+
+LOCK := requirements/dev.txt
 IMAGE_LOCK := requirements/image.txt
 CLIENTS_LOCK := requirements/clients.txt
+OLDEST_LOCK := requirements/oldest.txt
 NPM_LOCK := requirements/npm/package-lock.json
-CLIENTS_STAMP := $(CLIENTS)/.installed-$(shell cat $(CLIENTS_LOCK) $(NPM_LOCK) | sha256sum | cut -c1-16)
 COMPILE := --universal --python-version 3.11 --generate-hashes --no-header --no-annotate --quiet
-PYTEST := $(BIN)/pytest
+
+digest = $(shell cat $(1) | sha256sum | cut -c1-16)
+STAMP := $(VENV)/.installed-$(call digest,$(LOCK))
+CLIENTS_STAMP := $(CLIENTS)/.installed-$(call digest,$(CLIENTS_LOCK) $(OLDEST_LOCK) $(NPM_LOCK))
+WHEELS_STAMP := $(WHEELS)/.fetched-$(call digest,requirements/run.txt $(IMAGE_LOCK))
+
+# $(call install,VENV) installs packages into a virtual environment.
+HAVE_UV := $(shell uv --version 2>/dev/null)
+install = $(if $(HAVE_UV),uv pip install --python $(1)/bin/python,$(1)/bin/python -m pip install --disable-pip-version-check) --quiet --no-deps
+
 SEEDS ?= 1..200
-WHEELS_STAMP = $(WHEELS)/.fetched-$(shell cat requirements/run.txt $(IMAGE_LOCK) | sha256sum | cut -c1-16)
 T ?= tests
 PROCFILE ?= Procfile
+# pytest-xdist workers. Tests that start processes mostly wait, so they get more workers than there are cores.
+CORES := $(shell nproc)
+CPU_WORKERS ?= $(shell echo $$(($(CORES) < 15 ? $(CORES) + 1 : 16)))
+PROCESS_WORKERS ?= $(shell echo $$(($(CORES) < 8 ? $(CORES) + 3 : 11)))
+SYSTEM_WORKERS ?= 3
 
-# Otherwise `python -m …` in this folder would find our `dns` package before dnspython's.
+# Without this, `python -m` in this directory would import our `dns` package instead of dnspython.
 export PYTHONSAFEPATH := 1
-# Tests start processes by hundreds: half of the start of each would go into compiling what never changes.
+# The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run check lint types imports unit unit-1 unit-2 unit-3 simulation-1 simulation-2 test test-1 test-2 test-3 test-4 test-long coverage fmt man bench simulate clients wheels pictures lock clean
+.PHONY: help run test test-system test-long check lint types coverage simulate bench fmt man pictures packages clients wheels lock clean
 
 help:
-	@echo 'make run        three nodes and a sample service in the foreground; Ctrl-C ends them; data in .run/'
-	@echo 'make check      lint, format, types, imports, unit and property tests; a minute or two'
-	@echo 'make test       everything but the long tests (T=tests/unit/dns for a part)'
-	@echo 'make test-long  the long tests: distributions, power loss, thousands of seeds'
-	@echo 'make simulate   the Raft core in virtual time (SEEDS=1..1000, or one to replay)'
-	@echo 'make bench      the benchmarks'
-	@echo 'make clients    programs of others that tests drive (Envoy, Caddy, gRPC …), into .clients/; tests without them skip'
-	@echo 'make wheels     what the image is built from in tests, into .wheels/; tests without it skip'
-	@echo 'make pictures   the pictures of the page /ui in docs/pictures, anew'
-	@echo 'make coverage   line and branch coverage, daemon processes included'
-	@echo 'make fmt        format and sort imports;  make man: the manual page, after a change of commands or options'
-	@echo 'make lock       compile requirements/;  make clean: remove what was made'
-
-$(STAMP):
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed: make PYTHON=python3.12 …")'
-	@test -x $(BIN)/python || { echo 'setting up $(VENV), once: about a minute' >&2; $(PYTHON) -m venv $(VENV); }
-	@if uv --version >/dev/null 2>&1; then \
-		uv pip install --quiet --python $(BIN)/python --require-hashes --no-deps -r $(LOCK) \
-		&& uv pip install --quiet --python $(BIN)/python --no-deps --no-build-isolation -e .; \
-	else \
-		$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes --no-deps -r $(LOCK) \
-		&& $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e .; \
-	fi
-	@rm -f $(VENV)/.installed-* && touch $@
-
-clients: $(CLIENTS_STAMP)
-
-$(CLIENTS_STAMP):
-	@test -x $(CLIENTS)/bin/python || $(PYTHON) -m venv $(CLIENTS)
-	@if uv --version >/dev/null 2>&1; then \
-		uv pip install --quiet --python $(CLIENTS)/bin/python --require-hashes --no-deps -r $(CLIENTS_LOCK); \
-	else \
-		$(CLIENTS)/bin/python -m pip install --quiet --disable-pip-version-check --require-hashes --no-deps -r $(CLIENTS_LOCK); \
-	fi
-	@if npm --version >/dev/null 2>&1; then \
-		mkdir -p $(CLIENTS)/npm && cp requirements/npm/package.json $(NPM_LOCK) $(CLIENTS)/npm/ \
-		&& npm ci --prefix $(CLIENTS)/npm --ignore-scripts --no-audit --no-fund --loglevel=error >/dev/null; \
-	else \
-		echo 'no npm: tests that need its packages skip'; \
-	fi
-	@rm -f $(CLIENTS)/.installed-* && touch $@
-
-wheels: $(WHEELS_STAMP)
-
-$(WHEELS_STAMP): $(STAMP)
-	@rm -rf $(WHEELS) && mkdir $(WHEELS)
-	@$(BIN)/python -m pip download --quiet --disable-pip-version-check --require-hashes --no-deps --dest $(WHEELS) \
-		-r requirements/run.txt -r $(IMAGE_LOCK)
-	@touch $@
+	@echo 'make run          Run three nodes and a sample service. Ctrl-C stops them. Data is in .run/.'
+	@echo 'make test         Run the unit, simulation and loopback cluster tests. T=PATH selects some.'
+	@echo 'make test-system  Install third-party programs and run the tests that need them or root.'
+	@echo 'make test-long    Run the slow tests: latency, power loss, thousands of seeds.'
+	@echo 'make check        Run lint, types and the unit tests.'
+	@echo 'make lint         Check style, formatting and import rules.'
+	@echo 'make types        Run mypy.'
+	@echo 'make coverage     Measure line and branch coverage, including daemon processes.'
+	@echo 'make simulate     Run the simulator. SEEDS=1..1000 sets a range, SEEDS=17 replays one seed.'
+	@echo 'make bench        Run the benchmarks.'
+	@echo 'make fmt          Format the code and sort imports.'
+	@echo 'make man          Regenerate the man page and the configuration reference.'
+	@echo 'make pictures     Regenerate the screenshots of the web UI.'
+	@echo 'make lock         Update the lock files in requirements/ (needs uv and npm).'
+	@echo 'make clean        Remove all generated files.'
 
 run: $(STAMP)
 	@PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m harness.dev.playground $(PROCFILE)
 
-check: $(STAMP)
-	@$(MAKE) --no-print-directory -j3 -k --output-sync=target unit-3 unit-1 unit-2 types lint imports
+# Tests
+
+QUICK := -q -m "not long and not system"
+CPU_BOUND := tests/simulation tests/unit
+
+# The CPU-bound tests run first, so that they do not slow down the tests that have deadlines. Tests of one file often
+# share a cluster, so the second run keeps each file on one worker.
+test: $(STAMP)
+ifeq ($(T),tests)
+	$(PYTEST) $(QUICK) -n $(CPU_WORKERS) --dist worksteal $(CPU_BOUND)
+	$(PYTEST) $(QUICK) -n $(PROCESS_WORKERS) --dist loadfile tests $(CPU_BOUND:%=--ignore=%)
+else
+	$(PYTEST) $(QUICK) $(T)
+endif
+
+test-system: $(STAMP) packages clients wheels
+	$(PYTEST) -q -m "system and not long" -n $(SYSTEM_WORKERS) --dist loadfile $(T)
+
+test-long: $(STAMP) packages clients wheels
+	$(PYTEST) -m long -s $(T)
+
+check: lint types
+	$(PYTEST) $(QUICK) -n $(CPU_WORKERS) --dist worksteal tests/unit
 
 lint: $(STAMP)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/lint-imports --no-logo
 
 types: $(STAMP)
 	$(BIN)/mypy
-
-imports: $(STAMP)
-	$(BIN)/lint-imports --no-logo
-
-unit: $(STAMP)
-	$(PYTEST) -q -m "not long" tests/unit
-
-# The same in three parts for a small machine's two cores; the last one mostly waits.
-PART_1 := tests/unit/store tests/unit/dns tests/unit/test_tidy.py
-PART_2 := tests/unit/cli tests/unit/api
-unit-1: $(STAMP)
-	$(PYTEST) -q -m "not long" $(PART_1)
-unit-2: $(STAMP)
-	$(PYTEST) -q -m "not long" $(PART_2)
-unit-3: $(STAMP)
-	$(PYTEST) -q -m "not long" tests/unit $(PART_1:%=--ignore=%) $(PART_2:%=--ignore=%)
-
-SIMULATION_1 := $(addprefix tests/simulation/test_,members.py bad_disks.py)
-simulation-1: $(STAMP)
-	$(PYTEST) -q -m "not long" $(SIMULATION_1)
-simulation-2: $(STAMP)
-	$(PYTEST) -q -m "not long" tests/simulation $(SIMULATION_1:%=--ignore=%)
-
-# The CPU-bound tests run first, so that they do not compete with the tests that start processes and have deadlines.
-# Those mostly wait, and run in four parallel lanes. CHECKED=1 skips the unit tests, which `make check` has just run.
-LANE_3 := $(addprefix tests/integration/test_,upgrade.py mtls.py raft_processes.py raft_transport.py openapi.py edge.py kubernetes.py)
-LANE_4 := $(addprefix tests/drills/test_,recovery.py failover.py disk.py disk_faults.py drill.py drill_partition.py membership.py linearizable.py) \
-	$(addprefix tests/integration/test_,ui.py single_node.py)
-LANE_1 := tests/drills tests/integration/test_cluster.py $(LANE_4:%=--ignore=%)
-LANE_2 := tests $(addprefix --ignore=,tests/unit tests/simulation tests/drills tests/integration/test_cluster.py $(LANE_3) $(LANE_4))
-test: $(STAMP)
-ifeq ($(T),tests)
-	@$(MAKE) --no-print-directory -j3 -k --output-sync=target $(if $(CHECKED),,unit-3 unit-1 unit-2) simulation-1 simulation-2
-	@$(MAKE) --no-print-directory -j4 -k test-1 test-2 test-3 test-4
-else
-	$(PYTEST) -m "not long" $(T)
-endif
-test-1: $(STAMP)
-	$(PYTEST) -m "not long" $(LANE_1)
-test-2: $(STAMP)
-	$(PYTEST) -m "not long" $(LANE_2)
-test-3: $(STAMP)
-	$(PYTEST) -m "not long" $(LANE_3)
-test-4: $(STAMP)
-	$(PYTEST) -m "not long" $(LANE_4)
-
-test-long: $(STAMP)
-	$(PYTEST) -m long -s $(T)
 
 coverage: $(STAMP)
 	$(BIN)/coverage erase
@@ -154,25 +108,68 @@ bench: $(STAMP)
 	$(BIN)/python tests/bench/bench_dns.py
 	$(BIN)/python tests/bench/bench_scale.py
 
+# Generated files
+
 fmt: $(STAMP)
 	$(BIN)/ruff check --fix-only --quiet .
 	$(BIN)/ruff format .
 
-pictures: $(STAMP) $(CLIENTS_STAMP)
-	$(BIN)/python -m harness.dev.screenshots docs/pictures
-
 man: $(STAMP)
 	$(BIN)/discovery manual >docs/discovery.1
+	$(BIN)/discovery manual --configuration >docs/reference/configuration.md
+
+pictures: $(STAMP) clients
+	$(BIN)/python -m harness.dev.screenshots docs/pictures
 
 lock:
 	uv pip compile $(COMPILE) pyproject.toml -o requirements/run.txt
-	uv pip compile $(COMPILE) --group dev --group build pyproject.toml -o requirements/dev.txt
+	uv pip compile $(COMPILE) --group dev --group build pyproject.toml -o $(LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:clients -o $(CLIENTS_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:image -c $(LOCK) -o $(IMAGE_LOCK)
+	uv pip compile $(COMPILE) --group pyproject.toml:oldest --no-deps -o $(OLDEST_LOCK)
 	npm install --prefix requirements/npm --package-lock-only --ignore-scripts --omit-lockfile-registry-resolved --no-audit --no-fund
 	$(PYTHON) -c 'import json, pathlib; file = pathlib.Path("$(NPM_LOCK)"); lock = json.loads(file.read_text()); \
-		[one.pop("funding", None) for one in lock["packages"].values()]; file.write_text(json.dumps(lock, indent=2) + "\n")'
+		[package.pop("funding", None) for package in lock["packages"].values()]; file.write_text(json.dumps(lock, indent=2) + "\n")'
 
 clean:
 	rm -rf $(VENV) $(CLIENTS) $(WHEELS) .run dist .coverage* .hypothesis .mypy_cache .ruff_cache .pytest_cache .import_linter_cache
 	find discovery dns api tests -name __pycache__ -prune -exec rm -rf {} +
+
+# Setup
+
+# harness.pth makes tests/harness importable as `harness`, also in the processes that tests start.
+$(STAMP):
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is required. Select one with: make PYTHON=python3.12")'
+	@test -x $(BIN)/python || { echo 'Creating $(VENV). This takes about a minute.' >&2; $(PYTHON) -m venv $(VENV); }
+	@$(call install,$(VENV)) --require-hashes -r $(LOCK)
+	@$(call install,$(VENV)) --no-build-isolation -e .
+	@echo "$(CURDIR)/tests" >"$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/harness.pth"
+	@rm -f $(VENV)/.installed-* && touch $@
+
+packages:
+	@tests/install-packages
+
+# Third-party clients (Envoy, Caddy, gRPC, Patroni and others), and the oldest supported aiohttp.
+clients: $(CLIENTS_STAMP)
+
+$(CLIENTS_STAMP): | packages
+	@test -x $(CLIENTS)/bin/python || $(PYTHON) -m venv $(CLIENTS)
+	@$(call install,$(CLIENTS)) --require-hashes -r $(CLIENTS_LOCK)
+	@rm -rf $(CLIENTS)/oldest
+	@$(call install,$(CLIENTS)) --require-hashes -r $(OLDEST_LOCK) --target $(CLIENTS)/oldest
+	@if npm --version >/dev/null 2>&1; then \
+		mkdir -p $(CLIENTS)/npm && cp requirements/npm/package.json $(NPM_LOCK) $(CLIENTS)/npm/ \
+		&& npm ci --prefix $(CLIENTS)/npm --ignore-scripts --no-audit --no-fund --loglevel=error >/dev/null; \
+	else \
+		echo 'npm is not installed. Tests that need its packages will be skipped.'; \
+	fi
+	@rm -f $(CLIENTS)/.installed-* && touch $@
+
+# The packages from which the tests build the container image without network access.
+wheels: $(WHEELS_STAMP)
+
+$(WHEELS_STAMP): $(STAMP)
+	@rm -rf $(WHEELS) && mkdir $(WHEELS)
+	@$(BIN)/python -m pip download --quiet --disable-pip-version-check --require-hashes --no-deps --dest $(WHEELS) \
+		-r requirements/run.txt -r $(IMAGE_LOCK)
+	@touch $@

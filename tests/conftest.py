@@ -1,7 +1,4 @@
-"""What every test may ask for by name: ``require_root()`` and ``require_tool("dig", "bind9-dnsutils")``.
-
-Without it the test is skipped. In CI, where everything is installed, that is a failure: it would hide what is untested.
-"""
+"""Fixtures and hooks for all tests. ``docs/internals/testing.md`` describes the test suites."""
 
 from __future__ import annotations
 
@@ -14,13 +11,31 @@ from collections.abc import Awaitable, Callable, Iterator
 import hypothesis
 import pytest
 
-import discovery.raft  # noqa: F401 - before any test has PySyncObj imported as it is: it would patch socket
+import discovery.raft  # noqa: F401 - must come before any import of PySyncObj, which would patch the socket module
 from harness.cluster import requirements
 
 CI = os.environ.get("DISCOVERY_CI") == "1"  # set by .ci/run
 
-hypothesis.settings.register_profile("house", deadline=None, print_blob=True)  # a busy machine is no counterexample
-hypothesis.settings.load_profile("house")
+hypothesis.settings.register_profile("project", deadline=None, print_blob=True)  # a slow machine is not a failure
+hypothesis.settings.load_profile("project")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    requirements.allowed = "not system" not in config.option.markexpr
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Mark every test that uses ``require_root`` or ``require_tool`` as a system test."""
+    for item in items:
+        if {"require_root", "require_tool"} & set(item.fixturenames):
+            item.add_marker(pytest.mark.system)
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector from scanning thousands of collected tests again and again."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(name="require_root")
@@ -43,7 +58,7 @@ def freed() -> Iterator[Callable[[Callable[[object], bool]], Awaitable[None]]]:
 
     async def wait(matches: Callable[[object], bool]) -> None:
         deadline = asyncio.get_running_loop().time() + 20
-        while left := [type(one) for one in gc.get_objects(0) if matches(one)]:
+        while left := [type(item) for item in gc.get_objects(0) if matches(item)]:
             assert asyncio.get_running_loop().time() < deadline, f"not freed: {left}"
             await asyncio.sleep(0.01)
 
@@ -55,7 +70,7 @@ def freed() -> Iterator[Callable[[Callable[[object], bool]], Awaitable[None]]]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Iterator[None]:
-    """In CI, whoever skips because he needs something of the machine fails."""
+    """In CI, fail a test that skips because root or a program is missing. The skip would hide untested code."""
     report = yield
     if CI and report.skipped and not hasattr(report, "wasxfail"):
         reason = str(report.longrepr[2])

@@ -1,1 +1,1 @@
-"""Tools for tests and drills: simulator, clusters of real processes, load."""
+"""The test harness: process clusters, the simulator, history checkers, fakes and benchmark loads."""

@@ -1,6 +1,7 @@
-"""What a test needs of its machine: root, a Debian tool, a client of ``make clients``; without it the test is skipped.
+"""Requirements of system tests: root, a Debian package, or a program that ``make clients`` installs.
 
-In CI nothing may be missing: ``tests/conftest.py`` makes every skip a failure there.
+Each function raises ``unittest.SkipTest`` if its requirement is missing. In CI, ``tests/conftest.py`` turns such a skip
+into a failure.
 """
 
 from __future__ import annotations
@@ -16,67 +17,57 @@ from typing import Final
 
 CLIENTS: Final = Path(__file__).parents[3] / ".clients"
 
+allowed = True
+"""False during ``make test``, which must not depend on the machine. ``tests/conftest.py`` sets it."""
+
+
+def require(available: bool, what: str) -> None:
+    """Skip the test unless ``what`` is available.
+
+    Raises:
+        AssertionError: the test runs in ``make test``.
+    """
+    assert allowed, f"this test needs {what}; mark it with @pytest.mark.system"
+    if not available:
+        raise unittest.SkipTest(f"needs {what}")
+
 
 def require_root() -> None:
-    """Skip the test unless it runs as root (network namespaces, mounts, ports under 1024)."""
-    if os.geteuid() != 0:
-        raise unittest.SkipTest("needs root")
+    """Require root, for network namespaces, mounts or privileged ports."""
+    require(os.geteuid() == 0, "root")
 
 
 def require_tool(name: str, package: str) -> str:
-    """The path of the program ``name``; skip the test when it is not there, naming its Debian ``package``."""
-    path = shutil.which(name) or shutil.which(name, path="/usr/sbin:/sbin")
-    if path is None:
-        raise unittest.SkipTest(f"needs {name}: apt-get install {package}")
+    """Return the path of the program ``name``, which the Debian ``package`` provides."""
+    path = shutil.which(name) or shutil.which(name, path="/usr/sbin:/sbin") or ""
+    require(bool(path), f"{name}: apt-get install {package}")
     return path
 
 
-def require_node_client(package: str) -> tuple[str, Path]:
-    """The path of Node and the folder from which it finds ``package``, which ``make clients`` installs.
-
-    Raises:
-        unittest.SkipTest: one of them is not there.
-    """
-    folder = CLIENTS / "npm"
-    if not (folder / "node_modules" / package).is_dir():
-        raise unittest.SkipTest(f"needs {package} of make clients, with npm")
-    return require_tool("node", "nodejs"), folder
-
-
 def require_client(name: str = "python") -> str:
-    """The path of a program of ``make clients`` (caddy, envoy), or of the Python that has its packages (grpc, consul).
-
-    Raises:
-        unittest.SkipTest: it is not installed.
-    """
+    """Return the path of a third-party program (caddy, envoy), or of the Python that has the third-party packages."""
     path = CLIENTS / "bin" / name
-    if not os.access(path, os.X_OK):
-        raise unittest.SkipTest(f"needs {name} of make clients")
+    require(os.access(path, os.X_OK), f"{name}: make clients")
     return str(path)
 
 
 def require_package(name: str) -> ModuleType:
-    """A Python package of ``make clients``, imported into this process; what is installed here goes before it.
-
-    Raises:
-        unittest.SkipTest: it is not installed.
-    """
+    """Import a third-party Python package into this process. Packages of the development environment come first."""
     folder = CLIENTS / f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
+    require((folder / name.partition(".")[0]).exists(), f"{name}: make clients")
     if str(folder) not in sys.path:
         sys.path.append(str(folder))
-    try:
-        return importlib.import_module(name)
-    except ModuleNotFoundError:
-        raise unittest.SkipTest(f"needs {name} of make clients") from None
+    return importlib.import_module(name)
 
 
 def require_npm(file: str) -> Path:
-    """A file of a package from npm, installed by ``make clients``: ``axe-core/axe.min.js``.
-
-    Raises:
-        unittest.SkipTest: it is not installed.
-    """
+    """Return the path of a file in an npm package, such as ``axe-core/axe.min.js``."""
     path = CLIENTS / "npm/node_modules" / file
-    if not path.exists():
-        raise unittest.SkipTest(f"needs {file} of make clients, which needs npm")
+    require(path.exists(), f"{file}: install npm, then make clients")
     return path
+
+
+def require_node_client(package: str) -> tuple[str, Path]:
+    """Return the path of Node.js, and the directory from which it can import the npm ``package``."""
+    require_npm(package)
+    return require_tool("node", "nodejs"), CLIENTS / "npm"
