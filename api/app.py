@@ -6,13 +6,11 @@ heartbeats a second each microsecond is a hundredth of a core.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import re
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from itertools import chain
 from socket import socket
 from ssl import SSLContext
 from typing import Final
@@ -27,14 +25,13 @@ from discovery.api.consul import routes as consul
 from discovery.api.consul.protocol.request import TEXT, problem_text
 from discovery.api.edge_redirect import NodeUrl, edge_routes
 from discovery.api.http import problem, read_budget
-from discovery.api.http.accepting import listeners
 from discovery.api.http.body import Uploads, read_body
 from discovery.api.http.chunked import Transfers, is_large
 from discovery.api.http.compression import Compressor
 from discovery.api.http.problem import BadRequest, ReadRejected
 from discovery.api.http.raw_response import RawEncoder, is_keep_alive
-from discovery.api.http.request_guard import RequestGuard, RateLimiter
-from discovery.api.http.server import Connection, Server
+from discovery.api.http.request_guard import RateLimiter, RequestGuard
+from discovery.api.http.server import Connection, Runner, Server
 from discovery.api.request import blocking
 from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.context import JSON, REVISION, Call, Registry, Resolver
@@ -261,7 +258,10 @@ class App:
         store = self.registry.store
         asked = (status, store.revision, store.history, headers)
         if asked != self._head_key:  # heartbeats come by thousands between two changes
-            self._head_key, self._head_prefix = asked, self._raw.head_prefix(status, {**self._state_headers(), **headers})
+            self._head_key, self._head_prefix = (
+                asked,
+                self._raw.head_prefix(status, {**self._state_headers(), **headers}),
+            )
         return self._raw.json(self._head_prefix, status, body)
 
     def stream(self, content_type: str, headers: Mapping[str, str]) -> web.StreamResponse:
@@ -366,25 +366,9 @@ def make_app(
 async def serve(
     server: Server, sockets: Iterable[socket], *, ssl_context: SSLContext | None = None, shutdown_timeout_s: float = 5.0
 ) -> web.ServerRunner:
-    """Answer on ``sockets`` (bound, listening or not); ``await runner.cleanup()`` drains and ends."""
-    runner = web.ServerRunner(server, shutdown_timeout=shutdown_timeout_s)
+    """Serve on ``sockets``, which must be bound and may be listening. ``await runner.cleanup()`` drains and stops."""
+    runner = Runner(server, shutdown_timeout=shutdown_timeout_s)
     await runner.setup()
-    for listener in chain.from_iterable(map(listeners, sockets)):
-        await _Site(runner, listener, ssl_context=ssl_context, backlog=1024).start()
+    for bound in sockets:
+        await runner.listen(bound, ssl_context)
     return runner
-
-
-class _Site(web.SockSite):
-    """One that does not wait a minute for the handshake of TLS."""
-
-    async def start(self) -> None:
-        """Listen."""
-        await web.BaseSite.start(self)
-        within_s = None if self._ssl_context is None else limits.HTTP_HANDSHAKE_S_MAX
-        self._server = await asyncio.get_running_loop().create_server(
-            self._runner.server,  # type: ignore[arg-type]
-            sock=self._sock,
-            ssl=self._ssl_context,
-            backlog=self._backlog,
-            ssl_handshake_timeout=within_s,
-        )

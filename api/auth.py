@@ -19,11 +19,11 @@ from multidict import istr
 
 from discovery import limits
 from discovery.api.consul.protocol import names
-from discovery.api.consul.protocol.request import ConsulRequest, ConsulError
+from discovery.api.consul.protocol.request import ConsulError, ConsulRequest
 from discovery.api.handlers import kv
 from discovery.api.http.problem import BadRequest
 from discovery.api.request.context import Call, Registry, permission_error
-from discovery.api.request.router import Endpoint, Scope, Route
+from discovery.api.request.router import Endpoint, Route, Scope
 from discovery.api.schema import codec
 from discovery.core import acl
 from discovery.core.acl import EVERYTHING, Access, AccessTarget
@@ -221,7 +221,10 @@ class Authorizer:
     async def _catch_up(self) -> bool:
         loop = asyncio.get_running_loop()
         await asyncio.sleep(max(0.0, self._caught_up_at + CATCH_UP_INTERVAL_S - loop.time()))
-        self._pending_catch_up, self._caught_up_at = None, loop.time()  # who comes from now on asks for what was done since
+        self._pending_catch_up, self._caught_up_at = (
+            None,
+            loop.time(),
+        )  # who comes from now on asks for what was done since
         try:
             async with asyncio.timeout(limits.TOKEN_CATCH_UP_S_MAX):
                 await self._registry.tokens()

@@ -17,7 +17,9 @@ from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
 from discovery.errors import Unavailable
 
-NODE_ONLY_READS: Final = frozenset({"lease", "quotas", "consul_session_info", "consul_session_list", "consul_session_node"})
+NODE_ONLY_READS: Final = frozenset(
+    {"lease", "quotas", "consul_session_info", "consul_session_list", "consul_session_node"}
+)
 """Routes whose reads a node answers."""
 
 NodeUrl = Callable[[], str]
@@ -39,7 +41,9 @@ def edge_routes(routes: Iterable[Route], where: NodeUrl) -> Iterator[Route]:
 
     for route in routes:
         methods = {
-            method: Endpoint(answer, "plain", permission="open") if _is_redirected(route, one) else _requiring_state(route, one)
+            method: Endpoint(answer, "plain", permission="open")
+            if _is_redirected(route, one)
+            else _requiring_state(route, one)
             for method, one in route.methods.items()
         }
         yield structs.replace(route, methods=methods)

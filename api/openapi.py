@@ -63,7 +63,9 @@ def document(routes: Iterable[Route]) -> Document:
 
 def _types(endpoint: Endpoint) -> list[Any]:
     """The types among its answers; those of several media types stand in a mapping."""
-    found = [kind for one in endpoint.responses.values() for kind in (one.values() if isinstance(one, dict) else (one,))]
+    found = [
+        kind for one in endpoint.responses.values() for kind in (one.values() if isinstance(one, dict) else (one,))
+    ]
     return [one for one in found if one not in (None, bytes)]
 
 
@@ -125,7 +127,9 @@ def _body(endpoint: Endpoint) -> Document | None:
 
 
 def _responses(endpoint: Endpoint, types: Mapping[Any, Any]) -> Document:
-    shown: Document = {str(status): _response(status, one, endpoint, types) for status, one in endpoint.responses.items()}
+    shown: Document = {
+        str(status): _response(status, one, endpoint, types) for status, one in endpoint.responses.items()
+    }
     if endpoint.etag:
         shown["304"] = {"description": "as the ETag says that you have it"}
     for status in ERRORS[endpoint.kind]:

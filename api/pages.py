@@ -51,7 +51,9 @@ class Page(msgspec.Struct, frozen=True):
             return _file_response(call, self.file)
 
         return Route(
-            self.name, self.path, {"GET": Endpoint(get, "plain", responses={200: bytes}, media=self.media, permission="open")}
+            self.name,
+            self.path,
+            {"GET": Endpoint(get, "plain", responses={200: bytes}, media=self.media, permission="open")},
         )
 
 
@@ -107,7 +109,11 @@ def _described() -> bytes:
 
 
 ROUTES: Final = (
-    Route("openapi", "/openapi.json", {"GET": Endpoint(openapi, "plain", responses={200: dict[str, Any]}, permission="open")}),
+    Route(
+        "openapi",
+        "/openapi.json",
+        {"GET": Endpoint(openapi, "plain", responses={200: dict[str, Any]}, permission="open")},
+    ),
     Page("docs", "docs/docs.html", "/docs").route,
     Page("docs_css", "docs/docs.css", "/docs/docs.css").route,
     Page("docs_js", "docs/docs.js", "/docs/docs.js").route,

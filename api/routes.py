@@ -72,7 +72,12 @@ ROUTES: Final = (
         _SERVICE,
         {
             "GET": Endpoint(
-                services.get, "read", topic=topics.service, etag=True, responses={200: views.ServiceView}, permission="read"
+                services.get,
+                "read",
+                topic=topics.service,
+                etag=True,
+                responses={200: views.ServiceView},
+                permission="read",
             ),
             "PUT": Endpoint(
                 services.put,
@@ -131,7 +136,11 @@ ROUTES: Final = (
     Route(
         "heartbeat",
         _INSTANCE + "/heartbeat",
-        {"PUT": Endpoint(instances.heartbeat, "write", _LEASE_QUERY, responses={200: responses.Heartbeat}, permission="register")},
+        {
+            "PUT": Endpoint(
+                instances.heartbeat, "write", _LEASE_QUERY, responses={200: responses.Heartbeat}, permission="register"
+            )
+        },
     ),
     Route(
         "status",
@@ -214,9 +223,16 @@ ROUTES: Final = (
         "/api/v1/leases/{lease}",
         {
             "GET": Endpoint(
-                leases.get, "read", topic=topics.lease, responses={200: responses.LeaseState}, permission="read", scope="each"
+                leases.get,
+                "read",
+                topic=topics.lease,
+                responses={200: responses.LeaseState},
+                permission="read",
+                scope="each",
             ),
-            "PUT": Endpoint(leases.renew, "write", responses={200: views.LeaseView}, permission="register", scope="each"),
+            "PUT": Endpoint(
+                leases.renew, "write", responses={200: views.LeaseView}, permission="register", scope="each"
+            ),
             "DELETE": Endpoint(leases.revoke, "write", responses={204: None}, permission="register", scope="each"),
         },
     ),
@@ -241,7 +257,9 @@ ROUTES: Final = (
                 responses={200: responses.Revision},
                 permission="register",
             ),
-            "DELETE": Endpoint(kv.delete, "write", kv.DELETE_QUERY, responses={200: responses.Deleted}, permission="register"),
+            "DELETE": Endpoint(
+                kv.delete, "write", kv.DELETE_QUERY, responses={200: responses.Deleted}, permission="register"
+            ),
         },
     ),
     Route(

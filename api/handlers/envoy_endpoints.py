@@ -55,7 +55,10 @@ def parse(field: str, name: str, zone: str) -> ResourceName:
 
 
 async def assignment(
-    store: Store, name: str, resource: ResourceName, convert: Callable[[dict[str, Any]], object] = lambda endpoint: endpoint
+    store: Store,
+    name: str,
+    resource: ResourceName,
+    convert: Callable[[dict[str, Any]], object] = lambda endpoint: endpoint,
 ) -> dict[str, Any]:
     """A ClusterLoadAssignment: one group of endpoints a priority, numbered from 0 without gaps as Envoy wants it.
 

@@ -27,7 +27,9 @@ async def get(call: Call) -> web.StreamResponse:
     if since is None:
         return await _send_state(call)
     style = Format(sse=False, chunked=call.request.version >= HttpVersion11, feed=True)
-    return await watch.stream_changes(call, topics.ANYTHING, style, since, {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE})
+    return await watch.stream_changes(
+        call, topics.ANYTHING, style, since, {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE}
+    )
 
 
 async def _send_state(call: Call) -> web.StreamResponse:

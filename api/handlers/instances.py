@@ -14,7 +14,7 @@ from discovery import limits
 from discovery.api.http import read_budget
 from discovery.api.request.context import JSON, Call, new_lease_id
 from discovery.api.request.list_cache import CachedList, build_list
-from discovery.api.request.pagination import SCAN_STEP, PAGE_QUERY, SLICE, take_page, names_after, page_of
+from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, names_after, page_of, take_page
 from discovery.api.schema import codec, views
 from discovery.api.schema import requests as spec
 from discovery.api.schema.responses import Heartbeats
@@ -86,7 +86,9 @@ async def put(call: Call) -> web.StreamResponse:
         )
     )
     renewed = not wanted.join and not call.has_idempotency_key  # the answer of a keyed request may be of one long ago
-    return await call.write_response(result, 201 if result.created else 200, await _view_after_write(call, result, renewed))
+    return await call.write_response(
+        result, 201 if result.created else 200, await _view_after_write(call, result, renewed)
+    )
 
 
 async def _view_after_write(call: Call, result: Written, renewed: bool) -> views.InstanceView:
@@ -179,7 +181,10 @@ def _decode_batch_fast(body: bytes) -> list[Beat] | None:
     with _SUPPRESS_DECODE_ERRORS:
         return [(namespace, service, id, 0) for namespace, service, id in _decode_plain_batch(body).instances]
     with _SUPPRESS_DECODE_ERRORS:
-        return [(namespace, service, id, int(lease, 16)) for namespace, service, id, lease in _decode_leased_batch(body).instances]
+        return [
+            (namespace, service, id, int(lease, 16))
+            for namespace, service, id, lease in _decode_leased_batch(body).instances
+        ]
     return None
 
 

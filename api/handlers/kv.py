@@ -8,7 +8,7 @@ from aiohttp import web
 
 from discovery import limits
 from discovery.api.request.context import BYTES, Call
-from discovery.api.request.pagination import take_page, in_slices, page_of
+from discovery.api.request.pagination import in_slices, page_of, take_page
 from discovery.api.schema import codec, views
 from discovery.api.schema.responses import Deleted, Transacted
 from discovery.api.schema.types import (
@@ -26,7 +26,7 @@ from discovery.api.schema.types import (
 )
 from discovery.command import Compare, Delete, Get, Put, Txn, TxnOp
 from discovery.core import validation
-from discovery.core.acl import Permission, AccessTarget
+from discovery.core.acl import AccessTarget, Permission
 from discovery.errors import NotFound, TooLarge
 from discovery.model import lease_text
 

@@ -189,6 +189,10 @@ HEALTH: Final = (
     Route(
         "metrics",
         "/metrics",
-        {"GET": Endpoint(metrics, "plain", responses={200: bytes}, media="text/plain", permission="read", scope="each")},
+        {
+            "GET": Endpoint(
+                metrics, "plain", responses={200: bytes}, media="text/plain", permission="read", scope="each"
+            )
+        },
     ),
 )

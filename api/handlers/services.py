@@ -10,7 +10,7 @@ from aiohttp import web
 from discovery import limits
 from discovery.api.handlers import topics
 from discovery.api.request.context import Call
-from discovery.api.request.pagination import take_page, in_slices, names_after, filter_names, page_of
+from discovery.api.request.pagination import filter_names, in_slices, names_after, page_of, take_page
 from discovery.api.schema import codec, requests, views
 from discovery.api.schema.responses import Namespaces, ServiceCount
 from discovery.command import DeleteService, SetService
@@ -31,7 +31,9 @@ async def list_namespaces(call: Call) -> web.StreamResponse:
     store = call.store
     page = page_of(call)
     index, revision = store.index_of_catalog(), store.revision
-    there = filter_names(names_after(store.namespaces(), page.after), lambda name: call.access.allows_any_in("read", name))
+    there = filter_names(
+        names_after(store.namespaces(), page.after), lambda name: call.access.allows_any_in("read", name)
+    )
     names, following = await take_page(there, page.limit, _WHOLE)
     shown: Namespaces = {"namespaces": names}
     if following is not None:
@@ -45,7 +47,9 @@ async def list_services(call: Call) -> web.StreamResponse:
     store = call.store
     page = page_of(call)
     index, revision = index_of(store, topics.services(call)), store.revision
-    there = filter_names(names_after(store.services(namespace), page.after), lambda name: call.can_read(namespace, name))
+    there = filter_names(
+        names_after(store.services(namespace), page.after), lambda name: call.can_read(namespace, name)
+    )
     names, following = await take_page(there, page.limit, _WHOLE)
     shown = [_service_counts(store, namespace, name) async for name in in_slices(names)]
     return call.read_response(views.page("services", shown, following, revision), index, revision)

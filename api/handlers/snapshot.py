@@ -19,7 +19,7 @@ from aiohttp import hdrs, web
 
 import discovery
 from discovery import limits
-from discovery.api.http.body import translate_read_errors, send_continue
+from discovery.api.http.body import send_continue, translate_read_errors
 from discovery.api.http.problem import RequestTimeout
 from discovery.api.request.context import BYTES, REVISION, Call, new_lease_id
 from discovery.api.schema import codec
@@ -182,7 +182,7 @@ async def _body(call: Call) -> AsyncIterator[bytes]:
     """The body as it comes, each piece within its time."""
     content = call.request.content
     with translate_read_errors("the next piece of a body"):
-        await send_continue(call.request)
+        send_continue(call.request)
         while True:
             async with asyncio.timeout(limits.HTTP_BODY_S_MAX):
                 data = await content.readany()

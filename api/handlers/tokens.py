@@ -10,7 +10,7 @@ from aiohttp import web
 from discovery import limits
 from discovery.api.handlers import topics
 from discovery.api.request.context import IDEMPOTENCY_KEY, Call
-from discovery.api.request.pagination import PAGE_QUERY, take_page, names_after, page_of
+from discovery.api.request.pagination import PAGE_QUERY, names_after, page_of, take_page
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, views
 from discovery.api.schema.requests import LABEL
@@ -97,7 +97,13 @@ ROUTES: Final = (
         "/api/v1/tokens",
         {
             "GET": Endpoint(
-                list_tokens, "read", PAGE_QUERY, topic=topics.anything, responses={200: Tokens}, permission="operate", scope="all"
+                list_tokens,
+                "read",
+                PAGE_QUERY,
+                topic=topics.anything,
+                responses={200: Tokens},
+                permission="operate",
+                scope="all",
             ),
             "POST": Endpoint(
                 create,

@@ -10,7 +10,6 @@ from typing import Final
 
 from aiohttp import EMPTY_PAYLOAD, HttpVersion11, StreamReader, hdrs, web
 from aiohttp.http_exceptions import HttpProcessingError
-from aiohttp.web_protocol import RequestPayloadError
 
 from discovery import limits
 from discovery.api.http.problem import BadRequest, ExpectationFailed, RequestTimeout
@@ -21,7 +20,7 @@ from discovery.errors import Overloaded, TooLarge
 class Upload:
     """One that is under way, of a client; ``crowded`` once it has to make room."""
 
-    __slots__ = ("client", "evicted", "deadline", "size")
+    __slots__ = ("client", "deadline", "evicted", "size")
 
     def __init__(self, client: str, deadline: asyncio.Timeout) -> None:
         self.client: Final = client
@@ -110,7 +109,7 @@ async def _stream(bodies: Uploads, request: web.BaseRequest, most: int) -> bytes
     connection = request.protocol
     assert isinstance(connection, Connection)
     with translate_read_errors("a body"):
-        await send_continue(request)
+        send_continue(request)
         return await _read_with_deadline(bodies, connection, request.content, most)
 
 
@@ -145,16 +144,17 @@ def translate_read_errors(what: str) -> Iterator[None]:
         raise RequestTimeout(f"{what} must arrive within {limits.HTTP_BODY_S_MAX:.0f} s") from None
     except ConnectionError:
         raise BadRequest("the client went away before its body was whole") from None
-    except (RequestPayloadError, HttpProcessingError) as error:
+    except (web.RequestPayloadError, HttpProcessingError) as error:
         raise BadRequest(f"the body is not what its headers promise: {error}") from None
 
 
-async def send_continue(request: web.BaseRequest) -> None:
+def send_continue(request: web.BaseRequest) -> None:
     """Ask for the body when the client waits to be asked (RFC 9110 section 10.1.1); large uploads by curl do."""
     expect = request.headers.get(hdrs.EXPECT)
     if expect is None or request.version < HttpVersion11:
         return
     if expect.lower() != "100-continue":
         raise ExpectationFailed("only Expect: 100-continue is understood")
-    await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-    request.writer.output_size = 0
+    if request.transport is None or request.transport.is_closing():
+        raise ConnectionResetError
+    request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")

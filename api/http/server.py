@@ -1,15 +1,17 @@
-"""Connections: aiohttp's HTTP/1.1 protocol with our limits, deadlines and error pages.
+"""The HTTP server: aiohttp's HTTP/1.1 protocol with connection limits, timeouts and problem+json errors.
 
-aiohttp's low-level ``web.Server`` is used without its ``Application``: our own route table is needed anyway (raw
-paths), and a heartbeat costs a fifth less. What aiohttp would answer by itself (a bad request line, a defect) becomes
-problem+json here. Slow clients: a head must be complete ``HTTP_HEADER_S_MAX`` after its first byte (or after the
-connection was made), a body by ``HTTP_BODY_S_MAX``. When a client is at its connection limit, the unfinished or idle
-one it has left waiting longest makes room, so that a flood of slow requests does not lock out the good ones behind the
-same address. Who does not take an answer gets no further one and is cut off after ``HTTP_SEND_S_MAX``; all such answers
-together are bounded.
+It uses aiohttp's low-level ``web.Server`` without an ``Application``: raw paths need our own router anyway, and a
+heartbeat costs a fifth less. It uses no private name of aiohttp (``docs/decisions/033-aiohttp-public-api.md``).
 
-Deadlines run on ``Server.clock``, which stops while the process is paused: a request that waits unread in the socket
-is not late.
+- A request head must be complete ``HTTP_HEADER_S_MAX`` after its first byte, or after the connection was opened. A body
+  must be complete within ``HTTP_BODY_S_MAX``.
+- At a connection limit, a new connection replaces a queued, incomplete or idle one. A flood of slow requests therefore
+  cannot lock out other clients behind the same address.
+- A client that does not read its response gets no further one and is disconnected after ``HTTP_SEND_S_MAX``. The total
+  size of unread responses is limited too.
+
+Timeouts use ``Server.clock``, which stops while the process is paused: a request that waits unread in the socket is not
+late.
 """
 
 from __future__ import annotations
@@ -18,17 +20,17 @@ import asyncio
 import ipaddress
 import itertools
 import logging
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, Protocol
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from socket import socket
+from ssl import SSLContext
+from typing import Any, Final, Literal, Protocol
 
-from aiohttp import StreamReader, web
-from aiohttp.http import RawRequestMessage
+from aiohttp import StreamReader, hdrs, web
 from aiohttp.http_exceptions import LineTooLong
-from aiohttp.web_protocol import RequestHandler, RequestPayloadError
 
 from discovery import limits
 from discovery.api.http.arrivals import READ_PREFIXES, Arrivals
-from discovery.api.http.keepalive import Handler, Kept
+from discovery.api.http.chunk_framing import ChunkFraming
 from discovery.api.http.problem import BadRequest, HeadersTooLarge, RequestTimeout, internal_error
 from discovery.api.http.raw_response import RawResponse
 from discovery.errors import Overloaded, RegistryError
@@ -37,59 +39,92 @@ from discovery.raft.protocol.status import CertificateStatus
 log: Final = logging.getLogger(__name__)
 
 SWEEP_S: Final = 0.5
+ACCEPTS_PER_ITERATION: Final = 8
+BACKLOG: Final = 1024
+
+Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
+
+_KEEP_ALIVE: Final = RawResponse()
 
 
 class ErrorRenderer(Protocol):
-    """How the application shows an error: as the raw bytes of a response, after which the connection ends."""
+    """The part of the application that formats errors for connections without a valid request."""
 
     def raw_problem(self, error: RegistryError) -> bytes:
-        """The error as the bytes of a whole answer with ``Connection: close``."""
+        """Return the error as a complete response with ``Connection: close``."""
 
 
 class LongPoll(Protocol):
-    """What a request waits for, or what is sent as it happens."""
+    """A blocking query or watch that must stop when its connection closes."""
 
     def close(self) -> None:
-        """The client has gone."""
+        """Stop waiting for changes."""
 
 
 class Stream(Protocol):
-    """What is sent as it happens, at the pace at which the client takes it."""
+    """A streamed response that follows the flow control of its connection."""
 
     def on_paused(self) -> None:
-        """The connection takes no more."""
+        """Stop writing: the send buffer is full."""
 
     def on_resumed(self) -> None:
-        """It does again."""
+        """Continue writing: the send buffer has drained."""
 
 
 def client_of(address: str) -> str:
-    """Whom an address counts as: itself, an IPv6 address the /64 that its owner disposes of."""
+    """Return the client that limits apply to: an IPv4 address, or the /64 of an IPv6 address."""
     if ":" not in address:
         return address
     ip = ipaddress.IPv6Address(address.partition("%")[0])
     return str(ip.ipv4_mapped or ipaddress.IPv6Network((int(ip) >> 64 << 64, 64)))
 
 
-class Connection(Kept):
-    """One client connection."""
+class Connection(web.RequestHandler):
+    """One client connection.
 
-    __slots__ = ("_last_body", "long_poll", "head_bytes", "in_transfer", "local", "peer", "queued", "server", "stream")
+    aiohttp does not expose the state of its parser. The connection derives it from two calls: the request factory runs
+    when a head is complete, and ``finish_response`` when the handler has returned.
 
-    def __init__(self, server: Server, **settings: Any) -> None:
-        super().__init__(server, **settings)
+    Attributes:
+        peer: the client, see :func:`client_of`.
+        local: the IP address that the client connected to; still known after it disconnects.
+        queued: its request is a read that waits for the read budget.
+        in_transfer: its response is counted by :mod:`discovery.api.http.chunked`.
+        unchecked: packets whose effect on the parser is not known yet.
+    """
+
+    __slots__ = (
+        "_framing", "_head", "_head_bytes", "_open_body", "_phase", "_requests_paused",
+        "in_transfer", "local", "long_poll", "peer", "queued", "server", "stream", "unchecked",
+    )  # fmt: skip
+
+    def __init__(self, server: Server) -> None:
+        super().__init__(
+            server,
+            loop=server.loop,
+            access_log=None,  # type: ignore[arg-type]  # documented, but missing from the annotation
+            keepalive_timeout=limits.HTTP_IDLE_S_MAX,
+            lingering_time=limits.HTTP_LINGER_S_MAX,
+            max_headers=limits.HTTP_HEADERS_MAX,
+            auto_decompress=False,  # requests with Content-Encoding are rejected
+        )
         self.server: Final = server
         self.peer = ""
-        self.local = ""  # the IP address that the client connected to; still known after it disconnects
-        self.head_bytes = 0
-        self.queued = False  # its request is a read that waits for the budget
-        self.in_transfer = False  # its response is counted by discovery.api.http.chunked
-        self._last_body: StreamReader | None = None
+        self.local = ""
+        self.queued = False
+        self.in_transfer = False
+        self.unchecked = 0
         self.long_poll: LongPoll | None = None
         self.stream: Stream | None = None
+        self._phase: Literal["head", "handler", "response"] = "head"
+        self._head: Final[list[bytes]] = []  # packets since the last response, until the next request starts
+        self._head_bytes = 0
+        self._open_body: StreamReader | None = None  # a chunked body that is still arriving
+        self._framing: ChunkFraming | None = None
+        self._requests_paused = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Take up work, then be counted (aiohttp's task must exist before a refusal may end it)."""
+        """Start aiohttp's task first, because it must exist before a rejection can end it."""
         super().connection_made(transport)
         name = transport.get_extra_info("peername")
         self.peer = client_of(name[0]) if isinstance(name, tuple) else ""
@@ -98,13 +133,21 @@ class Connection(Kept):
         self.server.admit(self)
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        """Release the last request body, which refers back to this connection."""
+        """Unregister, end any long poll, and release the request body, which refers back to this connection."""
+        self.server.unregister(self)
+        self.server.lingering.pop(self, None)
+        if self.long_poll is not None:
+            self.long_poll.close()
         super().connection_lost(exc)
-        self._last_body = None
+        self._open_body = None
+
+    # Requests
 
     def data_received(self, data: bytes) -> None:
-        """Parse ``data``, unless it belongs to a read that has to wait for a later turn."""
-        if self.is_held() or (data.startswith(READ_PREFIXES) and self.transport is not None and self.is_idle()):
+        """Parse ``data``, unless it belongs to a read that has to wait for a later loop iteration."""
+        if not data:  # aiohttp resumes its paused parser
+            super().data_received(data)
+        elif self.is_held() or (data.startswith(READ_PREFIXES) and self.transport is not None and self.is_idle()):
             self.server.arrivals.feed(self.parse, data)
         else:
             self.parse(data)
@@ -115,43 +158,84 @@ class Connection(Kept):
         return bool(held) and self.parse in held
 
     def parse(self, data: bytes) -> None:
-        """Feed the parser, and watch how long and how large a head grows."""
+        """Feed the parser, and track the head or chunked body that ``data`` belongs to."""
         if self.transport is None:
             return  # lingering
         super().data_received(data)
-        if self._messages:
-            self._track_body()
-        waiter = self._waiter
-        if self._messages or (waiter is not None and waiter.done()):
-            if self.head_bytes or self in self.server.awaiting_head:
-                self.head_bytes = 0
-                self.server.awaiting_head.pop(self, None)
-        elif waiter is not None:
-            self.head_bytes += len(data)
-            self.server.awaiting_head.setdefault(self, self.server.clock)
-            if self.head_bytes > limits.HTTP_HEADER_BYTES_MAX:
-                self.reject(HeadersTooLarge(f"a request head must be at most {limits.HTTP_HEADER_BYTES_MAX} bytes"))
+        if self._phase == "head":
+            self._head.append(data)
+            self._head_bytes += len(data)
+            self.unchecked += 1
+            self.server.loop.call_soon(self._check_head)  # runs after aiohttp's task, if the parser woke it
+        elif self._open_body is not None:
+            self._check_chunks(data)
 
-    def _track_body(self) -> None:
-        """Pass a parse error to the body that it interrupts. aiohttp would leave the handler waiting for more."""
-        message, body = self._messages[-1]
-        if isinstance(message, RawRequestMessage):
-            self._last_body = body
-        elif self._last_body is not None and not self._last_body.is_eof():
-            self._last_body.set_exception(RequestPayloadError("invalid chunked encoding"))
+    def _check_head(self) -> None:
+        """Apply the time and size limits to a head that is still incomplete."""
+        self.unchecked -= 1
+        if self.unchecked or not self._head or self.transport is None:
+            return
+        self.server.expect_head(self)
+        if self._head_bytes > limits.HTTP_HEADER_BYTES_MAX:
+            self.reject(HeadersTooLarge(f"the request headers must be at most {limits.HTTP_HEADER_BYTES_MAX} bytes"))
 
-    async def _handle_request(
-        self, request: web.BaseRequest, start_time: float | None, request_handler: Handler
+    def start_request(self, request: web.BaseRequest, body: StreamReader) -> None:
+        """Record that a head is complete and its handler is about to run."""
+        self._phase = "handler"
+        self.server.awaiting_head.pop(self, None)
+        if not body.is_eof() and hdrs.TRANSFER_ENCODING in request.headers:
+            received = b"".join(self._head)
+            # The start of a pipelined request is unknown, so its framing cannot be checked.
+            if received.startswith(f"{request.method} {request.raw_path} ".encode("utf-8", "surrogateescape")):
+                self._open_body, self._framing = body, ChunkFraming()
+                self._check_chunks(received.partition(b"\r\n\r\n")[2])
+        self._head.clear()
+        self._head_bytes = 0
+
+    def _check_chunks(self, data: bytes) -> None:
+        body, framing = self._open_body, self._framing
+        assert body is not None
+        assert framing is not None
+        if body.is_eof():
+            self._open_body = None
+        elif not framing.feed(data):
+            self._open_body = None
+            body.set_exception(web.RequestPayloadError("invalid chunked encoding"))
+
+    def pause_requests(self) -> None:
+        """Stop reading from the socket until :meth:`resume_requests`."""
+        if self.transport is not None and self.transport.is_reading():
+            self._requests_paused = True
+            self.transport.pause_reading()
+
+    def resume_requests(self) -> None:
+        """Undo :meth:`pause_requests`. A socket that aiohttp had already paused stays paused."""
+        if self._requests_paused and self.transport is not None and not self.transport.is_closing():
+            self.transport.resume_reading()
+        self._requests_paused = False
+
+    def is_idle(self) -> bool:
+        """Return whether no handler is running or about to run."""
+        return self._phase != "handler" and not self.unchecked and not self.is_held()
+
+    # Responses
+
+    async def finish_response(
+        self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
     ) -> tuple[web.StreamResponse, bool]:
-        response, gone = await super()._handle_request(request, start_time, request_handler)
-        if self._last_body is request.content:
-            self._last_body = None
-        if isinstance(request.content.exception(), RequestPayloadError):
+        """Send the response. Return a response for aiohttp's keep-alive decision, and whether the client is gone."""
+        self._phase = "response"
+        response, disconnected = await super().finish_response(request, resp, start_time)
+        self._open_body = None
+        if response.keep_alive:
+            self._phase = "head"
+            return _KEEP_ALIVE, disconnected  # aiohttp would keep the real response in memory until the next one
+        if isinstance(request.content.exception(), web.RequestPayloadError):
             self._close_gracefully()
-        return response, gone
+        return response, disconnected
 
     def pause_writing(self) -> None:
-        """The client does not take his answer as fast as it was made."""
+        """Start the send timeout: the client reads more slowly than the response is written."""
         super().pause_writing()
         if self.transport is None:
             return  # closing
@@ -160,38 +244,23 @@ class Connection(Kept):
             self.stream.on_paused()
 
     def resume_writing(self) -> None:
-        """The client has taken it."""
+        """Stop the send timeout."""
         super().resume_writing()
         self.server.untrack_blocked(self)
         if self.stream is not None:
             self.stream.on_resumed()
 
-    def pause_requests(self) -> None:
-        """Leave the client's next question where it is until :meth:`resume_requests`."""
-        self._pause_transport_reading()
-
-    def resume_requests(self) -> None:
-        """Take it, unless aiohttp has a reason of its own not to."""
-        if not (self._reading_paused or self._buffer_paused):
-            self._resume_transport_reading()
-
-    def is_idle(self) -> bool:
-        """Whether no request is being answered."""
-        return self._current_request is None and not self._messages and not self.is_held()
-
     def is_stalled(self) -> bool:
         """Return whether the client has stopped reading its response."""
-        waiting = self.server.sending.get(self)
-        return waiting is not None and self.server.clock - waiting[0] > limits.READ_STALL_S_MAX
+        entry = self.server.sending.get(self)
+        return entry is not None and self.server.clock - entry[0] > limits.READ_STALL_S_MAX
 
-    def end_soon(self) -> None:
-        """The answer to the next request is the last one."""
-        self._request_factory = self.server.last_request
+    # Errors and closing
 
     def reject(self, error: RegistryError) -> None:
-        """Say why, and close."""
+        """Send an error response and close."""
         if self.transport is not None:
-            self.transport.write(self.server.errors.raw_problem(error))
+            self.transport.write(self.server.app.raw_problem(error))
         self._close_gracefully()
 
     def _close_gracefully(self) -> None:
@@ -211,9 +280,9 @@ class Connection(Kept):
         self.server.linger(self, transport)
 
     def drop(self) -> None:
-        """Close, and be forgotten at once (the loop reports a lost connection only later)."""
+        """Close and unregister at once. The event loop reports the lost connection only later."""
         if self in self.server.sending and self.transport is not None:
-            self.transport.abort()  # a mere close would keep what the client does not take
+            self.transport.abort()  # close() would keep the unsent data in memory
         self.server.unregister(self)
         self.force_close()
 
@@ -224,9 +293,9 @@ class Connection(Kept):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """Show errors of aiohttp itself as problem+json; the connection closes, as what follows cannot be trusted."""
+        """Send one of aiohttp's own errors as problem+json, and close: further input cannot be trusted."""
         if request.writer.output_size > 0:
-            raise ConnectionError("an answer was begun already, it can only be cut off")
+            raise ConnectionError("cannot send an error after the response has started")
         self.reject(_error_of(status, exc, message))
         if exc is not None:
             exc.__traceback__ = None  # the parser's frame refers to this error and to the connection
@@ -236,73 +305,152 @@ class Connection(Kept):
 def _error_of(status: int, exc: BaseException | None, message: str | None) -> RegistryError:
     if isinstance(exc, LineTooLong):
         return HeadersTooLarge("the request line or a header is too long")
-    if message is not None and message.startswith("Too many headers"):  # aiohttp has no class of its own for it
+    if message is not None and message.startswith("Too many headers"):  # aiohttp has no exception class for this
         return HeadersTooLarge(f"a request must have at most {limits.HTTP_HEADERS_MAX} headers")
     if 400 <= status < 500:
-        first = (message or "the request is malformed").strip().splitlines()[0]
-        return BadRequest(f"not an HTTP request that is accepted here: {first[:200]}")
-    log.error("defect outside a handler: report it", exc_info=exc)
+        first_line = (message or "cannot parse it").strip().splitlines()[0]
+        return BadRequest(f"invalid HTTP request: {first_line[:200]}")
+    log.error("internal error in the HTTP server; please report it", exc_info=exc)
     return internal_error(exc if isinstance(exc, Exception) else RuntimeError())
 
 
+class _LastRequest(web.BaseRequest):
+    """A request that is treated as if it had ``Connection: close``."""
+
+    @property
+    def keep_alive(self) -> bool:
+        """False, whatever the client sent."""
+        return False
+
+
 class Server(web.Server):
-    """The listening side: counts connections and ends the slow ones.
+    """The protocol factory, which counts connections and enforces their limits and timeouts.
 
     Args:
-        handler: answers one request.
-        pages: shows errors.
+        handler: handles one request.
+        app: formats errors.
 
     Attributes:
         clock: seconds, advanced by each sweep.
+        awaiting_head: connections without a complete request head, and since when.
+        receiving: connections with an incomplete body: since when, and the timeout to expire.
+        lingering: rejected connections whose client has not closed yet: since when, and their transport.
+        sending: connections with a full send buffer: since when, and the buffered bytes. These four tables are ordered
+            oldest first.
+        peers: connections by client.
+        refused: connections rejected or closed because of a limit or timeout.
+        certificate: returns the status of the server certificate, if any, for ``/metrics``.
     """
 
-    def __init__(self, handler: Handler, pages: ErrorRenderer) -> None:
-        super().__init__(
-            handler,
-            access_log=None,
-            keepalive_timeout=limits.HTTP_IDLE_S_MAX,
-            lingering_time=limits.HTTP_LINGER_S_MAX,
-            max_headers=limits.HTTP_HEADERS_MAX,
-            auto_decompress=False,  # Content-Encoding is refused, so never decompressed
-        )
-        self.errors: Final = pages
+    def __init__(self, handler: Handler, app: ErrorRenderer) -> None:
+        super().__init__(handler, request_factory=self._new_request)
+        self.loop: Final = asyncio.get_running_loop()
+        self.app: Final = app
         self.clock = 0.0
         self.arrivals: Final = Arrivals()
-        self.awaiting_head: Final[dict[Connection, float]] = {}  # connections without a whole head, oldest first
-        self.receiving: Final[dict[Connection, tuple[float, asyncio.Timeout]]] = {}  # bodies under way, oldest first
-        self.lingering: Final[dict[Connection, tuple[float, asyncio.Transport]]] = {}  # rejected, oldest first
-        self.sending: Final[dict[Connection, tuple[float, int]]] = {}  # since when, bytes that wait; oldest first
+        self.awaiting_head: Final[dict[Connection, float]] = {}
+        self.receiving: Final[dict[Connection, tuple[float, asyncio.Timeout]]] = {}
+        self.lingering: Final[dict[Connection, tuple[float, asyncio.Transport]]] = {}
+        self.sending: Final[dict[Connection, tuple[float, int]]] = {}
         self.sending_bytes = 0
         self.peers: Final[dict[str, dict[Connection, None]]] = {}
         self.connection_count = 0
         self.refused = 0
         self.certificate: Callable[[], CertificateStatus | None] = lambda: None
-        """How it is with the one that clients are shown, if any; for ``/metrics``."""
+        self._request_class = web.BaseRequest
         self._sweeper: asyncio.TimerHandle | None = None
 
     def __call__(self) -> Connection:
-        """A protocol for a new connection."""
-        return Connection(self, loop=self._loop, **self._kwargs)
+        """Return the protocol for a new connection."""
+        return Connection(self)
+
+    def _new_request(
+        self, message: Any, body: StreamReader, connection: Any, writer: Any, task: asyncio.Task[None]
+    ) -> web.BaseRequest:
+        request = self._request_class(message, body, connection, writer, task, self.loop)
+        connection.start_request(request, body)
+        return request
+
+    # Connection limits
 
     def admit(self, connection: Connection) -> None:
-        """Count a new connection; at a limit make room for it, or refuse it."""
+        """Register a new connection. At a limit, close another one for it, or reject it."""
         if not self._make_space(connection.peer):
             self.refused += 1
-            connection.reject(Overloaded("too many connections, and every one of them is busy"))
+            connection.reject(Overloaded("too many connections, and all are busy; retry later or use another node"))
             return
         self.connection_count += 1
         self.peers.setdefault(connection.peer, {})[connection] = None
-        self.awaiting_head[connection] = self.clock
-        self._schedule_sweep()
+        self.expect_head(connection)
 
-    def _schedule_sweep(self) -> None:
-        if self._sweeper is None:
-            self._sweeper = self._loop.call_later(SWEEP_S, self._sweep)
+    def _make_space(self, peer: str) -> bool:
+        """Return whether another connection of ``peer`` fits, after closing at most one other."""
+        own = self.peers.get(peer, {})
+        if peer and len(own) >= limits.HTTP_CONNECTIONS_PER_CLIENT_MAX:
+            return self._evict_one(own)
+        if self.connection_count >= limits.HTTP_CONNECTIONS_MAX:
+            return self._evict_one(max(self.peers.values(), key=len))
+        return True
+
+    def _evict_one(self, candidates: dict[Connection, None]) -> bool:
+        """Reject a queued read, else close the oldest with an incomplete head, then body, else an idle one."""
+        if (reader := next((c for c in reversed(candidates) if c.queued or c.is_held()), None)) is not None:
+            self.refused += 1
+            reader.reject(Overloaded("too many connections are waiting for reads; retry later or use another node"))
+            return True
+        victims = itertools.chain(
+            (c for c in candidates if c in self.awaiting_head and not c.unchecked),
+            (c for c in candidates if c in self.receiving),
+            (c for c in candidates if c.is_idle()),
+        )
+        victim = next(victims, None)
+        if victim is None:
+            return False
+        self.refused += 1
+        victim.drop()
+        return True
+
+    def unregister(self, connection: Connection) -> None:
+        """Stop counting a connection. Idempotent."""
+        self.awaiting_head.pop(connection, None)
+        self.receiving.pop(connection, None)
+        self.arrivals.held.pop(connection.parse, None)
+        self.untrack_blocked(connection)
+        own = self.peers.get(connection.peer)
+        if own is None or connection not in own:
+            return
+        del own[connection]
+        self.connection_count -= 1
+        if not own:
+            del self.peers[connection.peer]
+
+    # Timeouts
+
+    def expect_head(self, connection: Connection) -> None:
+        """Start the timeout for a request head, unless it is already running."""
+        self.awaiting_head.setdefault(connection, self.clock)
+        self._schedule_sweep()
 
     def expect_body(self, connection: Connection, deadline: asyncio.Timeout) -> None:
         """Expire ``deadline`` if the connection is still in ``receiving`` after ``HTTP_BODY_S_MAX``."""
         self.receiving[connection] = (self.clock, deadline)
         self._schedule_sweep()
+
+    def track_blocked(self, connection: Connection) -> None:
+        """Count a full send buffer. If all of them together exceed the limit, close the oldest connections."""
+        assert connection.transport is not None
+        size = 0 if connection.in_transfer else connection.transport.get_write_buffer_size()
+        self.sending[connection] = (self.clock, size)
+        self.sending_bytes += size
+        while self.sending_bytes > limits.HTTP_SENDING_BYTES_MAX:
+            self.refused += 1
+            next(blocked for blocked, (_, buffered) in self.sending.items() if buffered).drop()
+        self._schedule_sweep()
+
+    def untrack_blocked(self, connection: Connection) -> None:
+        """Stop counting the send buffer of a connection."""
+        _, size = self.sending.pop(connection, (0.0, 0))
+        self.sending_bytes -= size
 
     def linger(self, connection: Connection, transport: asyncio.Transport) -> None:
         """Abort the transport of a rejected connection unless its client closes it soon."""
@@ -315,122 +463,102 @@ class Server(web.Server):
         _, transport = self.lingering.pop(connection)
         transport.abort()
 
+    def _schedule_sweep(self) -> None:
+        if self._sweeper is None:
+            self._sweeper = self.loop.call_later(SWEEP_S, self._sweep)
+
+    def _sweep(self) -> None:
+        """Advance the clock and enforce the timeouts. Runs as long as any connection has one."""
+        self._sweeper = None
+        now = self.clock
+        self.clock += SWEEP_S
+        timeout = RequestTimeout(f"the request headers must arrive within {limits.HTTP_HEADER_S_MAX:.0f} s")
+        for connection in _started_by(self.awaiting_head.items(), now - limits.HTTP_HEADER_S_MAX):
+            self.refused += 1
+            connection.reject(timeout)
+        for connection in _started_by(_starts(self.sending), now - limits.HTTP_SEND_S_MAX):
+            self.refused += 1
+            connection.drop()
+        for connection in _started_by(_starts(self.receiving), now - limits.HTTP_BODY_S_MAX):
+            _, deadline = self.receiving.pop(connection)
+            if not deadline.expired():
+                deadline.reschedule(self.loop.time())
+        for connection in _started_by(_starts(self.lingering), now - limits.HTTP_LINGER_S_MAX):
+            self._stop_lingering(connection)
+        if self.awaiting_head or self.sending or self.receiving or self.lingering:
+            self._schedule_sweep()
+
+    # Shutdown
+
+    def start_draining(self) -> None:
+        """Respond to the next request on each connection with ``Connection: close`` (RFC 9112 section 9.6).
+
+        Busy clients then move to another node before shutdown closes their connection in the middle of a request.
+        """
+        self._request_class = _LastRequest
+
+    def is_busy(self) -> bool:
+        """Return whether any connection is handling a request."""
+        return any(not connection.is_idle() for own in self.peers.values() for connection in own)
+
     async def shutdown(self, timeout: float | None = None) -> None:  # noqa: ASYNC109 -- aiohttp's signature
         """Close all connections, including the lingering ones."""
         await super().shutdown(timeout)
         for connection in list(self.lingering):
             self._stop_lingering(connection)
 
-    def track_blocked(self, connection: Connection) -> None:
-        """An answer waits for its client; when all that wait are too much, those that wait longest are cut off."""
-        assert connection.transport is not None
-        size = 0 if connection.in_transfer else connection.transport.get_write_buffer_size()
-        self.sending[connection] = (self.clock, size)
-        self.sending_bytes += size
-        while self.sending_bytes > limits.HTTP_SENDING_BYTES_MAX:
-            self.refused += 1
-            next(one for one, (_, held) in self.sending.items() if held).drop()
-        self._schedule_sweep()
-
-    def untrack_blocked(self, connection: Connection) -> None:
-        """An answer waits no longer."""
-        _, size = self.sending.pop(connection, (0.0, 0))
-        self.sending_bytes -= size
-
-    def _make_space(self, peer: str) -> bool:
-        """Whether one more connection of ``peer`` fits, after at most one waiting connection was closed for it."""
-        mine = self.peers.get(peer, {})
-        if peer and len(mine) >= limits.HTTP_CONNECTIONS_PER_CLIENT_MAX:
-            return self._evict_one(mine)
-        if self.connection_count >= limits.HTTP_CONNECTIONS_MAX:
-            return self._evict_one(max(self.peers.values(), key=len))
-        return True
-
-    def _evict_one(self, candidates: dict[Connection, None]) -> bool:
-        """Reject a queued read, else close the oldest with an incomplete head, then body, else an idle one."""
-        if (reader := next((one for one in reversed(candidates) if one.queued or one.is_held()), None)) is not None:
-            self.refused += 1
-            reader.reject(Overloaded("too many connections are waiting for reads; retry later or use another node"))
-            return True
-        for unfinished in (self.awaiting_head, self.receiving):
-            victim = next((one for one in candidates if one in unfinished), None)
-            if victim is not None:
-                break
-        else:
-            victim = next((one for one in candidates if one.is_idle()), None)
-        if victim is None:
-            return False
-        self.refused += 1
-        victim.drop()
-        return True
-
-    def start_draining(self) -> None:
-        """Say with the next answer on each connection that it is the last one (RFC 9112 section 9.6).
-
-        Who asks all the time has gone elsewhere then, before his connection is cut amid a request.
-        """
-        self.request_factory = self.last_request
-        for mine in self.peers.values():
-            for connection in mine:
-                connection.end_soon()
-
-    def last_request(self, message: RawRequestMessage, *more: Any) -> web.BaseRequest:
-        """A request as if its client had said that it is the last one."""
-        return self._make_request(message._replace(should_close=True), *more)
-
-    def is_busy(self) -> bool:
-        """Whether a request is being answered on any connection."""
-        return any(not connection.is_idle() for mine in self.peers.values() for connection in mine)
-
-    def connection_lost(self, handler: RequestHandler, exc: BaseException | None = None) -> None:
-        """Count it off; what it waited for is given up."""
-        super().connection_lost(handler, exc)
-        assert isinstance(handler, Connection)
-        self.unregister(handler)
-        self.lingering.pop(handler, None)
-        if handler.long_poll is not None:
-            handler.long_poll.close()
-
-    def unregister(self, connection: Connection) -> None:
-        """Count a connection off; once is enough."""
-        self.awaiting_head.pop(connection, None)
-        self.receiving.pop(connection, None)
-        self.arrivals.held.pop(connection.parse, None)
-        self.untrack_blocked(connection)
-        mine = self.peers.get(connection.peer)
-        if mine is None or connection not in mine:
-            return
-        del mine[connection]
-        self.connection_count -= 1
-        if not mine:
-            del self.peers[connection.peer]
-
-    def _sweep(self) -> None:
-        """Advance the clock and enforce the deadlines. Runs as long as any connection has one."""
-        self._sweeper = None
-        now = self.clock
-        self.clock += SWEEP_S
-        late = RequestTimeout(f"a request head must arrive within {limits.HTTP_HEADER_S_MAX:.0f} s")
-        for connection in _before(self.awaiting_head.items(), now - limits.HTTP_HEADER_S_MAX):
-            self.refused += 1
-            connection.reject(late)
-        for connection in _before(_starts(self.sending), now - limits.HTTP_SEND_S_MAX):
-            self.refused += 1
-            connection.drop()
-        for connection in _before(_starts(self.receiving), now - limits.HTTP_BODY_S_MAX):
-            _, deadline = self.receiving.pop(connection)
-            if not deadline.expired():
-                deadline.reschedule(self._loop.time())
-        for connection in _before(_starts(self.lingering), now - limits.HTTP_LINGER_S_MAX):
-            self._stop_lingering(connection)
-        if self.awaiting_head or self.sending or self.receiving or self.lingering:
-            self._schedule_sweep()
-
 
 def _starts(table: Mapping[Connection, tuple[float, object]]) -> Iterable[tuple[Connection, float]]:
     return ((connection, since) for connection, (since, _) in table.items())
 
 
-def _before(connections: Iterable[tuple[Connection, float]], moment: float) -> list[Connection]:
-    """Those that wait since before ``moment``; the oldest come first."""
-    return [connection for connection, _ in itertools.takewhile(lambda one: one[1] <= moment, connections)]
+def _started_by(connections: Iterable[tuple[Connection, float]], cutoff: float) -> list[Connection]:
+    """Return the connections whose timeout started by ``cutoff``. They must be ordered oldest first."""
+    return [connection for connection, _ in itertools.takewhile(lambda entry: entry[1] <= cutoff, connections)]
+
+
+class Runner(web.ServerRunner):
+    """The listening sockets of a :class:`Server`."""
+
+    async def listen(self, bound: socket, ssl_context: SSLContext | None) -> None:
+        """Accept connections on ``bound`` and on several duplicates of it.
+
+        Since version 1.45, libuv (used by uvloop) accepts one connection per socket and loop iteration. An iteration of
+        a busy node is long, and when another node fails, all of its clients connect at once. With a single socket, the
+        last of them would wait for as many iterations as there are clients.
+        """
+        assert self.server is not None
+        handshake_s = None if ssl_context is None else limits.HTTP_HANDSHAKE_S_MAX
+        for sock in (bound, *(bound.dup() for _ in range(ACCEPTS_PER_ITERATION - 1))):
+            listener = await asyncio.get_running_loop().create_server(
+                self.server, sock=sock, ssl=ssl_context, backlog=BACKLOG, ssl_handshake_timeout=handshake_s
+            )
+            await _Site(self, listener).start()
+
+    @property
+    def addresses(self) -> list[Any]:
+        """The local address of each listening socket."""
+        sites = [site for site in self.sites if isinstance(site, _Site)]
+        return [sock.getsockname() for site in sites for sock in site.listener.sockets]
+
+
+class _Site(web.BaseSite):
+    """A listener that is already running. aiohttp's own sites cannot set the TLS handshake timeout (default 60 s)."""
+
+    def __init__(self, runner: Runner, listener: asyncio.Server) -> None:
+        super().__init__(runner)
+        self.listener: Final = listener
+
+    @property
+    def name(self) -> str:
+        """The local addresses."""
+        return ", ".join(str(sock.getsockname()) for sock in self.listener.sockets)
+
+    async def start(self) -> None:
+        """Register with the runner."""
+        await super().start()
+
+    async def stop(self) -> None:
+        """Stop accepting connections."""
+        self.listener.close()
+        await super().stop()

@@ -22,7 +22,7 @@ from discovery import limits
 from discovery.api.http import read_budget
 from discovery.api.http.chunked import is_large
 from discovery.api.http.problem import BadRequest, ReadRejected
-from discovery.api.http.raw_response import RawEncoder, RawResponse, is_shareable, has_bytes_body
+from discovery.api.http.raw_response import RawEncoder, RawResponse, has_bytes_body, is_shareable
 from discovery.api.http.server import Connection
 from discovery.registry.waiters import ChangeNotifier
 
@@ -99,7 +99,9 @@ class Coalescer:
         shared: reads answered with the response of another.
     """
 
-    def __init__(self, waiting: ChangeNotifier, revision: Callable[[], int], now: Callable[[], float], heads: RawEncoder) -> None:
+    def __init__(
+        self, waiting: ChangeNotifier, revision: Callable[[], int], now: Callable[[], float], heads: RawEncoder
+    ) -> None:
         self._waiters: Final = waiting
         self._revision: Final = revision
         self._budget: Final = read_budget.current()
@@ -143,7 +145,9 @@ class Coalescer:
         if seat.served:
             raise ResponseReady(RawResponse())
 
-    async def admit(self, request: web.BaseRequest, key: Callable[[], Key | None], woken: bool = False) -> Flight | None:
+    async def admit(
+        self, request: web.BaseRequest, key: Callable[[], Key | None], woken: bool = False
+    ) -> Flight | None:
         """Wait until a read may start. Call this after any blocking wait or read barrier.
 
         Args:
@@ -225,7 +229,9 @@ class Coalescer:
             if self._flights.get(made.key) is made:
                 self._forget(made.key)
 
-    async def publish(self, made: Flight | None, response: web.StreamResponse, index: int, request: web.BaseRequest) -> None:
+    async def publish(
+        self, made: Flight | None, response: web.StreamResponse, index: int, request: web.BaseRequest
+    ) -> None:
         """Pass ``response`` to the requests that joined, and to blocking queries that know less than ``index``.
 
         Raises:

@@ -27,7 +27,7 @@ from discovery.api.watch.manager import WatchManager
 from discovery.checks.allowlist import Allowlist
 from discovery.command import Command, Delete, Deregister, Idempotency, Put, Register, SetService, TxnDone, Written
 from discovery.core import acl, consul_names
-from discovery.core.acl import Access, Permission, AccessTarget
+from discovery.core.acl import Access, AccessTarget, Permission
 from discovery.errors import Forbidden, RegistryError, Unauthorized
 from discovery.lease.heartbeats import Beat, HeartbeatResult, Records
 from discovery.lease.leadership import Consensus
@@ -178,7 +178,17 @@ class Call:
     """One request: decoded path parameters and query, body, and the ways to answer it."""
 
     __slots__ = (
-        "access", "app", "body", "allow_raw", "parameters", "query", "raw_query", "registry", "request", "strong", "with_etag",
+        "access",
+        "allow_raw",
+        "app",
+        "body",
+        "parameters",
+        "query",
+        "raw_query",
+        "registry",
+        "request",
+        "strong",
+        "with_etag",
     )  # fmt: skip
 
     def __init__(self, app: Application, request: web.BaseRequest, parameters: dict[str, str], raw_query: str) -> None:
@@ -223,7 +233,10 @@ class Call:
         await self.registry.barrier()  # what hangs on it may do so for a moment only, and not be known here
         if (held := self.store.lease(lease_id)) is None:
             return
-        hanging = [*(AccessTarget(one[0], one[1]) for one in held.instances), *(AccessTarget(key=key) for key in held.keys)]
+        hanging = [
+            *(AccessTarget(one[0], one[1]) for one in held.instances),
+            *(AccessTarget(key=key) for key in held.keys),
+        ]
         if not all(self.access.allows(*consul_names.required_permission("register", one)) for one in hanging):
             raise permission_error(self.access, "register", "what hangs on this lease")
 

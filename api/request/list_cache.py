@@ -51,7 +51,9 @@ def build_list(state: State, records: Sequence[InstanceRecord], zone: str) -> Ca
     first, *others = encode(views.page("instances", shown, None, 0)).replace(b"%", b"%%").split(_NULL_LEASE)
     leases = [(_LEASE % lease_text(record.lease)).encode() if record.lease else _NULL_LEASE for record in records]
     form = first + b"".join([part for both in zip(leases, others, strict=True) for part in both])
-    return CachedList(state, tuple([record.lease for record in records if record.lease]), form.removesuffix(b"0}") + b"%b}")
+    return CachedList(
+        state, tuple([record.lease for record in records if record.lease]), form.removesuffix(b"0}") + b"%b}"
+    )
 
 
 class ListCache:

@@ -13,9 +13,9 @@ from aiohttp import hdrs, web
 
 from discovery.api.http.chunked import is_large
 from discovery.api.http.compression import Compressor
-from discovery.api.http.raw_response import RawEncoder, is_shareable, has_bytes_body
+from discovery.api.http.raw_response import RawEncoder, has_bytes_body, is_shareable
 from discovery.api.request import blocking
-from discovery.api.request.coalescing import Key, Coalescer, ResponseReady
+from discovery.api.request.coalescing import Coalescer, Key, ResponseReady
 from discovery.api.request.context import BYTES, INDEX, Call
 from discovery.api.request.router import Endpoint
 from discovery.api.schema.codec import reject

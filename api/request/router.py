@@ -85,7 +85,7 @@ class Route(msgspec.Struct, frozen=True):
 
 
 class _Node:
-    __slots__ = ("children", "parameter", "rest", "route", "parameter_child")
+    __slots__ = ("children", "parameter", "parameter_child", "rest", "route")
 
     def __init__(self) -> None:
         self.children: dict[str, _Node] = {}
@@ -111,7 +111,9 @@ class Router:
                 node.rest = (segment[1:-2], route)
                 return
             node = (
-                _parameter_child(node, segment[1:-1]) if segment.startswith("{") else node.children.setdefault(segment, _Node())
+                _parameter_child(node, segment[1:-1])
+                if segment.startswith("{")
+                else node.children.setdefault(segment, _Node())
             )
         node.route = route
 

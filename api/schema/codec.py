@@ -162,7 +162,9 @@ def check_object(
     if not value.keys() <= known:
         prefix = f"{field}." if field else ""
         unknown = [name for name in value if name not in known]
-        reject_all(field_error(prefix + str(excerpt(name)), _unknown_rule(name, known, later), value[name]) for name in unknown)
+        reject_all(
+            field_error(prefix + str(excerpt(name)), _unknown_rule(name, known, later), value[name]) for name in unknown
+        )
     return value
 
 

@@ -24,12 +24,12 @@ from discovery.api.schema.types import (
     Kind,
     choice,
     described,
-    object_or,
+    integer_range,
     list_of,
     map_of,
     nullable,
     number_or_text,
-    integer_range,
+    object_or,
 )
 from discovery.core import validation
 from discovery.errors import FieldError
@@ -190,7 +190,9 @@ def registration(namespace: str, service: str, instance_id: str, body: bytes, no
     Raises:
         InvalidInput: names every field at fault.
     """
-    return _parse_fast(namespace, service, instance_id, body) or _parse_strict(namespace, service, instance_id, body, node)
+    return _parse_fast(namespace, service, instance_id, body) or _parse_strict(
+        namespace, service, instance_id, body, node
+    )
 
 
 def _parse_fast(namespace: str, service: str, instance_id: str, body: bytes) -> Registration | None:
@@ -214,7 +216,14 @@ def _parse_fast(namespace: str, service: str, instance_id: str, body: bytes) -> 
         return None
     tags, weight = given.get("tags", ()), given.get("weight", 1)
     spec = Instance(
-        codec.ascii_lower(namespace), codec.ascii_lower(service), instance_id, (address,), ports, None, weight, tags=tags
+        codec.ascii_lower(namespace),
+        codec.ascii_lower(service),
+        instance_id,
+        (address,),
+        ports,
+        None,
+        weight,
+        tags=tags,
     )
     if validation.identity(spec) or validation.address_rule(address) or validation.tags(tags):
         return None

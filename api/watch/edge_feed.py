@@ -41,7 +41,9 @@ def encode_groups(store: Store, groups: Sequence[Group], style: Format) -> Itera
         part.append(group)
         size += len(group.changes)
         if size >= STEP or group is groups[-1]:
-            yield Chunk(encoding.transfer_encode(edge_frames.groups_frame(store, part), style), group.revision, group.revision)
+            yield Chunk(
+                encoding.transfer_encode(edge_frames.groups_frame(store, part), style), group.revision, group.revision
+            )
             part, size = [], 0
 
 

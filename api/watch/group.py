@@ -138,7 +138,9 @@ class WatchGroup:
         if not self._chunks:
             return
         needed = min((watcher.position for watcher in self.behind), default=self.next_position)
-        while self._chunks and (self.next_position - len(self._chunks) < needed or self.bytes > limits.WATCH_BACKLOG_BYTES_MAX):
+        while self._chunks and (
+            self.next_position - len(self._chunks) < needed or self.bytes > limits.WATCH_BACKLOG_BYTES_MAX
+        ):
             self.bytes -= len(self._chunks.popleft().data)
 
     def drop_backlog(self) -> None:

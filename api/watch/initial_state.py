@@ -10,7 +10,7 @@ from itertools import chain
 from typing import Final
 
 from discovery.api.watch import encoding
-from discovery.api.watch.encoding import Chunk, ChangeEncoder, Format, Entry
+from discovery.api.watch.encoding import ChangeEncoder, Chunk, Entry, Format
 from discovery.registry.topics import Topic
 from discovery.store import Store
 

@@ -18,7 +18,7 @@ from msgspec import structs
 from discovery import limits
 from discovery.api.http.server import Connection
 from discovery.api.watch import edge_feed, encoding
-from discovery.api.watch.encoding import Chunk, ChangeEncoder, Format
+from discovery.api.watch.encoding import ChangeEncoder, Chunk, Format
 from discovery.api.watch.group import WatchGroup
 from discovery.api.watch.initial_state import InitialState
 from discovery.api.watch.watcher import SLOW, Watcher
@@ -209,7 +209,11 @@ class WatchManager:
 
     def end_message(self, revision: int, reason: str, detail: str, style: Format) -> bytes:
         """Why there is no more."""
-        return edge_feed.end_chunk(reason, detail, style) if style.feed else encoding.end_line(revision, reason, detail, style)
+        return (
+            edge_feed.end_chunk(reason, detail, style)
+            if style.feed
+            else encoding.end_line(revision, reason, detail, style)
+        )
 
     def _progress(self, channel: WatchGroup, now: float) -> Chunk | None:
         """What is told by the clock: edges how the node stands, others, when it was quiet for long, where it stands."""

@@ -44,15 +44,15 @@ class Watcher:
     __slots__ = (
         "_connection",
         "_history",
-        "_manager",
         "_joined_at",
+        "_manager",
         "_mid_group",
         "_since",
         "_slow",
         "_wakeup",
-        "group",
-        "end_reason",
         "blocked_since",
+        "end_reason",
+        "group",
         "position",
         "revision",
     )
@@ -200,7 +200,9 @@ class Watcher:
             elif self.revision < store.floor:
                 self._compacted()
             elif self._mid_group:
-                self.terminate("interrupted", "it fell behind in the middle of a revision: resume after the last whole one")
+                self.terminate(
+                    "interrupted", "it fell behind in the middle of a revision: resume after the last whole one"
+                )
             elif index_of(store, self.group.topic) <= self.revision:
                 self.revision = store.revision
                 return

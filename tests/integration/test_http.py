@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from discovery import limits
-from harness.bench.dns_load import measure_latencies, quantile, median_round_latencies
+from harness.bench.dns_load import measure_latencies, median_round_latencies, quantile
 from harness.cluster.nodes import HOST, HttpResponse, Node, eventually
 from harness.fakes.dns_case import query_packet
 

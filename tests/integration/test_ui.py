@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from discovery import limits
-from discovery.command import StartHistory, Meta, Register, encode
+from discovery.command import Meta, Register, StartHistory, encode
 from discovery.model import Instance, Port
 from discovery.store import Store
 from discovery.store.snapshot import backup

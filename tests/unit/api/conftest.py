@@ -20,7 +20,7 @@ import uvloop
 from discovery import errors, limits
 from discovery.api import Settings, make_app, serve
 from discovery.api.http.server import Server
-from discovery.command import Command, Failure, StartHistory, Idempotency, Meta, TxnDone, Written, encode
+from discovery.command import Command, Failure, Idempotency, Meta, StartHistory, TxnDone, Written, encode
 from discovery.core import feature_levels
 from discovery.errors import FieldError
 from discovery.feed.frames import Sample
@@ -33,7 +33,7 @@ from discovery.store import Store
 START_MS = 1_700_000_000_000
 
 
-class Beats(msgspec.Struct):
+class HeartbeatResult(msgspec.Struct):
     renewed: int
     missing: list[tuple[str, str, str]]
     conflict: list[tuple[str, str, str]]
@@ -65,13 +65,13 @@ class Status(msgspec.Struct):
     level: int = 2
 
 
-class Missing(msgspec.Struct):
+class ReadinessProblem(msgspec.Struct):
     name: str
     detail: str
     areas: tuple[str, ...]
 
 
-class StandIn:
+class FakeRegistry:
     """A registry of one node that is always its own leader, until a test says otherwise."""
 
     def __init__(self) -> None:
@@ -92,8 +92,8 @@ class StandIn:
         self.apply_level = feature_levels.LEVEL
         self.now_ms = START_MS
         self.failure: errors.RegistryError | None = None
-        self.shown = (True, list[str]())
-        self.unready: list[Missing] = []
+        self.visibility = (True, list[str]())
+        self.unready: list[ReadinessProblem] = []
         self.stale_ms = 0
         self.remaining_known = True
         self.barriers = 0
@@ -130,12 +130,12 @@ class StandIn:
 
     async def visible(self, result: Written | TxnDone, *, cluster: bool = False) -> tuple[bool, list[str]]:
         self.clusters.append(cluster)
-        return self.shown
+        return self.visibility
 
-    async def heartbeat(self, items: Sequence[Beat], records: Records | None = None) -> Beats:
+    async def heartbeat(self, items: Sequence[Beat], records: Records | None = None) -> HeartbeatResult:
         if self.failure is not None:
             raise self.failure
-        beats = Beats(0, [], [], [])
+        beats = HeartbeatResult(0, [], [], [])
         for namespace, service, id, holder in items:
             record = self.store.instance(namespace, service, id)
             if record is None:
@@ -172,11 +172,11 @@ class StandIn:
     def status(self) -> Status:
         return Status("n1", 1, 7, 7, [Member("n1", "127.0.0.1:8300", "http://127.0.0.1:8500", "leader", True, 0, 7)])
 
-    def readiness(self) -> list[Missing]:
+    def readiness(self) -> list[ReadinessProblem]:
         return self.unready
 
 
-class Answers:
+class EchoResolver:
     """A resolver that repeats the question."""
 
     def query(self, name: str, type: str, client: str = "") -> Mapping[str, Any]:
@@ -184,7 +184,7 @@ class Answers:
         return {"rcode": "NOERROR", "answers": [{"name": name, "type": type}], "stale": False}
 
 
-class Answer(msgspec.Struct):
+class Response(msgspec.Struct):
     """An HTTP answer, read whole."""
 
     status: int
@@ -200,9 +200,11 @@ class Answer(msgspec.Struct):
         return int(self.headers["X-Registry-Revision"])
 
     @property
-    def faults(self) -> list[tuple[str, str]]:
+    def errors(self) -> list[tuple[str, str]]:
         """(field, rule) of each error of a problem."""
         return [(fault["field"], fault["rule"]) for fault in self.json.get("errors", [])]
+
+    faults = errors  # TEMPORARY
 
 
 class Client:
@@ -213,13 +215,15 @@ class Client:
         self.port = port
         self.server = server
 
-    async def ask(self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None) -> Answer:
+    async def request(self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None) -> Response:
         """Send one request; ``body`` is bytes, or anything else as JSON. The path goes out as it stands."""
         data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
         url = aiohttp.client.URL(f"http://127.0.0.1:{self.port}{path}", encoded=True)
         sent = io.BytesIO(data) if data is not None and len(data) > 2**20 else data
         async with self.session.request(method, url, data=sent, headers=headers, allow_redirects=False) as answer:
-            return Answer(answer.status, answer.headers, await answer.read())
+            return Response(answer.status, answer.headers, await answer.read())
+
+    ask = request  # TEMPORARY
 
     @contextlib.asynccontextmanager
     async def watch(self, query: str = "", headers: dict[str, str] | None = None) -> AsyncIterator[Watch]:
@@ -237,7 +241,7 @@ class Client:
         finally:
             writer.close()
 
-    async def raw_until_answer(self, data: bytes) -> bytes:
+    async def raw_first_response(self, data: bytes) -> bytes:
         """Send bytes on a connection of their own; the first that comes back, whether the server closes or not."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         writer.write(data)
@@ -290,13 +294,13 @@ def bound_socket() -> socket.socket:
 
 
 @pytest.fixture
-def registry() -> StandIn:
+def registry() -> FakeRegistry:
     """The registry behind the API."""
-    return StandIn()
+    return FakeRegistry()
 
 
 @pytest.fixture(params=[feature_levels.ATOMIC - 1, feature_levels.LEVEL], ids="level{}".format)
-def level(request: pytest.FixtureRequest, registry: StandIn, monkeypatch: pytest.MonkeyPatch) -> int:
+def level(request: pytest.FixtureRequest, registry: FakeRegistry, monkeypatch: pytest.MonkeyPatch) -> int:
     """Run a test with and without the Batch command."""
     status = registry.status
     monkeypatch.setattr(registry, "status", lambda: msgspec.structs.replace(status(), level=request.param))
@@ -312,7 +316,7 @@ async def serving(
     bound = bound_socket()
     server = make_app(
         registry,
-        resolver=Answers(),
+        resolver=EchoResolver(),
         settings=Settings("cluster.local", frozenset({"n1.example.org"}), anonymous, own, rate_limit, **more),
     )
     runner = await serve(server, [bound], shutdown_timeout_s=0.2)
@@ -324,7 +328,7 @@ async def serving(
 
 
 @pytest.fixture
-async def client(registry: StandIn) -> AsyncIterator[Client]:
+async def client(registry: FakeRegistry) -> AsyncIterator[Client]:
     """A client of a node that serves ``registry``."""
     async with serving(registry) as made:
         yield made
@@ -337,9 +341,9 @@ def node() -> Callable[..., AbstractAsyncContextManager[Client]]:
 
 
 @pytest.fixture
-def missing() -> type[Missing]:
+def missing() -> type[ReadinessProblem]:
     """What a node may lack to be ready."""
-    return Missing
+    return ReadinessProblem
 
 
 def pytest_asyncio_loop_factories(config: pytest.Config, item: pytest.Item) -> Mapping[str, Callable[[], Any]]:

@@ -83,7 +83,7 @@ async def test_every_route_lets_in_whom_the_page_says_and_nobody_else(
             may = allowed(right, over, WHO[who])
             if path == "/api/v1/watch" and may:
                 continue  # it has no end
-            answer = await client.ask(method, requested(path), headers=shown)
+            answer = await client.request(method, requested(path), headers=shown)
             refused = answer.status in (401, 403) and b"token" in answer.body
             if refused == may:
                 wrong.append((method, path, answer.status, answer.body))
@@ -94,22 +94,22 @@ async def test_who_shows_no_token_may_do_what_was_configured(
     registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]
 ) -> None:
     async with node(registry, "register") as client:
-        assert (await client.ask("PUT", "/api/v1/kv/k", b"1")).status == 200
-        assert (await client.ask("GET", "/api/v1/tokens")).status == 401
+        assert (await client.request("PUT", "/api/v1/kv/k", b"1")).status == 200
+        assert (await client.request("GET", "/api/v1/tokens")).status == 401
 
 
 async def test_a_refusal_says_which_right_is_missing_and_not_what_there_is(
     registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]
 ) -> None:
     async with node(registry, "register") as client:
-        await client.ask("PUT", "/api/v1/kv/there", b"1")
+        await client.request("PUT", "/api/v1/kv/there", b"1")
     async with node(registry, "none") as client:
-        there, absent = [await client.ask("GET", f"/api/v1/kv/{name}") for name in ("there", "other")]
+        there, absent = [await client.request("GET", f"/api/v1/kv/{name}") for name in ("there", "other")]
         assert (there.status, absent.status) == (401, 401)
         assert there.headers["WWW-Authenticate"] == 'Bearer realm="discovery"'
         assert "right to read key there" in there.json["detail"]
         assert there.json["detail"].replace("there", "other") == absent.json["detail"]
-        consul = await client.ask("GET", "/v1/kv/there")
+        consul = await client.request("GET", "/v1/kv/there")
         assert (consul.status, consul.headers["Content-Type"]) == (403, "text/plain; charset=utf-8")
 
 
@@ -117,16 +117,16 @@ async def test_what_consuls_api_keeps_for_itself_is_no_key_of_a_client(
     registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]
 ) -> None:
     async with node(registry, "register") as client:
-        assert (await client.ask("PUT", "/api/v1/kv/consul/session/x", b"{}")).status == 401
-        assert (await client.ask("DELETE", "/api/v1/kv/?prefix=true")).status == 401
-        assert (await client.ask("PUT", "/api/v1/kv/consul/kv/x", b"1")).status == 200
+        assert (await client.request("PUT", "/api/v1/kv/consul/session/x", b"{}")).status == 401
+        assert (await client.request("DELETE", "/api/v1/kv/?prefix=true")).status == 401
+        assert (await client.request("PUT", "/api/v1/kv/consul/kv/x", b"1")).status == 200
         put = {"then": [{"put": {"key": "consul/node/x", "value_base64": ""}}]}
-        assert (await client.ask("POST", "/api/v1/txn", put)).status == 401
+        assert (await client.request("POST", "/api/v1/txn", put)).status == 401
 
 
 async def test_requests_beyond_the_rate_are_429(
     registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]
 ) -> None:
     async with node(registry, rate_limit=1) as client:
-        statuses = {(await client.ask("GET", "/healthz")).status for _ in range(20)}
+        statuses = {(await client.request("GET", "/healthz")).status for _ in range(20)}
         assert statuses == {200, 429}

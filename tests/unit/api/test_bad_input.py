@@ -143,23 +143,23 @@ def assert_problem(answer: Any, status: int) -> None:
 async def test_a_bad_registration_names_the_field_and_moves_nothing(
     client: Any, body: Any, field: str, rule: str
 ) -> None:
-    before = await client.ask("PUT", FIRST, GOOD)
-    answer = await client.ask("PUT", FIRST, body)
+    before = await client.request("PUT", FIRST, GOOD)
+    answer = await client.request("PUT", FIRST, body)
     assert_problem(answer, 400)
-    assert answer.faults[0][0] == field
-    assert rule in answer.faults[0][1]
+    assert answer.errors[0][0] == field
+    assert rule in answer.errors[0][1]
     assert answer.revision == before.revision
-    assert (await client.ask("GET", FIRST)).json["revision"] == before.revision
+    assert (await client.request("GET", FIRST)).json["revision"] == before.revision
 
 
 async def test_a_fault_repeats_the_value(client: Any) -> None:
-    answer = await client.ask("PUT", FIRST, {**GOOD, "ports": [{"port": 70000}]})
+    answer = await client.request("PUT", FIRST, {**GOOD, "ports": [{"port": 70000}]})
     assert answer.json["errors"] == [{"field": "ports[0].port", "rule": "must be 1..65535", "value": 70000}]
 
 
 async def test_all_faults_of_the_rules_are_named_at_once(client: Any) -> None:
-    answer = await client.ask("PUT", FIRST, {"address": "::", "tags": [""], "hostname": "-"})
-    assert {field for field, _ in answer.faults} == {"address", "hostname", "tags[0]"}
+    answer = await client.request("PUT", FIRST, {"address": "::", "tags": [""], "hostname": "-"})
+    assert {field for field, _ in answer.errors} == {"address", "hostname", "tags[0]"}
 
 
 @pytest.mark.parametrize(
@@ -180,9 +180,9 @@ async def test_all_faults_of_the_rules_are_named_at_once(client: Any) -> None:
 )
 async def test_a_name_that_is_no_label_is_refused(client: Any, path: str, field: str) -> None:
     for method, target in (("PUT", path), ("GET", path), ("DELETE", path), ("PUT", f"{path}/heartbeat")):
-        answer = await client.ask(method, target, GOOD if method == "PUT" and target == path else None)
+        answer = await client.request(method, target, GOOD if method == "PUT" and target == path else None)
         assert_problem(answer, 400)
-        assert (answer.faults[0][0], answer.revision) == (field, 0)
+        assert (answer.errors[0][0], answer.revision) == (field, 0)
 
 
 @pytest.mark.parametrize(
@@ -209,9 +209,9 @@ async def test_a_name_that_is_no_label_is_refused(client: Any, path: str, field:
     ],
 )
 async def test_a_bad_batch_of_heartbeats_names_the_item(client: Any, body: Any, field: str) -> None:
-    answer = await client.ask("POST", "/api/v1/heartbeats", body)
+    answer = await client.request("POST", "/api/v1/heartbeats", body)
     assert_problem(answer, 400)
-    assert answer.faults[0][0] == field
+    assert answer.errors[0][0] == field
 
 
 @pytest.mark.parametrize(
@@ -249,10 +249,10 @@ async def test_a_bad_batch_of_heartbeats_names_the_item(client: Any, body: Any, 
     ],
 )
 async def test_a_bad_query_names_the_parameter(client: Any, method: str, path: str, field: str, rule: str) -> None:
-    answer = await client.ask(method, path, GOOD if method == "PUT" and "heartbeat" not in path else None)
+    answer = await client.request(method, path, GOOD if method == "PUT" and "heartbeat" not in path else None)
     assert_problem(answer, 400)
-    assert answer.faults[0][0] == field
-    assert rule in answer.faults[0][1]
+    assert answer.errors[0][0] == field
+    assert rule in answer.errors[0][1]
     assert answer.revision == 0
 
 
@@ -271,7 +271,7 @@ async def test_a_bad_query_names_the_parameter(client: Any, method: str, path: s
 async def test_headers_that_no_honest_client_sends_are_refused(
     client: Any, headers: dict[str, str], status: int
 ) -> None:
-    answer = await client.ask("PUT", FIRST, GOOD, headers)
+    answer = await client.request("PUT", FIRST, GOOD, headers)
     assert_problem(answer, status)
     assert answer.revision == 0
 
@@ -280,26 +280,26 @@ async def test_headers_that_no_honest_client_sends_are_refused(
     "kind", ["application/x-www-form-urlencoded", "text/plain", "application/octet-stream", "application/json", "?"]
 )
 async def test_the_content_type_of_a_body_is_ignored(client: Any, kind: str) -> None:
-    assert (await client.ask("PUT", FIRST, GOOD, {"Content-Type": kind})).status == 201
+    assert (await client.request("PUT", FIRST, GOOD, {"Content-Type": kind})).status == 201
 
 
 async def test_a_body_where_none_belongs_is_refused(client: Any) -> None:
-    await client.ask("PUT", FIRST, GOOD)
-    answer = await client.ask("PUT", f"{FIRST}/heartbeat", {"ttl": 5})
+    await client.request("PUT", FIRST, GOOD)
+    answer = await client.request("PUT", f"{FIRST}/heartbeat", {"ttl": 5})
     assert_problem(answer, 400)
-    assert answer.faults == [("body", "must be empty here")]
-    assert (await client.ask("PUT", f"{FIRST}/heartbeat", {})).status == 200
+    assert answer.errors == [("body", "must be empty here")]
+    assert (await client.request("PUT", f"{FIRST}/heartbeat", {})).status == 200
 
 
 @pytest.mark.parametrize("method", ["POST", "PATCH", "TRACE", "PROPFIND"])
 async def test_other_methods_are_405_and_say_which_are_allowed(client: Any, method: str) -> None:
-    answer = await client.ask(method, FIRST)
+    answer = await client.request(method, FIRST)
     assert_problem(answer, 405)
     assert answer.headers["Allow"] == "DELETE, GET, HEAD, OPTIONS, PUT"
 
 
 async def test_options_says_what_is_allowed_and_nothing_of_other_origins(client: Any) -> None:
-    answer = await client.ask("OPTIONS", FIRST)
+    answer = await client.request("OPTIONS", FIRST)
     assert (answer.status, answer.headers["Allow"]) == (204, "DELETE, GET, HEAD, OPTIONS, PUT")
     assert not [name for name in answer.headers if name.lower().startswith("access-control")]
     whole = await client.raw(b"OPTIONS * HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
@@ -307,9 +307,9 @@ async def test_options_says_what_is_allowed_and_nothing_of_other_origins(client:
 
 
 async def test_head_is_get_without_its_body(client: Any) -> None:
-    await client.ask("PUT", FIRST, GOOD)
+    await client.request("PUT", FIRST, GOOD)
     for path in (FIRST, "/healthz", f"{WEB}/instances", "/api/v1/namespaces/default/services/none"):
-        got, head = await client.ask("GET", path), await client.ask("HEAD", path)
+        got, head = await client.request("GET", path), await client.request("HEAD", path)
         assert (head.status, head.body) == (got.status, b"")
         assert head.headers["Content-Length"] == got.headers["Content-Length"]
         assert head.headers["Content-Type"] == got.headers["Content-Type"]
@@ -317,10 +317,10 @@ async def test_head_is_get_without_its_body(client: Any) -> None:
 
 async def test_a_body_of_100_megabytes_is_refused_before_it_is_read(client: Any) -> None:
     head = b"PUT %s HTTP/1.1\r\nHost: localhost\r\nContent-Length: 104857600\r\n\r\n" % FIRST.encode()
-    answer = await client.raw_until_answer(head + b"x" * 1000)
+    answer = await client.raw_first_response(head + b"x" * 1000)
     assert answer.startswith(b"HTTP/1.1 413 ")
     assert PROBLEM.encode() in answer
-    assert (await client.ask("GET", "/healthz")).revision == 0
+    assert (await client.request("GET", "/healthz")).revision == 0
 
 
 async def test_a_chunked_body_is_refused_while_it_streams_in(client: Any) -> None:
@@ -331,13 +331,13 @@ async def test_a_chunked_body_is_refused_while_it_streams_in(client: Any) -> Non
     url = f"http://127.0.0.1:{client.port}{FIRST}"
     async with client.session.put(url, data=endless()) as answer:
         assert (answer.status, answer.content_type) == (413, PROBLEM)
-    assert client.server.errors.bodies.bytes == 0
+    assert client.server.app.bodies.bytes == 0
 
 
 async def test_the_limit_itself_is_accepted(client: Any) -> None:
     padded = json.dumps(GOOD).encode().ljust(limits.COMMAND_BYTES_MAX)
-    assert (await client.ask("PUT", FIRST, padded)).status == 201
-    assert_problem(await client.ask("PUT", FIRST, padded + b" "), 413)
+    assert (await client.request("PUT", FIRST, padded)).status == 201
+    assert_problem(await client.request("PUT", FIRST, padded + b" "), 413)
 
 
 async def test_a_defect_is_a_500_problem_that_tells_no_secret(client: Any, registry: Any, caplog: Any) -> None:
@@ -345,7 +345,7 @@ async def test_a_defect_is_a_500_problem_that_tells_no_secret(client: Any, regis
         raise RuntimeError("secret path")
 
     registry.staleness_ms = broken
-    answer = await client.ask("GET", f"{WEB}/instances")
+    answer = await client.request("GET", f"{WEB}/instances")
     assert_problem(answer, 500)
     assert b"secret" not in answer.body
     assert "defect in a handler" in caplog.text
@@ -386,7 +386,7 @@ def ask(registry: Any, node: Any) -> Iterator[Ask]:
     with asyncio.Runner() as runner:
         context = node(registry)
         made = runner.run(context.__aenter__())
-        yield lambda *request: runner.run(made.ask(*request))
+        yield lambda *request: runner.run(made.request(*request))
         runner.run(context.__aexit__(None, None, None))
 
 

@@ -105,7 +105,7 @@ async def test_what_is_no_good_request_gets_a_problem_and_the_connection_ends(
         assert b"X-Registry-Node: n1" in answer
         assert b"nosniff" in answer
     assert answer.count(b"HTTP/1.") == 1
-    assert (await client.ask("GET", "/healthz")).revision == 0
+    assert (await client.request("GET", "/healthz")).revision == 0
 
 
 @pytest.mark.parametrize("line", [b"GET /healthz", b"GET /healthz HTTP/0.9", b"PUT /api/v1/kv/a HTTP/2.0"])
@@ -113,7 +113,7 @@ async def test_versions_of_http_that_the_parser_lets_pass_are_refused(client: An
     answer = await client.raw(line + b"\r\nHost: localhost\r\nConnection: close\r\n\r\n")
     assert b" 400 Bad Request" in answer.partition(b"\r\n")[0]
     assert PROBLEM in answer
-    assert (await client.ask("GET", "/healthz")).revision == 0
+    assert (await client.request("GET", "/healthz")).revision == 0
 
 
 async def test_a_head_that_does_not_end_is_408(client: Any, dial: Dial) -> None:
@@ -168,7 +168,7 @@ async def test_a_body_that_does_not_end_is_408(client: Any, dial: Dial) -> None:
     answer = await asyncio.wait_for(reader.readuntil(b"}"), 10)
     assert answer.startswith(b"HTTP/1.1 408 ")
     assert PROBLEM in answer
-    await until(lambda: client.server.errors.bodies.bytes == 0)
+    await until(lambda: client.server.app.bodies.bytes == 0)
 
 
 async def test_a_large_body_is_asked_for_when_the_client_waits_to_be_asked(client: Any, dial: Dial) -> None:
@@ -187,7 +187,7 @@ async def test_unfinished_bodies_share_one_budget_and_who_holds_most_of_it_makes
     monkeypatch.setattr(limits, "HTTP_BODIES_BYTES_MAX", 250_000)
     monkeypatch.setattr(limits, "HTTP_BODY_S_MAX", 60.0)
     head = b"PUT /api/v1/kv/%b HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n"
-    bodies = client.server.errors.bodies
+    bodies = client.server.app.bodies
     mine, writer = await dial(head % (b"mine", 50_000) + b"x" * 49_999)
     await until(lambda: bodies.bytes == 49_999)
     greedy = []
@@ -225,7 +225,7 @@ async def test_unfinished_requests_at_the_limit_make_room_for_a_good_one(
     await until(lambda: client.server.connection_count == 0)
     assert not client.server.peers
     assert not client.server.awaiting_head
-    await until(lambda: not client.server.receiving and client.server.errors.bodies.bytes == 0)
+    await until(lambda: not client.server.receiving and client.server.app.bodies.bytes == 0)
     assert not caplog.records
 
 
@@ -260,7 +260,7 @@ async def test_busy_connections_at_the_limit_refuse_a_new_one(
 
 async def fill(client: Any) -> None:
     for number in range(8):
-        await client.ask("PUT", f"/api/v1/kv/{number}", b"x" * limits.VALUE_BYTES_MAX)
+        await client.request("PUT", f"/api/v1/kv/{number}", b"x" * limits.VALUE_BYTES_MAX)
 
 
 LIST = b"GET /api/v1/kv/?prefix=true HTTP/1.1\r\nHost: localhost\r\n\r\n"  # 5.6 MB
@@ -270,12 +270,12 @@ async def test_who_does_not_read_gets_no_further_answers(client: Any, dial: Dial
     await fill(client)
     reader, writer = await dial(LIST * 20)
     await until(lambda: client.server.sending)
-    assert client.server.errors.transfers.size < 6_000_000
+    assert client.server.app.transfers.size < 6_000_000
     assert client.server.requests_count <= 8 + 3
     head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), 10)
     assert head.startswith(b"HTTP/1.1 200 ")
     writer.transport.abort()
-    await until(lambda: client.server.errors.transfers.size == 0)
+    await until(lambda: client.server.app.transfers.size == 0)
     assert not caplog.records
 
 
@@ -287,7 +287,7 @@ async def test_answers_that_nobody_takes_are_dropped_in_time(
     await until(lambda: client.server.sending)
     monkeypatch.setattr(limits, "HTTP_SEND_S_MAX", 0.05)
     await until(lambda: not client.server.sending)
-    await until(lambda: client.server.errors.transfers.size == 0)
+    await until(lambda: client.server.app.transfers.size == 0)
 
 
 async def test_answers_that_nobody_takes_are_bounded_together(
@@ -296,12 +296,12 @@ async def test_answers_that_nobody_takes_are_bounded_together(
     monkeypatch.setattr(limits, "READ_BODIES_BYTES_MAX", 8_000_000)
     await fill(client)
     for number in range(6):
-        await client.ask("PUT", "/api/v1/kv/version", b"%d" % number)
+        await client.request("PUT", "/api/v1/kv/version", b"%d" % number)
         reader, _ = await dial(LIST)
         await reader.readline()
-        assert client.server.errors.transfers.size <= 8_000_000
+        assert client.server.app.transfers.size <= 8_000_000
     assert len(client.server.sending) < 6
-    assert (await client.ask("GET", "/healthz")).status == 200
+    assert (await client.request("GET", "/healthz")).status == 200
 
 
 @pytest.mark.parametrize(

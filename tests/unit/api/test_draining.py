@@ -20,7 +20,9 @@ async def test_the_last_answer_on_a_connection_says_so(registry: Any, request_: 
     listener = socket.create_server(("127.0.0.1", 0))
     port, plain = listener.getsockname()[1], loader.load(None, {}, {})
     fds = (listener.detach(),)
-    front = Frontend(NodeSettings(plain, "http://127.0.0.1", "", "", fds, -1, -1, "", dns_settings(plain, ())), registry)
+    front = Frontend(
+        NodeSettings(plain, "http://127.0.0.1", "", "", fds, -1, -1, "", dns_settings(plain, ())), registry
+    )
     await front.start()
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     answered = asyncio.Event()

@@ -26,5 +26,5 @@ async def test_hidden_service_has_the_index_of_an_absent_one(registry, node, pat
     header = "X-Consul-Index" if path.startswith("/v1/") else "X-Registry-Index"
     async with node(registry, "none", token) as client:
         client.session.headers["Authorization"] = f"Bearer {secret}"
-        hidden, absent = [await client.ask("GET", path.format(name)) for name in ("hidden", "absent")]
+        hidden, absent = [await client.request("GET", path.format(name)) for name in ("hidden", "absent")]
     assert (hidden.headers[header], hidden.body) == (absent.headers[header], absent.body)

@@ -19,18 +19,18 @@ def b64(value: bytes) -> str:
 
 
 async def test_a_lease_is_granted_renewed_looked_at_and_revoked(client: Any) -> None:
-    granted = await client.ask("POST", "/api/v1/leases", {"ttl": "10s"})
+    granted = await client.request("POST", "/api/v1/leases", {"ttl": "10s"})
     assert (granted.status, granted.json["ttl"], len(granted.json["id"])) == (201, 10, 16)
     path = f"/api/v1/leases/{granted.json['id']}"
-    renewed = await client.ask("PUT", path)
+    renewed = await client.request("PUT", path)
     assert (renewed.status, renewed.json) == (200, {"id": granted.json["id"], "ttl": 10, "remaining": 10})
-    await client.ask("PUT", f"{KV}/a?lease={granted.json['id']}", b"1")
-    looked = await client.ask("GET", path)
+    await client.request("PUT", f"{KV}/a?lease={granted.json['id']}", b"1")
+    looked = await client.request("GET", path)
     assert looked.json == granted.json | {"remaining": 9.98, "instances": [], "keys": ["a"]}
-    assert (await client.ask("DELETE", path)).status == 204
-    assert (await client.ask("GET", f"{KV}/a")).status == 404
+    assert (await client.request("DELETE", path)).status == 204
+    assert (await client.request("GET", f"{KV}/a")).status == 404
     for method in ("GET", "PUT"):
-        assert (await client.ask(method, path)).status == 404
+        assert (await client.request(method, path)).status == 404
 
 
 @pytest.mark.parametrize(
@@ -44,31 +44,31 @@ async def test_a_lease_is_granted_renewed_looked_at_and_revoked(client: Any) -> 
     ],
 )
 async def test_bad_leases_are_refused(client: Any, body: Any, field: str, rule: str) -> None:
-    answer = await client.ask("POST", "/api/v1/leases", body)
+    answer = await client.request("POST", "/api/v1/leases", body)
     assert answer.status == 400
-    assert answer.faults[0][0] == field
-    assert rule in answer.faults[0][1]
+    assert answer.errors[0][0] == field
+    assert rule in answer.errors[0][1]
 
 
 async def test_a_value_comes_back_as_the_bytes_it_was(client: Any) -> None:
     value = bytes(range(256))
-    put = await client.ask("PUT", f"{KV}/config/a", value)
+    put = await client.request("PUT", f"{KV}/config/a", value)
     assert (put.status, put.json) == (200, {"revision": 1})
-    await client.ask("PUT", f"{KV}/config/a", value)
-    got = await client.ask("GET", f"{KV}/config/a")
+    await client.request("PUT", f"{KV}/config/a", value)
+    got = await client.request("GET", f"{KV}/config/a")
     assert (got.status, got.body) == (200, value)
     assert got.headers["Content-Type"] == "application/octet-stream"
     names = ("X-Key-Revision", "X-Key-Create-Revision", "X-Key-Version", "X-Registry-Index")
     assert [got.headers[name] for name in names] == ["2", "1", "2", "2"]
     assert "X-Key-Lease" not in got.headers
-    missing = await client.ask("GET", f"{KV}/config/b")
+    missing = await client.request("GET", f"{KV}/config/b")
     assert (missing.status, missing.headers["Content-Type"]) == (404, "application/problem+json")
     assert "X-Registry-Index" in missing.headers
 
 
 async def test_an_empty_value_is_a_value(client: Any) -> None:
-    await client.ask("PUT", f"{KV}/empty", b"")
-    got = await client.ask("GET", f"{KV}/empty")
+    await client.request("PUT", f"{KV}/empty", b"")
+    got = await client.request("GET", f"{KV}/empty")
     assert (got.status, got.body) == (200, b"")
 
 
@@ -95,10 +95,10 @@ async def test_an_empty_value_is_a_value(client: Any) -> None:
     ],
 )
 async def test_the_key_is_the_rest_of_the_raw_path_decoded_once(client: Any, raw: str, key: str) -> None:
-    assert (await client.ask("PUT", f"{KV}/{raw}", b"1")).status == 200
-    listed = (await client.ask("GET", f"{KV}/?prefix=true")).json["items"]
+    assert (await client.request("PUT", f"{KV}/{raw}", b"1")).status == 200
+    listed = (await client.request("GET", f"{KV}/?prefix=true")).json["items"]
     assert [item["key"] for item in listed] == [key]
-    assert (await client.ask("GET", f"{KV}/{quote(key, safe='')}")).body == b"1"
+    assert (await client.request("GET", f"{KV}/{quote(key, safe='')}")).body == b"1"
 
 
 @pytest.mark.parametrize(
@@ -119,20 +119,20 @@ async def test_the_key_is_the_rest_of_the_raw_path_decoded_once(client: Any, raw
 )
 @pytest.mark.parametrize("method", ["PUT", "GET", "DELETE"])
 async def test_bad_keys_are_refused(client: Any, method: str, raw: str, rule: str) -> None:
-    answer = await client.ask(method, f"{KV}/{raw}", b"1" if method == "PUT" else None)
+    answer = await client.request(method, f"{KV}/{raw}", b"1" if method == "PUT" else None)
     assert (answer.status, answer.revision) == (400, 0)
-    assert answer.faults[0][0] == "key"
-    assert rule in answer.faults[0][1]
+    assert answer.errors[0][0] == "key"
+    assert rule in answer.errors[0][1]
 
 
 async def test_conditions_guard_keys(client: Any) -> None:
-    assert (await client.ask("PUT", f"{KV}/a?if_revision=0", b"1")).status == 200
-    assert (await client.ask("PUT", f"{KV}/a?if_revision=0", b"2")).status == 412
-    assert (await client.ask("PUT", f"{KV}/a?if_revision=1", b"2")).json == {"revision": 2}
-    late = await client.ask("DELETE", f"{KV}/a?if_revision=1")
+    assert (await client.request("PUT", f"{KV}/a?if_revision=0", b"1")).status == 200
+    assert (await client.request("PUT", f"{KV}/a?if_revision=0", b"2")).status == 412
+    assert (await client.request("PUT", f"{KV}/a?if_revision=1", b"2")).json == {"revision": 2}
+    late = await client.request("DELETE", f"{KV}/a?if_revision=1")
     assert (late.status, late.revision) == (412, 2)
-    assert (await client.ask("DELETE", f"{KV}/a?if_revision=2")).json == {"deleted": 1, "revision": 3}
-    absent = await client.ask("DELETE", f"{KV}/a")
+    assert (await client.request("DELETE", f"{KV}/a?if_revision=2")).json == {"deleted": 1, "revision": 3}
+    absent = await client.request("DELETE", f"{KV}/a")
     assert (absent.status, absent.json) == (200, {"deleted": 0, "revision": 3})
 
 
@@ -140,10 +140,10 @@ async def test_only_what_is_not_there_is_written_with_if_none_match(client: Any)
     new = {"If-None-Match": "*"}
     instance = "/api/v1/namespaces/default/services/web/instances/a"
     for path, body in ((f"{KV}/a", b"1"), (instance, {"address": "10.0.0.7"}), (instance.rpartition("/inst")[0], {})):
-        assert (await client.ask("PUT", path, body, new)).status in (200, 201)
-        assert (await client.ask("PUT", path, body, new)).status == 412
-        assert (await client.ask("PUT", f"{path}?if_revision=0", body, new)).status == 412
-    assert (await client.ask("GET", f"{KV}/a")).revision == 3
+        assert (await client.request("PUT", path, body, new)).status in (200, 201)
+        assert (await client.request("PUT", path, body, new)).status == 412
+        assert (await client.request("PUT", f"{path}?if_revision=0", body, new)).status == 412
+    assert (await client.request("GET", f"{KV}/a")).revision == 3
 
 
 @pytest.mark.parametrize(
@@ -160,26 +160,26 @@ async def test_only_what_is_not_there_is_written_with_if_none_match(client: Any)
 async def test_conditions_that_are_not_understood_are_refused(
     client: Any, method: str, path: str, headers: dict[str, str]
 ) -> None:
-    await client.ask("PUT", f"{KV}/a", b"1")
+    await client.request("PUT", f"{KV}/a", b"1")
     body = b'{"then": [{"delete": {"key": "a"}}]}' if method == "POST" else b"2" if method == "PUT" else None
-    refused = await client.ask(method, f"/api/v1{path}", body, headers)
-    assert (refused.status, refused.faults[0][0]) == (400, *headers)
+    refused = await client.request(method, f"/api/v1{path}", body, headers)
+    assert (refused.status, refused.errors[0][0]) == (400, *headers)
     assert "?if_revision=N" in refused.json["detail"]
-    assert (await client.ask("GET", f"{KV}/a")).body == b"1"
+    assert (await client.request("GET", f"{KV}/a")).body == b"1"
 
 
 async def test_keys_hang_on_leases(client: Any) -> None:
-    lease = (await client.ask("POST", "/api/v1/leases", {"ttl": 10})).json["id"]
-    await client.ask("PUT", f"{KV}/a?lease={lease}", b"1")
-    assert (await client.ask("GET", f"{KV}/a")).headers["X-Key-Lease"] == lease
-    assert (await client.ask("PUT", f"{KV}/b?lease=ff", b"1")).status == 404
+    lease = (await client.request("POST", "/api/v1/leases", {"ttl": 10})).json["id"]
+    await client.request("PUT", f"{KV}/a?lease={lease}", b"1")
+    assert (await client.request("GET", f"{KV}/a")).headers["X-Key-Lease"] == lease
+    assert (await client.request("PUT", f"{KV}/b?lease=ff", b"1")).status == 404
 
 
 async def test_prefixes_are_listed_in_pages_and_deleted_at_once(client: Any) -> None:
     for number in range(5):
-        await client.ask("PUT", f"{KV}/p/{number}", b"%d" % number)
-    await client.ask("PUT", f"{KV}/q", b"q")
-    page = (await client.ask("GET", f"{KV}/p/?prefix=true&limit=2&after=p/1")).json
+        await client.request("PUT", f"{KV}/p/{number}", b"%d" % number)
+    await client.request("PUT", f"{KV}/q", b"q")
+    page = (await client.request("GET", f"{KV}/p/?prefix=true&limit=2&after=p/1")).json
     assert [item["key"] for item in page["items"]] == ["p/2", "p/3"]
     assert (page["next"], page["revision"]) == ("p/3", 6)
     assert page["items"][0] == {
@@ -190,32 +190,32 @@ async def test_prefixes_are_listed_in_pages_and_deleted_at_once(client: Any) -> 
         "version": 1,
         "lease": None,
     }
-    assert (await client.ask("DELETE", f"{KV}/p/?prefix=true")).json == {"deleted": 5, "revision": 7}
-    assert [item["key"] for item in (await client.ask("GET", f"{KV}/?prefix=true")).json["items"]] == ["q"]
+    assert (await client.request("DELETE", f"{KV}/p/?prefix=true")).json == {"deleted": 5, "revision": 7}
+    assert [item["key"] for item in (await client.request("GET", f"{KV}/?prefix=true")).json["items"]] == ["q"]
 
 
 async def test_a_prefix_of_very_many_keys_is_deleted_in_steps(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "DELETIONS_PER_COMMAND_MAX", 3)
     for number in range(5):
-        await client.ask("PUT", f"{KV}/p/{number}", b"")
-    refused = await client.ask("DELETE", f"{KV}/p/?prefix=true")
+        await client.request("PUT", f"{KV}/p/{number}", b"")
+    refused = await client.request("DELETE", f"{KV}/p/?prefix=true")
     assert refused.status == 413
     assert "repeat DELETE with ?prefix=true&limit=3" in refused.json["detail"]
     path = f"{KV}/p/?prefix=true&limit=3"
-    assert (await client.ask("DELETE", path)).json == {"deleted": 3, "revision": 6, "more": True}
-    assert (await client.ask("DELETE", path)).json == {"deleted": 2, "revision": 7, "more": False}
+    assert (await client.request("DELETE", path)).json == {"deleted": 3, "revision": 6, "more": True}
+    assert (await client.request("DELETE", path)).json == {"deleted": 2, "revision": 7, "more": False}
     for query, rule in (("prefix=true&limit=4", "must be 1..3"), ("limit=1", "is only for ?prefix=true")):
-        answer = await client.ask("DELETE", f"{KV}/p/?{query}")
+        answer = await client.request("DELETE", f"{KV}/p/?{query}")
         assert (answer.status, answer.json["errors"][0]["rule"]) == (400, rule)
 
 
 async def test_a_page_of_large_values_ends_early(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "LIST_BYTES_MAX", 250_000)
     for number in range(5):
-        await client.ask("PUT", f"{KV}/{number}", b"x" * 100_000)
+        await client.request("PUT", f"{KV}/{number}", b"x" * 100_000)
     found, after = [], ""
     while after is not None:
-        page = (await client.ask("GET", f"{KV}/?prefix=true{after}")).json
+        page = (await client.request("GET", f"{KV}/?prefix=true{after}")).json
         assert 1 <= len(page["items"]) <= 2
         found += [item["key"] for item in page["items"]]
         after = f"&after={page['next']}" if "next" in page else None
@@ -223,9 +223,9 @@ async def test_a_page_of_large_values_ends_early(client: Any, monkeypatch: pytes
 
 
 async def test_a_value_above_its_limit_is_413(client: Any) -> None:
-    whole = await client.ask("PUT", f"{KV}/a", b"x" * limits.VALUE_BYTES_MAX)
+    whole = await client.request("PUT", f"{KV}/a", b"x" * limits.VALUE_BYTES_MAX)
     assert whole.status == 200
-    answer = await client.ask("PUT", f"{KV}/a", b"x" * (limits.VALUE_BYTES_MAX + 1))
+    answer = await client.request("PUT", f"{KV}/a", b"x" * (limits.VALUE_BYTES_MAX + 1))
     assert (answer.status, answer.revision) == (413, 1)
 
 
@@ -235,7 +235,7 @@ async def test_a_transaction_compares_and_swaps(client: Any) -> None:
         "then": [{"put": {"key": "lock", "value_base64": b64(b"me")}}],
         "else": [{"get": {"key": "lock"}}],
     }
-    first, second = await client.ask("POST", TXN, lock), await client.ask("POST", TXN, lock)
+    first, second = await client.request("POST", TXN, lock), await client.request("POST", TXN, lock)
     assert (first.status, first.json) == (
         200,
         {"succeeded": True, "results": [{"put": {"revision": 1}}], "revision": 1},
@@ -259,22 +259,22 @@ async def test_a_transaction_compares_and_swaps(client: Any) -> None:
     ],
 )
 async def test_every_target_and_operator_compares(client: Any, compare: dict[str, Any], holds: bool) -> None:
-    await client.ask("PUT", f"{KV}/a", b"1")
-    await client.ask("PUT", f"{KV}/a", b"2")
-    answer = await client.ask("POST", TXN, {"compare": [{"key": "a", **compare}]})
+    await client.request("PUT", f"{KV}/a", b"1")
+    await client.request("PUT", f"{KV}/a", b"2")
+    answer = await client.request("POST", TXN, {"compare": [{"key": "a", **compare}]})
     assert (answer.status, answer.json["succeeded"], answer.revision) == (200, holds, 2)
 
 
 async def test_a_transaction_is_one_revision(client: Any) -> None:
-    await client.ask("PUT", f"{KV}/old/1", b"")
-    await client.ask("PUT", f"{KV}/old/2", b"")
+    await client.request("PUT", f"{KV}/old/1", b"")
+    await client.request("PUT", f"{KV}/old/2", b"")
     operations = [
         {"put": {"key": "a", "value_base64": ""}},
         {"put": {"key": "b", "value_base64": ""}},
         {"delete": {"key": "old/", "prefix": True}},
         {"get": {"key": "old/", "prefix": True}},
     ]
-    answer = await client.ask("POST", TXN, {"then": operations})
+    answer = await client.request("POST", TXN, {"then": operations})
     assert answer.json == {
         "succeeded": True,
         "results": [
@@ -318,27 +318,27 @@ COMPARE = {"key": "a", "target": "version", "op": "==", "value": 0}
     ],
 )
 async def test_bad_transactions_are_refused(client: Any, body: Any, field: str, rule: str) -> None:
-    answer = await client.ask("POST", TXN, body)
+    answer = await client.request("POST", TXN, body)
     assert (answer.status, answer.revision) == (400, 0)
-    assert answer.faults[0][0] == field
-    assert rule in answer.faults[0][1]
+    assert answer.errors[0][0] == field
+    assert rule in answer.errors[0][1]
 
 
 async def test_a_transaction_above_its_limit_is_413(client: Any) -> None:
     half = {"put": {"key": "a", "value_base64": b64(b"x" * limits.VALUE_BYTES_MAX)}}
-    assert (await client.ask("POST", TXN, {"then": [half]})).status == 200
-    answer = await client.ask("POST", TXN, {"then": [half, half]})
+    assert (await client.request("POST", TXN, {"then": [half]})).status == 200
+    answer = await client.request("POST", TXN, {"then": [half, half]})
     assert (answer.status, answer.revision) == (413, 1)
     above = {"put": {"key": "a", "value_base64": b64(b"x" * (limits.VALUE_BYTES_MAX + 1))}}
-    assert (await client.ask("POST", TXN, {"then": [above]})).status == 413
+    assert (await client.request("POST", TXN, {"then": [above]})).status == 413
 
 
 async def test_what_remains_of_many_leases_comes_in_one_small_answer(client: Any, registry: Any) -> None:
     web = "/api/v1/namespaces/default/services/web/instances"
-    await client.ask("PUT", f"{web}/web-0", {"address": "10.0.0.1", "ttl": 10})
-    await client.ask("PUT", f"{web}/web-1", {"address": "10.0.0.2", "ttl": None})
+    await client.request("PUT", f"{web}/web-0", {"address": "10.0.0.1", "ttl": 10})
+    await client.request("PUT", f"{web}/web-1", {"address": "10.0.0.2", "ttl": None})
     asked = "/api/v1/namespaces/default/leases?instances=Web/web-0,web/web-1,web/gone"
-    assert (await client.ask("GET", asked)).json == {
+    assert (await client.request("GET", asked)).json == {
         "leases": [
             {"service": "web", "id": "web-0", "ttl": 10, "remaining": 9.98},
             {"service": "web", "id": "web-1", "ttl": None, "remaining": None},
@@ -346,12 +346,12 @@ async def test_what_remains_of_many_leases_comes_in_one_small_answer(client: Any
         "revision": 2,
     }
     registry.remaining_known = False
-    assert (await client.ask("GET", asked)).json["leases"][0]["remaining"] is None
+    assert (await client.request("GET", asked)).json["leases"][0]["remaining"] is None
 
 
 @pytest.mark.parametrize(
     "query", ["", "?instances=", "?instances=web", "?instances=web/%20", "?instances=" + ",".join(["web/a"] * 1001)]
 )
 async def test_leases_of_nobody_are_refused(client: Any, query: str) -> None:
-    refused = await client.ask("GET", f"/api/v1/namespaces/default/leases{query}")
-    assert (refused.status, refused.faults[0][0]) in {(400, "instances"), (400, "id")}
+    refused = await client.request("GET", f"/api/v1/namespaces/default/leases{query}")
+    assert (refused.status, refused.errors[0][0]) in {(400, "instances"), (400, "id")}

@@ -25,17 +25,17 @@ ENVOY = "/v3/discovery:endpoints"
 OPERATOR, OWN = tokens.generate("operator@n1", ("operate",))
 INSTANCES = 250
 FORMATTERS = {  # the function that each read calls once per instance
-    f"{NATIVE}?limit=1{{:03}}": "view.instance",
-    "/api/v1/instances?limit=1{:03}": "view.instance",
-    "/api/v1/events?limit=3{:02}": "view.event",
-    "/api/v1/sd/prometheus?index={}": "prometheus._labels",
-    f"{ENVOY}?{{}}": "assignment._endpoint",
-    f"{HEALTH}?passing&near={{}}": "consul.directory.Directory._entry",
-    "/v1/health/state/any?near={}": "consul.directory.Directory._entry",
-    "/v1/catalog/service/web?near={}": "consul.directory.Directory._entry",
-    "/v1/catalog/services?near={}": "consul.directory.Directory._entry",
-    "/v1/agent/health/service/name/web?near={}": "consul.directory.Directory._entry",
-    "/v1/query/web/execute?near={}": "consul.directory.Directory._entry",
+    f"{NATIVE}?limit=1{{:03}}": "schema.views.instance",
+    "/api/v1/instances?limit=1{:03}": "schema.views.instance",
+    "/api/v1/events?limit=3{:02}": "schema.views.event",
+    "/api/v1/sd/prometheus?index={}": "handlers.prometheus._labels",
+    f"{ENVOY}?{{}}": "handlers.envoy_endpoints._endpoint",
+    f"{HEALTH}?passing&near={{}}": "consul.backend.catalog_reader.CatalogReader._entry",
+    "/v1/health/state/any?near={}": "consul.backend.catalog_reader.CatalogReader._entry",
+    "/v1/catalog/service/web?near={}": "consul.backend.catalog_reader.CatalogReader._entry",
+    "/v1/catalog/services?near={}": "consul.backend.catalog_reader.CatalogReader._entry",
+    "/v1/agent/health/service/name/web?near={}": "consul.backend.catalog_reader.CatalogReader._entry",
+    "/v1/query/web/execute?near={}": "consul.backend.catalog_reader.CatalogReader._entry",
 }
 
 
@@ -94,7 +94,7 @@ async def register(registry: Any, *numbers: int) -> None:
 @pytest.fixture
 async def web(client: Any, registry: Any) -> None:
     await register(registry, *range(INSTANCES))
-    await client.ask("POST", "/v1/query", {"Name": "web", "Service": {"Service": "web"}})
+    await client.request("POST", "/v1/query", {"Name": "web", "Service": {"Service": "web"}})
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -176,8 +176,8 @@ async def test_held_requests_keep_their_byte_order(client: Any, connect: Any, mo
 
 @pytest.mark.parametrize("path", ["/v1/agent/services", "/v1/agent/checks"])
 async def test_scan_that_skips_every_instance_still_pauses(client: Any, web: None, path: str) -> None:
-    with calls_per_turn("consul.directory.Directory._entry") as calls:
-        assert (await client.ask("GET", path)).json == {}
+    with calls_per_turn("consul.backend.catalog_reader.CatalogReader._entry") as calls:
+        assert (await client.request("GET", path)).json == {}
     assert max(calls.values()) < INSTANCES / 2
 
 
@@ -199,7 +199,7 @@ async def test_woken_blocking_queries_stay_within_the_budget(
     readers = await connect(client, 30)
     for number, reader in enumerate(readers):
         reader.send(f"{path.format(number)}&index=1")
-    await until(lambda: client.server.errors.waiting_count == 30)
+    await until(lambda: client.server.app.waiting_count == 30)
     with calls_per_turn(*FORMATTERS.values()) as calls:
         await register(registry, 1)
         assert {status for status, _ in await responses(readers)} == {200}
@@ -234,13 +234,13 @@ async def test_read_never_shares_a_response_that_started_before_it(
     with saturated():
         for reader in early:
             reader.send(NATIVE)
-        await until(lambda: client.server.errors.reads.queued == 3)
+        await until(lambda: client.server.app.reads.queued == 3)
     await until(lambda: builds)
     remaining_ms = 9_000
     await register(registry, *([1] if write == "registration" else []))
     with saturated():
         late.send(NATIVE)
-        await until(lambda: client.server.errors.reads.queued == 3)
+        await until(lambda: client.server.app.reads.queued == 3)
     release.set()
     found = json.loads((await late.response())[1])["instances"]
     assert [one["lease"]["remaining"] for one in found] == [9] * (2 if write == "registration" else 1)
@@ -253,7 +253,7 @@ async def test_shared_consistent_reads_each_pass_a_barrier(client: Any, registry
         reader.send(path)
     await responses(readers)
     assert registry.barriers == 5
-    assert client.server.errors.reads.shared
+    assert client.server.app.reads.shared
 
 
 @pytest.fixture
@@ -261,7 +261,7 @@ async def closed(node: Any, registry: Any) -> AsyncIterator[tuple[Any, str, str]
     """A node that requires tokens, the operator's token, and one that cannot read the service ``web``."""
     async with node(registry, "none", OWN) as client:
         body = {"name": "limited", "allow": ["read:default/other"]}
-        created = await client.ask("POST", "/api/v1/tokens", body, {"Authorization": f"Bearer {OPERATOR}"})
+        created = await client.request("POST", "/api/v1/tokens", body, {"Authorization": f"Bearer {OPERATOR}"})
         await register(registry, 0, 1)
         yield client, f"Authorization: Bearer {OPERATOR}", f"Authorization: Bearer {created.json['token']}"
 
@@ -273,7 +273,7 @@ async def test_queued_reads_are_not_shared_across_tokens(closed: Any, connect: A
     with saturated():
         for reader, header in zip(readers, headers, strict=True):
             reader.send(path, header)
-        await until(lambda: client.server.errors.reads.queued == 2)
+        await until(lambda: client.server.app.reads.queued == 2)
     assert [b"10.0.0.7" in body for _, body in await responses(readers)] == [True, False]
 
 
@@ -285,7 +285,7 @@ async def test_blocking_queries_are_not_shared_across_tokens(
     readers = await connect(client, 2)
     for reader, header in zip(readers, headers, strict=True):
         reader.send(f"{path}?index={registry.store.revision}", header)
-    await until(lambda: client.server.errors.waiting_count == 2)
+    await until(lambda: client.server.app.waiting_count == 2)
     await register(registry, 2)
     assert [b"web" in body for _, body in await responses(readers)] == [True, False]
 
@@ -295,12 +295,12 @@ async def test_writes_and_heartbeats_do_not_wait_for_reads(client: Any, web: Non
     service = {"Name": "api", "Address": "10.0.0.8", "Check": {"TTL": "10s"}}
     with saturated():
         reader.send(HEALTH)
-        await until(lambda: client.server.errors.reads.queued)
-        assert (await client.ask("PUT", f"{NATIVE}/web-0/heartbeat")).status == 200
-        assert (await client.ask("PUT", f"{NATIVE}/new", {"address": "10.0.0.8"})).status == 201
-        assert (await client.ask("PUT", "/v1/agent/service/register", service)).status == 200
-        assert (await client.ask("PUT", "/v1/agent/check/pass/service:api")).status == 200
-        assert (await client.ask("GET", "/healthz")).status == 200
+        await until(lambda: client.server.app.reads.queued)
+        assert (await client.request("PUT", f"{NATIVE}/web-0/heartbeat")).status == 200
+        assert (await client.request("PUT", f"{NATIVE}/new", {"address": "10.0.0.8"})).status == 201
+        assert (await client.request("PUT", "/v1/agent/service/register", service)).status == 200
+        assert (await client.request("PUT", "/v1/agent/check/pass/service:api")).status == 200
+        assert (await client.request("GET", "/healthz")).status == 200
     assert (await reader.response())[0] == 200
 
 
@@ -313,8 +313,8 @@ async def test_queued_read_gives_up_its_connection_to_a_heartbeat(
     with saturated():
         for reader in reversed(readers):
             reader.send(HEALTH)
-        await until(lambda: client.server.errors.reads.queued == 3)
-        assert (await client.ask("PUT", f"{NATIVE}/web-0/heartbeat")).status == 200
+        await until(lambda: client.server.app.reads.queued == 3)
+        assert (await client.request("PUT", f"{NATIVE}/web-0/heartbeat")).status == 200
     assert [status for status, _ in await responses(readers)] == [200, 200, 503]
 
 
@@ -327,10 +327,10 @@ async def test_read_queued_too_long_gets_503_with_retry_after(
     with saturated():
         for reader in readers:
             reader.send(path)
-        await until(lambda: client.server.errors.reads.queued == 2)
+        await until(lambda: client.server.app.reads.queued == 2)
     assert [status for status, _ in await responses(readers)] == [503, 503]
     assert [reader.headers["Retry-After"] for reader in readers] == ["1", "1"]
-    assert b"discovery_http_reads_rejected_total 2" in (await client.ask("GET", "/metrics")).body
+    assert b"discovery_http_reads_rejected_total 2" in (await client.request("GET", "/metrics")).body
 
 
 async def test_identical_invalid_reads_each_get_their_error(client: Any, connect: Any) -> None:
@@ -343,14 +343,14 @@ async def test_identical_invalid_reads_each_get_their_error(client: Any, connect
 async def test_cluster_status_does_not_wait_for_reads(client: Any) -> None:
     with saturated():
         for path in ("/api/v1/cluster", "/api/v1/quotas", "/v1/status/leader"):
-            assert (await asyncio.wait_for(client.ask("GET", path), 20)).status == 200
+            assert (await asyncio.wait_for(client.request("GET", path), 20)).status == 200
 
 
 async def test_read_before_a_status_change_does_not_queue(client: Any, registry: Any) -> None:
     """``discovery run`` sends neither a new status nor a heartbeat until this read succeeds."""
     await register(registry, 0)
     with saturated():
-        assert (await asyncio.wait_for(client.ask("GET", f"{NATIVE}/web-0?consistency=strong"), 20)).status == 200
+        assert (await asyncio.wait_for(client.request("GET", f"{NATIVE}/web-0?consistency=strong"), 20)).status == 200
 
 
 async def test_shared_response_is_correct_after_its_first_client_disconnects(client: Any) -> None:
@@ -358,9 +358,9 @@ async def test_shared_response_is_correct_after_its_first_client_disconnects(cli
         first, second = [Reader(*await asyncio.open_connection(*listener.sockets[0].getsockname())) for _ in range(2)]
         with saturated():
             first.send("/v1/catalog/nodes")
-            await until(lambda: client.server.errors.reads.queued == 1)
+            await until(lambda: client.server.app.reads.queued == 1)
             second.send("/v1/catalog/nodes")
-            await until(lambda: client.server.errors.reads.queued == 2)
+            await until(lambda: client.server.app.reads.queued == 2)
             first.writer.transport.abort()
             await until(lambda: client.server.connection_count == 1)
         _, body = await second.response()
@@ -375,16 +375,16 @@ async def test_client_that_disconnects_while_queued_does_not_start_blocking(clie
         await until(client.server.is_busy)
         reader.writer.transport.abort()
         await until(lambda: not client.server.connection_count)
-    assert (await client.ask("GET", "/v1/event/list")).status == 200  # runs after it in the same lane
-    assert client.server.errors.waiting_count == 0
+    assert (await client.request("GET", "/v1/event/list")).status == 200  # runs after it in the same lane
+    assert client.server.app.waiting_count == 0
 
 
 @pytest.mark.parametrize("path", ["/v1/catalog/nodes", "/v1/health/state/any?node-meta=a:b"])
 async def test_node_list_is_decoded_over_several_turns(client: Any, path: str) -> None:
     for number in range(100):
-        await client.ask("PUT", "/v1/catalog/register", {"Node": f"host-{number}", "Address": "10.0.0.7"})
-    with calls_per_turn("consul.directory.read") as calls:
-        assert (await client.ask("GET", path)).status == 200
+        await client.request("PUT", "/v1/catalog/register", {"Node": f"host-{number}", "Address": "10.0.0.7"})
+    with calls_per_turn("consul.backend.catalog_reader.read") as calls:
+        assert (await client.request("GET", path)).status == 200
     assert max(calls.values()) < 50
 
 
@@ -393,8 +393,8 @@ async def test_key_list_is_built_over_several_turns_from_one_state(client: Any, 
     for number in range(300):
         await registry.write(Put(f"consul/kv/{number}/a-%25", b""))
     request = ("PUT", "/v1/txn", [{"KV": {"Verb": "get-tree"}}]) if query == "txn" else ("GET", f"/v1/kv/?{query}")
-    with calls_per_turn("consul.names.kv_name") as calls:
-        reading = asyncio.create_task(client.ask(*request))
+    with calls_per_turn("consul.protocol.names.kv_name") as calls:
+        reading = asyncio.create_task(client.request(*request))
         while not (calls or reading.done()):
             await asyncio.sleep(0)
         await registry.write(Put("consul/kv/later", b""))
@@ -425,11 +425,11 @@ async def test_large_shared_response_reaches_every_reader(
     readers = await connect(client, 12)
     for reader in readers:
         reader.send(f"{LARGE}&index=4")
-    await until(lambda: client.server.errors.waiting_count == 12)
+    await until(lambda: client.server.app.waiting_count == 12)
     await registry.write(Put("new", b""))
     [(status, body)] = set(await responses(readers))
     assert (status, len(json.loads(body)["items"])) == (200, 5)
-    await until(lambda: client.server.errors.transfers.size == 0)
+    await until(lambda: client.server.app.transfers.size == 0)
     readers[0].send("/healthz")
     assert (await readers[0].response())[0] == 200
 
@@ -477,5 +477,5 @@ async def test_agent_health_by_id_waits_for_the_budget(client: Any, connect: Any
     [reader] = await connect(client, 1)
     with saturated():
         reader.send("/v1/agent/health/service/id/web")
-        await until(lambda: client.server.errors.reads.queued)
+        await until(lambda: client.server.app.reads.queued)
     assert (await reader.response())[0] == 404

@@ -15,17 +15,17 @@ MODULES = [name for name in FILES if name.endswith(".js")]
 
 @pytest.mark.parametrize("path", ["/ui", "/docs", *(f"/ui/{name}" for name in FILES)])
 async def test_a_file_is_sent_once_and_then_only_if_it_is_another(client: Any, path: str) -> None:
-    answer = await client.ask("GET", path)
+    answer = await client.request("GET", path)
     assert answer.status == 200
     assert answer.headers["Content-Type"].partition(";")[0] in MEDIA.values()
     assert answer.headers["Cache-Control"] == "no-cache"
-    again = await client.ask("GET", path, headers={"If-None-Match": f'"other", W/{answer.headers["ETag"]}'})
+    again = await client.request("GET", path, headers={"If-None-Match": f'"other", W/{answer.headers["ETag"]}'})
     assert (again.status, again.body) == (304, b"")
-    assert (await client.ask("GET", path, headers={"If-None-Match": '"other"'})).status == 200
+    assert (await client.request("GET", path, headers={"If-None-Match": '"other"'})).status == 200
 
 
 async def test_no_script_style_or_image_runs_but_those_of_the_node(client: Any) -> None:
-    policy = (await client.ask("GET", "/ui")).headers["Content-Security-Policy"]
+    policy = (await client.request("GET", "/ui")).headers["Content-Security-Policy"]
     rules = {name: rest for name, _, rest in (rule.strip().partition(" ") for rule in policy.split(";"))}
     assert rules["default-src"] == "'none'"
     assert {rest for name, rest in rules.items() if name.endswith("-src")} == {"'none'", "'self'"}
@@ -34,11 +34,11 @@ async def test_no_script_style_or_image_runs_but_those_of_the_node(client: Any) 
 
 @pytest.mark.parametrize("name", ["nothing.js", "..%2Fpages.py", "%2Fetc%2Fpasswd", ".", "..", "%00"])
 async def test_no_other_file_is_sent(client: Any, name: str) -> None:
-    assert (await client.ask("GET", f"/ui/{name}")).status in (400, 404)
+    assert (await client.request("GET", f"/ui/{name}")).status in (400, 404)
 
 
 async def test_the_address_of_a_node_alone_leads_to_the_page(client: Any) -> None:
-    answer = await client.ask("GET", "/")
+    answer = await client.request("GET", "/")
     assert (answer.status, answer.headers["Location"]) == (302, "ui")
 
 

@@ -52,11 +52,11 @@ DEFAULTS = {
     ],
 )
 async def test_settings_are_put_and_shown(client: Any, body: dict[str, Any], changed: dict[str, Any]) -> None:
-    put = await client.ask("PUT", WEB, body)
+    put = await client.request("PUT", WEB, body)
     assert (put.status, put.json) == (201, DEFAULTS | changed)
-    got = await client.ask("GET", WEB)
+    got = await client.request("GET", WEB)
     assert (got.status, got.json) == (200, DEFAULTS | changed)
-    again = await client.ask("PUT", WEB, body)
+    again = await client.request("PUT", WEB, body)
     assert again.status == 200
 
 
@@ -87,46 +87,46 @@ async def test_settings_are_put_and_shown(client: Any, body: dict[str, Any], cha
     ],
 )
 async def test_bad_settings_are_refused_by_field_and_rule(client: Any, body: Any, field: str, rule: str) -> None:
-    answer = await client.ask("PUT", WEB, body)
+    answer = await client.request("PUT", WEB, body)
     assert (answer.status, answer.revision) == (400, 0)
-    assert answer.faults[0][0] == field
-    assert rule in answer.faults[0][1]
+    assert answer.errors[0][0] == field
+    assert rule in answer.errors[0][1]
 
 
 async def test_an_external_name_must_not_lead_back_to_itself(client: Any) -> None:
     external = {"type": "external"}
-    own = await client.ask("PUT", WEB, {**external, "external_name": "web.default.svc.cluster.local"})
-    assert own.faults == [("external_name", "must not lead back to the service itself")]
-    await client.ask("PUT", f"{SERVICES}/b", {**external, "external_name": "web.default.svc.cluster.local"})
-    await client.ask("PUT", f"{SERVICES}/a", {**external, "external_name": "b.default.svc.cluster.local"})
-    loop = await client.ask("PUT", WEB, {**external, "external_name": "A.default.svc.cluster.local."})
-    assert (loop.status, loop.faults[0][0], loop.revision) == (400, "external_name", 2)
-    outside = await client.ask("PUT", WEB, {**external, "external_name": "b.default.svc.example.org"})
+    own = await client.request("PUT", WEB, {**external, "external_name": "web.default.svc.cluster.local"})
+    assert own.errors == [("external_name", "must not lead back to the service itself")]
+    await client.request("PUT", f"{SERVICES}/b", {**external, "external_name": "web.default.svc.cluster.local"})
+    await client.request("PUT", f"{SERVICES}/a", {**external, "external_name": "b.default.svc.cluster.local"})
+    loop = await client.request("PUT", WEB, {**external, "external_name": "A.default.svc.cluster.local."})
+    assert (loop.status, loop.errors[0][0], loop.revision) == (400, "external_name", 2)
+    outside = await client.request("PUT", WEB, {**external, "external_name": "b.default.svc.example.org"})
     assert outside.status == 201
 
 
 async def test_external_services_and_instances_exclude_each_other(client: Any) -> None:
-    await client.ask("PUT", f"{SERVICES}/db", {"type": "external", "external_name": "db.example.org"})
-    into = await client.ask("PUT", f"{SERVICES}/db/instances/db-0", {"address": "10.0.0.7"})
+    await client.request("PUT", f"{SERVICES}/db", {"type": "external", "external_name": "db.example.org"})
+    into = await client.request("PUT", f"{SERVICES}/db/instances/db-0", {"address": "10.0.0.7"})
     assert (into.status, into.json["type"]) == (409, "/problems/conflict")
-    await client.ask("PUT", f"{WEB}/instances/web-0", {"address": "10.0.0.7"})
-    over = await client.ask("PUT", WEB, {"type": "external", "external_name": "db.example.org"})
+    await client.request("PUT", f"{WEB}/instances/web-0", {"address": "10.0.0.7"})
+    over = await client.request("PUT", WEB, {"type": "external", "external_name": "db.example.org"})
     assert (over.status, over.revision) == (409, 2)
 
 
 async def test_a_service_is_deleted_only_without_instances(client: Any) -> None:
-    await client.ask("PUT", f"{WEB}/instances/web-0", {"address": "10.0.0.7"})
-    await client.ask("PUT", WEB, {})
-    assert (await client.ask("DELETE", WEB)).status == 409
-    await client.ask("DELETE", f"{WEB}/instances/web-0")
-    assert (await client.ask("DELETE", WEB)).status == 204
-    assert (await client.ask("GET", WEB)).status == 404
+    await client.request("PUT", f"{WEB}/instances/web-0", {"address": "10.0.0.7"})
+    await client.request("PUT", WEB, {})
+    assert (await client.request("DELETE", WEB)).status == 409
+    await client.request("DELETE", f"{WEB}/instances/web-0")
+    assert (await client.request("DELETE", WEB)).status == 204
+    assert (await client.request("GET", WEB)).status == 404
 
 
 async def test_a_service_needs_no_settings_to_be_shown(client: Any) -> None:
-    await client.ask("PUT", f"{WEB}/instances/web-0", {"address": "10.0.0.7"})
-    await client.ask("PUT", f"{WEB}/instances/web-1", {"address": "10.0.0.8", "status": "draining"})
-    answer = await client.ask("GET", WEB)
+    await client.request("PUT", f"{WEB}/instances/web-0", {"address": "10.0.0.7"})
+    await client.request("PUT", f"{WEB}/instances/web-1", {"address": "10.0.0.8", "status": "draining"})
+    answer = await client.request("GET", WEB)
     assert (answer.json["instances"], answer.json["ready"], answer.json["type"]) == (2, 1, "headless")
     assert answer.headers["X-Registry-Index"] == "2"
 
@@ -134,19 +134,19 @@ async def test_a_service_needs_no_settings_to_be_shown(client: Any) -> None:
 async def test_namespaces_and_services_are_listed(client: Any) -> None:
     for namespace, service in (("default", "web"), ("default", "api"), ("zoo", "cat")):
         path = f"/api/v1/namespaces/{namespace}/services/{service}/instances/0"
-        await client.ask("PUT", path, {"address": "10.0.0.7"})
-    assert (await client.ask("GET", "/api/v1/namespaces")).json == {"namespaces": ["default", "zoo"]}
-    assert (await client.ask("GET", "/api/v1/namespaces?limit=1")).json == {
+        await client.request("PUT", path, {"address": "10.0.0.7"})
+    assert (await client.request("GET", "/api/v1/namespaces")).json == {"namespaces": ["default", "zoo"]}
+    assert (await client.request("GET", "/api/v1/namespaces?limit=1")).json == {
         "namespaces": ["default"],
         "next": "default",
     }
-    assert (await client.ask("GET", "/api/v1/namespaces/default/services")).json == {
+    assert (await client.request("GET", "/api/v1/namespaces/default/services")).json == {
         "services": [
             {"name": "api", "instances": 1, "ready": 1, "braked": 0},
             {"name": "web", "instances": 1, "ready": 1, "braked": 0},
         ],
         "revision": 3,
     }
-    page = (await client.ask("GET", f"{SERVICES}?after=api&limit=1")).json
+    page = (await client.request("GET", f"{SERVICES}?after=api&limit=1")).json
     assert [service["name"] for service in page["services"]] == ["web"]
-    assert (await client.ask("GET", "/api/v1/namespaces/none/services")).json["services"] == []
+    assert (await client.request("GET", "/api/v1/namespaces/none/services")).json["services"] == []

@@ -42,14 +42,14 @@ async def slow(client: Any) -> AsyncIterator[Callable[[], Awaitable[Reader]]]:
 @pytest.fixture
 def hub(client: Any) -> Any:
     """All who watch."""
-    return client.server.errors.watching
+    return client.server.app.watches
 
 
 async def fill(registry: Any, hub: Any, full: int = 1) -> int:
     """Write large values until so many watchers are full, and some more; how many were written."""
     count = 0
     async with asyncio.timeout(30):
-        while len(hub.full) < full:
+        while len(hub.blocked) < full:
             count += 1
             await registry.write(Put("large", VALUE))
             await asyncio.sleep(0.005)
@@ -76,7 +76,7 @@ async def test_who_reads_again_gets_everything_once_and_in_order(registry: Any, 
     count = await fill(registry, hub)
     found = await rest(reader, count + 1)
     assert [one["revision"] for one in found] == list(range(count + 1))
-    assert not hub.full
+    assert not hub.blocked
 
 
 async def test_what_was_not_kept_comes_from_the_change_log(
@@ -100,7 +100,7 @@ async def test_all_together_keep_no_more_than_they_may(
     async with asyncio.timeout(30):
         while hub._busy:
             await asyncio.sleep(0.005)
-    assert hub._kept == sum(channel.bytes for channel in hub._groups.values()) <= 300_000
+    assert hub._backlog_bytes == sum(channel.bytes for channel in hub._groups.values()) <= 300_000
     assert [one["revision"] for one in await rest(reader, count + 1)] == list(range(count + 1))
 
 
@@ -110,7 +110,7 @@ async def test_the_others_are_served_meanwhile(client: Any, registry: Any, hub: 
         await quick.next()
         count = await fill(registry, hub)
         assert [one["revision"] for one in await quick.take(count)] == list(range(1, count + 1))
-        assert len(hub.full) == 1
+        assert len(hub.blocked) == 1
 
 
 async def test_who_does_not_read_for_long_is_cut_off_and_told_why(
@@ -151,7 +151,7 @@ async def _stuck(registry: Any, hub: Any, slow: Any) -> Reader:
         await registry.write(Put(f"k{number:03}", VALUE[:20_000]))
     reader: Reader = await slow()
     async with asyncio.timeout(30):
-        while not hub.full:
+        while not hub.blocked:
             await asyncio.sleep(0.005)
     return reader
 

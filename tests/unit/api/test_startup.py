@@ -11,8 +11,8 @@ from discovery.store import Store
 async def test_requests_are_refused_until_the_state_arrives(client: Any, registry: Any) -> None:
     registry.store = Store()
     paths = ["/api/v1/kv/a", "/api/v1/namespaces", "/api/v1/snapshot", "/v1/health/service/web", "/v1/kv/a"]
-    answers = await asyncio.gather(client.ask("PUT", paths[0], b"1"), *(client.ask("GET", path) for path in paths))
+    answers = await asyncio.gather(client.request("PUT", paths[0], b"1"), *(client.request("GET", path) for path in paths))
     assert {answer.status for answer in answers} == {503}
     assert registry.store.revision == 0
     for path in ("/healthz", "/api/v1/cluster", "/v1/status/leader"):
-        assert (await client.ask("GET", path)).status == 200
+        assert (await client.request("GET", path)).status == 200

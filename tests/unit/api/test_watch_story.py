@@ -18,13 +18,13 @@ from discovery.api.http import read_budget
 from discovery.api.watch import encoding, initial_state, manager, watcher
 from discovery.api.watch.encoding import Format
 from discovery.api.watch.manager import WatchManager
-from discovery.command import Command, Delete, Deregister, StartHistory, Meta, Put, Register, Txn, encode
+from discovery.command import Command, Delete, Deregister, Meta, Put, Register, StartHistory, Txn, encode
 from discovery.model import Instance
 from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
-from harness.checkers.watches import WatchChecker, ResourceId, resource_id
+from harness.checkers.watches import ResourceId, WatchChecker, resource_id
 
 FULL = 500
 KEYS = ["a", "a/1", "a/2", "b", "b/1"]
@@ -91,7 +91,7 @@ class Pipe:
 
     def __init__(self) -> None:
         self.data = bytearray()
-        self.follower: Any = None
+        self.long_poll: Any = None
         self.stream: Any = None
         self.transport = self
         self.closed = self.writing_paused = False
@@ -111,7 +111,7 @@ class Pipe:
         if self.writing_paused and not self.data:
             self.writing_paused = False
             if self.stream is not None:
-                self.stream.drained()
+                self.stream.on_resumed()
         return taken
 
 
@@ -149,8 +149,8 @@ class Client:
     async def leave(self) -> None:
         if self.task is not None:
             self.pipe.closed = True
-            if self.pipe.follower is not None:
-                self.pipe.follower.end()
+            if self.pipe.long_poll is not None:
+                self.pipe.long_poll.close()
             await self.task
             self.task = None
 

@@ -18,7 +18,7 @@ WEB = "/api/v1/namespaces/default/services/web/instances"
 
 
 async def ask(client: Any, *names: str, **more: Any) -> Any:
-    return await client.ask("POST", PATH, {"resource_names": list(names), "type_url": TYPE, **more})
+    return await client.request("POST", PATH, {"resource_names": list(names), "type_url": TYPE, **more})
 
 
 def addresses(assignment: dict[str, Any]) -> list[tuple[int, str, int, str]]:
@@ -37,7 +37,7 @@ async def test_a_service_is_an_assignment_with_health_weight_and_priority(client
         ("c", {"priority": 10, "status": "not_ready", "weight": 0}),
         ("d", {"priority": 10, "status": "maintenance"}),
     ):
-        await client.ask("PUT", f"{WEB}/{id}", {"address": f"10.0.0.{ord(id)}", "ports": {"http": 8080}, **more})
+        await client.request("PUT", f"{WEB}/{id}", {"address": f"10.0.0.{ord(id)}", "ports": {"http": 8080}, **more})
     answer = await ask(client, "web.default")
     [found] = answer.json["resources"]
     assert answer.headers["Content-Type"] == "application/json"
@@ -55,7 +55,7 @@ async def test_a_service_is_an_assignment_with_health_weight_and_priority(client
 async def test_there_are_no_more_priorities_than_envoy_takes(client: Any) -> None:
     """It would refuse the whole response, with the endpoints of all others."""
     for priority in range(130):
-        await client.ask(
+        await client.request(
             "PUT", f"{WEB}/{priority}", {"address": "10.0.0.7", "ports": [{"port": 80}], "priority": priority}
         )
     found = (await ask(client, "web.default")).json["resources"][0]
@@ -68,20 +68,20 @@ async def test_a_service_without_instances_is_answered_with_no_endpoints(client:
 
 
 async def test_a_version_is_the_same_until_the_endpoints_are_others(client: Any) -> None:
-    await client.ask("PUT", f"{WEB}/a", {"address": "10.0.0.7", "ports": {"http": 8080}})
+    await client.request("PUT", f"{WEB}/a", {"address": "10.0.0.7", "ports": {"http": 8080}})
     first = (await ask(client, "web.default")).json["version_info"]
     assert (await ask(client, "web.default", version_info=first)).status == 304
-    await client.ask("PUT", "/api/v1/namespaces/default/services/db/instances/x", {"address": "10.0.0.9"})
+    await client.request("PUT", "/api/v1/namespaces/default/services/db/instances/x", {"address": "10.0.0.9"})
     assert (await ask(client, "web.default", version_info=first)).status == 304
     assert (await ask(client, "db.default", "web.default", version_info=first)).status == 200
-    await client.ask("DELETE", f"{WEB}/a")
+    await client.request("DELETE", f"{WEB}/a")
     assert (await ask(client, "web.default", version_info=first)).json["version_info"] != first
 
 
 async def test_the_port_is_the_one_named_or_http_or_the_first(client: Any) -> None:
     ports = [{"name": "dns", "port": 53, "protocol": "udp"}, {"name": "admin", "port": 9}, {"name": "http", "port": 8}]
-    await client.ask("PUT", f"{WEB}/a", {"address": "10.0.0.7", "ports": ports})
-    await client.ask(
+    await client.request("PUT", f"{WEB}/a", {"address": "10.0.0.7", "ports": ports})
+    await client.request(
         "PUT", "/api/v1/namespaces/default/services/db/instances/a", {"address": "10.0.0.8", "ports": {"pg": 5}}
     )
     names = ["web.default", "_admin._tcp.web.default", "_dns._udp.web.default", "_no._tcp.web.default", "db.default"]
@@ -91,8 +91,8 @@ async def test_the_port_is_the_one_named_or_http_or_the_first(client: Any) -> No
 
 
 async def test_what_is_not_ready_is_healthy_where_the_service_publishes_it(client: Any) -> None:
-    await client.ask("PUT", "/api/v1/namespaces/default/services/web", {"publish_not_ready": True})
-    await client.ask("PUT", f"{WEB}/a", {"address": "10.0.0.7", "ports": {"http": 8080}, "status": "not_ready"})
+    await client.request("PUT", "/api/v1/namespaces/default/services/web", {"publish_not_ready": True})
+    await client.request("PUT", f"{WEB}/a", {"address": "10.0.0.7", "ports": {"http": 8080}, "status": "not_ready"})
     assert addresses((await ask(client, "web.default")).json["resources"][0])[0][3] == "HEALTHY"
 
 
@@ -117,7 +117,7 @@ async def test_the_long_request_that_envoy_sends_is_taken(client: Any) -> None:
     ],
 )
 async def test_what_is_no_such_request_is_refused_by_name(client: Any, body: bytes, field: str) -> None:
-    answer = await client.ask("POST", PATH, body)
+    answer = await client.request("POST", PATH, body)
     assert (answer.status, answer.json["errors"][0]["field"]) == (400, field)
 
 
@@ -126,7 +126,7 @@ async def test_an_answer_is_limited_but_one_service_is_always_answered(
 ) -> None:
     monkeypatch.setattr(limits, "ENVOY_ANSWER_BYTES_MAX", 500)
     for id in "abc":
-        await client.ask("PUT", f"{WEB}/{id}", {"address": "10.0.0.7", "ports": {"http": 8080, "admin": 9}})
+        await client.request("PUT", f"{WEB}/{id}", {"address": "10.0.0.7", "ports": {"http": 8080, "admin": 9}})
     assert len(addresses((await ask(client, "web.default")).json["resources"][0])) == 3
     refused = await ask(client, "web.default", "_admin._tcp.web.default")
     assert (refused.status, refused.json["type"]) == (413, "/problems/too-large")

@@ -43,20 +43,20 @@ def admin(registry: Any) -> Admin:
 
 
 async def test_a_member_is_added_and_the_cluster_shown(client: Any, admin: Admin) -> None:
-    answer = await client.ask("POST", MEMBERS, N4)
+    answer = await client.request("POST", MEMBERS, N4)
     assert (answer.status, answer.json["leader"], answer.headers["X-Registry-Visible"]) == (200, "n1", "true")
-    assert (await client.ask("POST", MEMBERS, {"id": "N5", "raft": "[fd00::5]:1"})).status == 200
+    assert (await client.request("POST", MEMBERS, {"id": "N5", "raft": "[fd00::5]:1"})).status == 200
     assert admin.asked == [("add", "n4", N4["raft"], N4["http"]), ("add", "n5", "[fd00::5]:1", "")]
 
 
 async def test_a_member_is_removed(client: Any, admin: Admin) -> None:
-    answer = await client.ask("DELETE", f"{MEMBERS}/n4")
+    answer = await client.request("DELETE", f"{MEMBERS}/n4")
     assert (answer.status, answer.body, answer.headers["X-Registry-Visible"]) == (204, b"", "true")
     assert admin.asked == [("remove", "n4")]
 
 
 async def test_leadership_is_handed_over(client: Any, admin: Admin) -> None:
-    assert (await client.ask("POST", "/api/v1/cluster/leader", {"to": "n2"})).status == 200
+    assert (await client.request("POST", "/api/v1/cluster/leader", {"to": "n2"})).status == 200
     assert admin.asked == [("lead", "n2")]
 
 
@@ -86,9 +86,9 @@ async def test_leadership_is_handed_over(client: Any, admin: Admin) -> None:
 async def test_bad_input_is_named_and_asks_nothing(
     client: Any, admin: Admin, method: str, path: str, body: Any, field: str
 ) -> None:
-    answer = await client.ask(method, path, body)
+    answer = await client.request(method, path, body)
     assert answer.status == 400
-    assert [name for name, _ in answer.faults] == [field]
+    assert [name for name, _ in answer.errors] == [field]
     assert admin.asked == []
 
 
@@ -98,5 +98,5 @@ async def test_bad_input_is_named_and_asks_nothing(
 )
 async def test_a_refusal_is_told(client: Any, admin: Admin, failure: Exception, status: int) -> None:
     admin.failure = failure
-    assert (await client.ask("POST", MEMBERS, N4)).status == status
-    assert (await client.ask("DELETE", f"{MEMBERS}/n4")).status == status
+    assert (await client.request("POST", MEMBERS, N4)).status == status
+    assert (await client.request("DELETE", f"{MEMBERS}/n4")).status == status

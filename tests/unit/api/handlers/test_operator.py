@@ -14,10 +14,10 @@ WEB = "/api/v1/namespaces/default/services/web"
 
 
 async def fill(client: Any) -> None:
-    await client.ask("PUT", f"{WEB}/instances/0", {"address": "10.0.0.1"})
-    await client.ask("PUT", "/api/v1/namespaces/default/services/api/instances/1", {"address": "10.0.0.2"})
-    await client.ask("PUT", "/api/v1/namespaces/zoo/services/web/instances/2", {"address": "10.0.0.3"})
-    await client.ask("DELETE", f"{WEB}/instances/0")
+    await client.request("PUT", f"{WEB}/instances/0", {"address": "10.0.0.1"})
+    await client.request("PUT", "/api/v1/namespaces/default/services/api/instances/1", {"address": "10.0.0.2"})
+    await client.request("PUT", "/api/v1/namespaces/zoo/services/web/instances/2", {"address": "10.0.0.3"})
+    await client.request("DELETE", f"{WEB}/instances/0")
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ async def fill(client: Any) -> None:
 )
 async def test_events_tell_what_happened(client: Any, query: str, found: list[tuple[str, str]]) -> None:
     await fill(client)
-    answer = await client.ask("GET", f"/api/v1/events{query}")
+    answer = await client.request("GET", f"/api/v1/events{query}")
     assert answer.status == 200
     assert [(event["kind"], event["id"]) for event in answer.json["events"]] == found
 
@@ -44,14 +44,14 @@ async def test_of_all_events_only_those_are_made_ready_that_are_asked_for(
     await fill(client)
     made, make = [], views.event
     monkeypatch.setattr(views, "event", lambda event: made.append(event.id) or make(event))
-    answer = await client.ask("GET", "/api/v1/events?limit=2")
+    answer = await client.request("GET", "/api/v1/events?limit=2")
     assert [event["id"] for event in answer.json["events"]] == ["2", "0"]
     assert sorted(made) == ["0", "2"]
 
 
 async def test_an_event_has_the_fields_of_the_contract(client: Any) -> None:
     await fill(client)
-    event = (await client.ask("GET", "/api/v1/events")).json["events"][0]
+    event = (await client.request("GET", "/api/v1/events")).json["events"][0]
     assert event == {
         "kind": "registered",
         "namespace": "default",
@@ -67,12 +67,12 @@ async def test_an_event_has_the_fields_of_the_contract(client: Any) -> None:
 
 async def test_events_after_a_revision_not_reached_are_503(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "AHEAD_S_MAX", 0.01)
-    answer = await client.ask("GET", "/api/v1/events?since=9")
+    answer = await client.request("GET", "/api/v1/events?since=9")
     assert (answer.status, answer.headers["Retry-After"]) == (503, "1")
 
 
 async def test_the_cluster_is_shown_as_this_node_sees_it(client: Any) -> None:
-    answer = await client.ask("GET", "/api/v1/cluster")
+    answer = await client.request("GET", "/api/v1/cluster")
     assert answer.json == {
         "node": "n1",
         "leader": "n1",
@@ -105,13 +105,13 @@ async def test_the_cluster_is_shown_as_this_node_sees_it(client: Any) -> None:
 
 
 async def test_dns_answers_come_from_the_resolver(client: Any) -> None:
-    answer = await client.ask("GET", "/api/v1/resolve?name=web.default.svc.cluster.local&type=srv")
+    answer = await client.request("GET", "/api/v1/resolve?name=web.default.svc.cluster.local&type=srv")
     found = {"name": "web.default.svc.cluster.local", "type": "SRV"}
     assert answer.json == {"rcode": "NOERROR", "answers": [found], "stale": False}
-    assert (await client.ask("GET", "/api/v1/resolve?name=x")).json["answers"][0]["type"] == "A"
+    assert (await client.request("GET", "/api/v1/resolve?name=x")).json["answers"][0]["type"] == "A"
     for query, field in (("", "name"), ("?name=x&type=%20", "type"), (f"?name={'x' * 1025}", "name")):
-        refused = await client.ask("GET", f"/api/v1/resolve{query}")
-        assert (refused.status, refused.faults[0][0]) == (400, field)
+        refused = await client.request("GET", f"/api/v1/resolve{query}")
+        assert (refused.status, refused.errors[0][0]) == (400, field)
 
 
 @pytest.mark.parametrize(
@@ -121,16 +121,16 @@ async def test_dns_answers_come_from_the_resolver(client: Any) -> None:
 async def test_a_dns_answer_is_for_the_requester_or_whom_he_names(
     client: Any, query: str, client_ip: str | None
 ) -> None:
-    answer = await client.ask("GET", f"/api/v1/resolve?name=web{query}")
+    answer = await client.request("GET", f"/api/v1/resolve?name=web{query}")
     if client_ip is None:
-        assert (answer.status, answer.faults[0][0]) == (400, "client")
+        assert (answer.status, answer.errors[0][0]) == (400, "client")
     else:
-        assert client.server.errors.resolver.client == client_ip
+        assert client.server.app.resolver.client == client_ip
 
 
 async def test_health_is_that_the_process_answers(client: Any, registry: Any, missing: Any) -> None:
     registry.unready = [missing("leader", "no leader is known", ("writes",))]
-    answer = await client.ask("GET", "/healthz?from=docker")
+    answer = await client.request("GET", "/healthz?from=docker")
     assert (answer.status, answer.json) == (200, {"status": "ok"})
 
 
@@ -138,25 +138,25 @@ async def test_health_is_that_the_process_answers(client: Any, registry: Any, mi
 async def test_readiness_names_what_is_missing(
     client: Any, registry: Any, missing: Any, query: str, status: int
 ) -> None:
-    assert (await client.ask("GET", f"/readyz{query}")).status == 200
+    assert (await client.request("GET", f"/readyz{query}")).status == 200
     registry.unready = [missing("leader", "no leader is known", ("writes",))]
-    answer = await client.ask("GET", f"/readyz{query}")
+    answer = await client.request("GET", f"/readyz{query}")
     assert answer.status == status
     if status == 503:
-        assert answer.faults == [("leader", "no leader is known")]
+        assert answer.errors == [("leader", "no leader is known")]
         assert "no leader is known" in answer.json["detail"]
 
 
 async def test_readiness_for_something_else_is_refused(client: Any) -> None:
-    answer = await client.ask("GET", "/readyz?for=tea")
-    assert (answer.status, answer.faults) == (400, [("for", "must be one of dns, reads, writes")])
+    answer = await client.request("GET", "/readyz?for=tea")
+    assert (answer.status, answer.errors) == (400, [("for", "must be one of dns, reads, writes")])
 
 
 async def test_metrics_are_prometheus_text_with_bounded_labels(client: Any) -> None:
     await fill(client)
-    await client.ask("GET", "/evil/name")
-    await client.ask("PROPFIND", "/healthz")
-    answer = await client.ask("GET", "/metrics")
+    await client.request("GET", "/evil/name")
+    await client.request("PROPFIND", "/healthz")
+    answer = await client.request("GET", "/metrics")
     assert answer.headers["Content-Type"].startswith("text/plain; version=0.0.4")
     families = {family.name: family for family in text_string_to_metric_families(answer.body.decode())}
     assert families["discovery_registry_revision"].samples[0].value == 4

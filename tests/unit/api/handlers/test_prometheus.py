@@ -20,8 +20,8 @@ FULL = {
 
 
 async def test_every_tcp_port_is_a_group_and_every_label_a_string(client: Any) -> None:
-    await client.ask("PUT", f"{WEB}/web-0", FULL)
-    answer = await client.ask("GET", PATH)
+    await client.request("PUT", f"{WEB}/web-0", FULL)
+    answer = await client.request("GET", PATH)
     assert answer.status == 200
     assert answer.headers["Content-Type"] == "application/json"
     assert [group["targets"] for group in answer.json] == [
@@ -56,28 +56,28 @@ async def test_every_tcp_port_is_a_group_and_every_label_a_string(client: Any) -
     ],
 )
 async def test_targets_are_chosen(client: Any, query: str, ports: list[str]) -> None:
-    await client.ask("PUT", f"{WEB}/web-0", FULL)
+    await client.request("PUT", f"{WEB}/web-0", FULL)
     other = {"address": "10.0.0.9", "ports": {"pg": 5432}, "status": "draining"}
-    await client.ask("PUT", "/api/v1/namespaces/other/services/db/instances/db-0", other)
-    found = (await client.ask("GET", f"{PATH}?{query}")).json
+    await client.request("PUT", "/api/v1/namespaces/other/services/db/instances/db-0", other)
+    found = (await client.request("GET", f"{PATH}?{query}")).json
     assert [group["labels"]["__meta_discovery_port"] for group in found] == ports
 
 
 async def test_a_node_that_knows_nothing_yet_answers_503(client: Any, registry: Any) -> None:
     registry.store = Store()
-    answer = await client.ask("GET", PATH)
+    answer = await client.request("GET", PATH)
     assert (answer.status, "not received its state" in answer.json["detail"]) == (503, True)
 
 
 @pytest.mark.parametrize("query", ["service=No_Label", "status=fine", "since=1", "namespace="])
 async def test_a_question_that_makes_no_sense_is_refused(client: Any, query: str) -> None:
-    assert (await client.ask("GET", f"{PATH}?{query}")).status == 400
+    assert (await client.request("GET", f"{PATH}?{query}")).status == 400
 
 
 async def test_its_index_is_that_of_what_was_asked(client: Any) -> None:
-    first = await client.ask("PUT", f"{WEB}/web-0", FULL)
-    await client.ask("PUT", "/api/v1/namespaces/other/services/db/instances/db-0", {"address": "10.0.0.9"})
-    answer = await client.ask("GET", f"{PATH}?namespace=default&service=web")
+    first = await client.request("PUT", f"{WEB}/web-0", FULL)
+    await client.request("PUT", "/api/v1/namespaces/other/services/db/instances/db-0", {"address": "10.0.0.9"})
+    answer = await client.request("GET", f"{PATH}?namespace=default&service=web")
     assert answer.headers["X-Registry-Index"] == str(first.json["revision"])
 
 

@@ -19,9 +19,9 @@ WEB = "/api/v1/namespaces/default/services/web"
 
 
 async def fill(client: Any, count: int = 30, size: int = 20_000) -> None:
-    await client.ask("PUT", f"{WEB}/instances/0", {"address": "10.0.0.1"})
+    await client.request("PUT", f"{WEB}/instances/0", {"address": "10.0.0.1"})
     for number in range(count):
-        await client.ask("PUT", f"/api/v1/kv/k{number}", bytes([number]) * size)
+        await client.request("PUT", f"/api/v1/kv/k{number}", bytes([number]) * size)
 
 
 @pytest.fixture
@@ -43,14 +43,14 @@ def proposed(registry: Any, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 async def saved(client: Any, registry: Any) -> bytes:
     """A backup of about 600 kB, after which the registry is a new, empty cluster."""
     await fill(client)
-    data: bytes = (await client.ask("GET", PATH)).body
+    data: bytes = (await client.request("GET", PATH)).body
     registry.__init__()
     return data
 
 
 async def test_a_backup_is_a_whole_file_of_the_state_as_it_was(client: Any, registry: Any) -> None:
     await fill(client)
-    answer = await client.ask("GET", f"{PATH}?consistency=strong")
+    answer = await client.request("GET", f"{PATH}?consistency=strong")
     assert (answer.status, answer.headers["Content-Type"]) == (200, "application/octet-stream")
     assert answer.headers["Content-Disposition"] == 'attachment; filename="discovery-31.snapshot"'
     assert (answer.revision, answer.headers["X-Registry-Index"]) == (31, "31")
@@ -64,7 +64,7 @@ async def test_a_backup_is_a_whole_file_of_the_state_as_it_was(client: Any, regi
 
 async def test_head_says_what_get_would_without_a_copy(client: Any) -> None:
     await fill(client, 1)
-    answer = await client.ask("HEAD", PATH)
+    answer = await client.request("HEAD", PATH)
     assert (answer.status, answer.body, answer.headers["Content-Type"]) == (200, b"", "application/octet-stream")
 
 
@@ -101,7 +101,7 @@ async def test_a_client_that_leaves_frees_its_place(client: Any) -> None:
 
 async def test_a_node_writes_few_backups_at_once(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_BACKUPS_MAX", 0)
-    answer = await client.ask("GET", PATH)
+    answer = await client.request("GET", PATH)
     assert (answer.status, answer.headers["Retry-After"]) == (503, "1")
 
 
@@ -114,21 +114,21 @@ async def test_a_defect_half_way_cuts_the_connection_instead_of_looking_whole(
 
     monkeypatch.setattr(backup, "write", broken)
     with pytest.raises(Exception, match=r"payload|closed|[Dd]isconnected"):
-        await client.ask("GET", PATH)
+        await client.request("GET", PATH)
     assert "defect in a handler" in caplog.text
 
 
 async def test_a_restore_brings_everything_back_under_a_new_history(
     client: Any, registry: Any, saved: bytes, proposed: list[Any]
 ) -> None:
-    answer = await client.ask("PUT", PATH, saved)
+    answer = await client.request("PUT", PATH, saved)
     assert answer.status == 200
     body = answer.json
     assert (body["revision"], body["from"]["revision"], body["from"]["history"]) == (31 + STEP, 31, "h1")
     assert body["history"] == registry.store.history != "h1"
     assert answer.headers["X-Registry-Visible"] == "true"
-    assert (await client.ask("GET", f"{WEB}/instances/0")).json["addresses"] == ["10.0.0.1"]
-    assert (await client.ask("GET", "/api/v1/kv/k7")).body == bytes([7]) * 20_000
+    assert (await client.request("GET", f"{WEB}/instances/0")).json["addresses"] == ["10.0.0.1"]
+    assert (await client.request("GET", "/api/v1/kv/k7")).body == bytes([7]) * 20_000
     stages = [command for command in proposed if isinstance(command, Stage)]
     assert len(stages) > 2
     assert max(len(stage.frames) for stage in stages) < limits.COMMAND_BYTES_MAX - 1000
@@ -142,20 +142,20 @@ async def test_the_same_backup_restored_again_has_a_higher_serial(
     serials = []
     for now_s in (1_800_000_000, 1_800_000_060):
         monkeypatch.setattr(time, "time_ns", lambda now_s=now_s: now_s * 10**9)
-        assert (await client.ask("PUT", PATH, saved)).status == 200
+        assert (await client.request("PUT", PATH, saved)).status == 200
         serials.append(registry.store.serial)
         registry.__init__()
     assert serials[1] == serials[0] + 60 * backup.SERIALS_PER_S
 
 
 async def test_a_cluster_that_holds_something_refuses_with_409_before_the_body(client: Any, saved: bytes) -> None:
-    await client.ask("PUT", "/api/v1/kv/mine", b"1")
+    await client.request("PUT", "/api/v1/kv/mine", b"1")
     answer = await client.raw(
         f"PUT {PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(saved)}\r\n\r\n".encode() + saved[:1000]
     )
     assert answer.startswith(b"HTTP/1.1 409 ")
     assert b"not empty, it holds 1 key(s)" in answer
-    assert (await client.ask("GET", "/api/v1/kv/mine")).body == b"1"
+    assert (await client.request("GET", "/api/v1/kv/mine")).body == b"1"
 
 
 @pytest.mark.parametrize(
@@ -173,11 +173,11 @@ async def test_a_damaged_truncated_or_foreign_file_is_400_and_leaves_the_cluster
     client: Any, registry: Any, saved: bytes, damage: Any, text: str
 ) -> None:
     before = registry.store.digest()
-    answer = await client.ask("PUT", PATH, damage(saved))
+    answer = await client.request("PUT", PATH, damage(saved))
     assert (answer.status, answer.json["type"]) == (400, "/problems/invalid-input")
     assert text in answer.json["detail"]
     assert registry.store.digest() == before
-    assert (await client.ask("PUT", PATH, saved)).status == 200
+    assert (await client.request("PUT", PATH, saved)).status == 200
 
 
 @pytest.mark.parametrize(
@@ -195,12 +195,12 @@ async def test_a_failure_half_way_is_surely_not_applied_and_leaves_the_cluster_e
         return await write(command, **more)
 
     write, registry.write = registry.write, fail_late
-    answer = await client.ask("PUT", PATH, saved)
+    answer = await client.request("PUT", PATH, saved)
     assert answer.status == status
     assert isinstance(proposed[-1], Unstage)
     assert registry.store.digest() == before
     registry.write = write
-    assert (await client.ask("PUT", PATH, saved)).status == 200
+    assert (await client.request("PUT", PATH, saved)).status == 200
 
 
 async def test_a_switch_whose_outcome_is_unknown_is_504_and_its_key_finds_out(
@@ -216,12 +216,12 @@ async def test_a_switch_whose_outcome_is_unknown_is_504_and_its_key_finds_out(
 
     registry.write = lost
     key = {"Idempotency-Key": "once"}
-    assert (await client.ask("PUT", PATH, saved, key)).status == 504
+    assert (await client.request("PUT", PATH, saved, key)).status == 504
     registry.write = write
-    again = await client.ask("PUT", PATH, saved, key)
+    again = await client.request("PUT", PATH, saved, key)
     assert (again.status, again.json["revision"]) == (200, 31 + STEP)
     assert registry.store.revision == 31 + STEP
-    other_key = await client.ask("PUT", PATH, saved, {"Idempotency-Key": "another"})
+    other_key = await client.request("PUT", PATH, saved, {"Idempotency-Key": "another"})
     assert other_key.status == 409
 
 
@@ -246,29 +246,29 @@ async def test_one_restore_at_a_time(client: Any, saved: bytes) -> None:
     head = f"PUT {PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(saved)}\r\nExpect: 100-continue\r\n\r\n"
     writer.write(head.encode())
     assert await reader.readline() == b"HTTP/1.1 100 Continue\r\n"
-    assert (await client.ask("PUT", PATH, saved)).status == 503
+    assert (await client.request("PUT", PATH, saved)).status == 503
     writer.close()
 
 
 async def test_a_body_that_does_not_come_is_408(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_BODY_S_MAX", 0.1)
     head = f"PUT {PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n".encode()
-    assert (await client.raw_until_answer(head)).startswith(b"HTTP/1.1 408 ")
+    assert (await client.raw_first_response(head)).startswith(b"HTTP/1.1 408 ")
 
 
 async def test_a_restore_that_takes_for_ever_is_ended(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_RESTORE_S_MAX", 0.1)
     head = f"PUT {PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n".encode()
-    assert (await client.raw_until_answer(head)).startswith(b"HTTP/1.1 408 ")
+    assert (await client.raw_first_response(head)).startswith(b"HTTP/1.1 408 ")
 
 
 async def test_conflict_names_the_force_flag(client: Any, registry: Any, saved: bytes) -> None:
-    await client.ask("PUT", "/api/v1/kv/mine", b"1")
-    refused = await client.ask("PUT", f"{PATH}?force=false", saved, headers={"Idempotency-Key": "k"})
+    await client.request("PUT", "/api/v1/kv/mine", b"1")
+    refused = await client.request("PUT", f"{PATH}?force=false", saved, headers={"Idempotency-Key": "k"})
     assert (refused.status, b"--force" in refused.body) == (409, True)
-    assert (await client.ask("PUT", f"{PATH}?force=true", saved[:-1])).status == 400
+    assert (await client.request("PUT", f"{PATH}?force=true", saved[:-1])).status == 400
     assert registry.store.key("mine") is not None
-    assert (await client.ask("PUT", f"{PATH}?force=true", saved)).status == 200
+    assert (await client.request("PUT", f"{PATH}?force=true", saved)).status == 200
     assert registry.store.key("mine") is None
 
 
@@ -276,7 +276,7 @@ async def test_repeated_forced_restore_keeps_later_writes(
     client: Any, registry: Any, saved: bytes, proposed: list[Any]
 ) -> None:
     for key in ("first", "second"):
-        assert (await client.ask("PUT", f"{PATH}?force=true", saved, headers={"Idempotency-Key": "k"})).status == 200
-        await client.ask("PUT", f"/api/v1/kv/{key}", b"1")
+        assert (await client.request("PUT", f"{PATH}?force=true", saved, headers={"Idempotency-Key": "k"})).status == 200
+        await client.request("PUT", f"/api/v1/kv/{key}", b"1")
     assert registry.store.key("first") is not None
     assert isinstance(proposed[-1], Unstage)

@@ -11,7 +11,7 @@ import pytest
 from discovery import limits
 from discovery.api.watch.encoding import ChangeEncoder
 from discovery.api.watch.group import WatchGroup
-from discovery.command import Delete, StartHistory, Meta, Put, Txn, TxnOp, encode
+from discovery.command import Delete, Meta, Put, StartHistory, Txn, TxnOp, encode
 from discovery.store import Store
 
 WEB = "/api/v1/namespaces/default/services/web"
@@ -21,12 +21,12 @@ SSE = {"Accept": "text/event-stream"}
 
 async def register(client: Any, id: str, service: str = "web") -> int:
     path = f"/api/v1/namespaces/default/services/{service}/instances/{id}"
-    answer = await client.ask("PUT", path, {"address": "10.0.0.7"})
+    answer = await client.request("PUT", path, {"address": "10.0.0.7"})
     return int(answer.json["revision"])
 
 
 async def put(client: Any, key: str, value: bytes = b"1") -> int:
-    answer = await client.ask("PUT", f"/api/v1/kv/{key}", value)
+    answer = await client.request("PUT", f"/api/v1/kv/{key}", value)
     return int(answer.json["revision"])
 
 
@@ -43,10 +43,10 @@ async def test_the_present_state_comes_first_then_synced_then_every_change(clien
         ]
         await register(client, "db-1", "db")
         await register(client, "web-2")
-        await client.ask("DELETE", f"{WEB}/instances/web-1")
+        await client.request("DELETE", f"{WEB}/instances/web-1")
         put, delete = await watch.take(2)
     assert (put["kind"], put["revision"], put["id"]) == ("put", 5, "web-2")
-    shown = (await client.ask("GET", f"{WEB}/instances/web-2")).json
+    shown = (await client.request("GET", f"{WEB}/instances/web-2")).json
     assert put["instance"] == {**shown, "lease": {**shown["lease"], "remaining": None}}
     assert delete == {
         "kind": "delete",
@@ -75,7 +75,7 @@ async def test_keys_are_watched_by_prefix(client: Any) -> None:
         }
         assert synced == {"kind": "synced", "revision": 1}
         await put(client, "other")
-        await client.ask("DELETE", "/api/v1/kv/config/a")
+        await client.request("DELETE", "/api/v1/kv/config/a")
         gone = await watch.next()
     assert (gone["kind"], gone["revision"], gone["key"], gone["reason"]) == ("delete", 3, "config/a", "deleted")
 
@@ -95,8 +95,8 @@ async def test_changes_of_one_revision_stand_together_and_only_the_last_has_an_i
 async def test_settings_of_a_service_are_changes_of_it(client: Any) -> None:
     async with client.watch(OF_WEB) as watch:
         await watch.next()
-        await client.ask("PUT", WEB, {"dns_ttl": 7})
-        await client.ask("DELETE", WEB)
+        await client.request("PUT", WEB, {"dns_ttl": 7})
+        await client.request("DELETE", WEB)
         put, delete = await watch.take(2)
     assert (put["kind"], put["resource"], put["service"], put["settings"]["dns_ttl"]) == ("put", "service", "web", 7)
     assert (delete["kind"], delete["resource"], "id" in delete) == ("delete", "service", False)
@@ -134,7 +134,7 @@ async def test_who_has_part_of_the_state_goes_on_from_it(client: Any) -> None:
     """The state comes in the order of revisions: each revision that was whole is one to resume after."""
     for number in (1, 0, 2):
         await register(client, f"web-{number}")
-    await client.ask("PUT", f"{WEB}/instances/web-1/status", {"status": "draining"})
+    await client.request("PUT", f"{WEB}/instances/web-1/status", {"status": "draining"})
     async with client.watch(OF_WEB) as watch:
         first = await watch.next()
     assert (first["id"], first["revision"]) == ("web-0", 2)
@@ -147,18 +147,18 @@ async def test_a_compacted_revision_is_410(client: Any, monkeypatch: pytest.Monk
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 8)
     for number in range(12):
         await put(client, f"k{number}")
-    answer = await client.ask("GET", f"/api/v1/watch{OF_WEB}&since=1")
+    answer = await client.request("GET", f"/api/v1/watch{OF_WEB}&since=1")
     assert (answer.status, answer.json["type"]) == (410, "/problems/compacted")
     assert "was compacted" in answer.json["detail"]
 
 
 async def test_another_history_is_410_and_the_same_is_not(client: Any) -> None:
-    answer = await client.ask("GET", "/api/v1/watch?since=0&history=h0")
+    answer = await client.request("GET", "/api/v1/watch?since=0&history=h0")
     assert (answer.status, answer.json["type"]) == (410, "/problems/compacted")
     async with client.watch("?since=0&history=h1") as watch:
         assert (await watch.next())["kind"] == "synced"
     async with asyncio.timeout(limits.AHEAD_S_MAX / 2):  # it would be waited for, for nothing
-        assert (await client.ask("GET", "/api/v1/watch?since=5000&history=h0")).status == 410
+        assert (await client.request("GET", "/api/v1/watch?since=5000&history=h0")).status == 410
 
 
 async def test_a_revision_that_this_node_has_not_reached_is_waited_for(
@@ -172,14 +172,14 @@ async def test_a_revision_that_this_node_has_not_reached_is_waited_for(
 
     task = asyncio.ensure_future(first_change())
     async with asyncio.timeout(30):
-        while not client.server.errors.followers.count:
+        while not client.server.app.long_polls.count:
             await asyncio.sleep(0.002)
     for _ in range(3):
         assert not task.done()
         await put(client, "a")
     assert (await asyncio.wait_for(task, 30))["revision"] == 3
     monkeypatch.setattr(limits, "AHEAD_S_MAX", 0.01)
-    assert (await client.ask("GET", "/api/v1/watch?since=9")).status == 503
+    assert (await client.request("GET", "/api/v1/watch?since=9")).status == 503
 
 
 @pytest.mark.parametrize(
@@ -200,15 +200,15 @@ async def test_a_revision_that_this_node_has_not_reached_is_waited_for(
     ],
 )
 async def test_a_bad_watch_names_the_parameter(client: Any, query: str, headers: dict[str, str], field: str) -> None:
-    answer = await client.ask("GET", f"/api/v1/watch{query}", headers=headers)
+    answer = await client.request("GET", f"/api/v1/watch{query}", headers=headers)
     assert answer.status == 400
-    assert answer.faults[0][0] == field
+    assert answer.errors[0][0] == field
 
 
 async def test_a_watch_has_no_head(client: Any) -> None:
-    answer = await client.ask("HEAD", "/api/v1/watch")
+    answer = await client.request("HEAD", "/api/v1/watch")
     assert (answer.status, answer.headers["Allow"]) == (405, "GET, OPTIONS")
-    assert (await client.ask("OPTIONS", "/api/v1/watch")).headers["Allow"] == "GET, OPTIONS"
+    assert (await client.request("OPTIONS", "/api/v1/watch")).headers["Allow"] == "GET, OPTIONS"
 
 
 async def test_a_client_of_http_1_0_gets_lines_without_chunks(client: Any) -> None:
@@ -241,7 +241,7 @@ async def test_when_the_node_ends_a_watch_says_so_and_where_to_resume(client: An
         last = await watch.next()
         assert (last["kind"], last["revision"], last["reason"]) == ("end", 1, "shutdown")
         assert await watch.next() is None
-    assert (await client.ask("GET", "/api/v1/watch")).status == 503
+    assert (await client.request("GET", "/api/v1/watch")).status == 503
 
 
 async def test_another_state_of_the_same_history_goes_on_without_a_gap(client: Any, registry: Any) -> None:
@@ -315,15 +315,15 @@ async def test_a_watcher_is_handed_only_what_he_watches(
 
 
 async def test_a_client_that_goes_is_forgotten(client: Any) -> None:
-    app = client.server.errors
+    app = client.server.app
     async with client.watch(OF_WEB) as watch:
         await watch.next()
-        assert (app.watching.count, app.followers.count) == (1, 1)
+        assert (app.watches.count, app.long_polls.count) == (1, 1)
     async with asyncio.timeout(30):
-        while app.watching.count or app.followers.count:
+        while app.watches.count or app.long_polls.count:
             await asyncio.sleep(0.005)
-    assert not app.watching._groups
-    assert not app.watching._topics
+    assert not app.watches._groups
+    assert not app.watches._topics
 
 
 async def test_a_client_that_goes_before_it_begins_is_no_defect(
@@ -345,7 +345,7 @@ async def test_a_client_that_goes_before_it_begins_is_no_defect(
             await asyncio.sleep(0.005)
     gone.set()
     async with asyncio.timeout(30):
-        while not (counted := client.server.errors.counters.requests):
+        while not (counted := client.server.app.counters.requests):
             await asyncio.sleep(0.005)
     assert list(counted) == [("watch", "GET", 400)]
     assert not caplog.records
@@ -381,4 +381,4 @@ async def test_a_defect_that_stays_ends_the_connection_and_not_as_if_all_were_sa
         await put(client, "a")
         with pytest.raises(aiohttp.ClientError):
             await watch.next()
-    assert (await client.ask("GET", "/api/v1/kv/a")).body == b"1"
+    assert (await client.request("GET", "/api/v1/kv/a")).body == b"1"

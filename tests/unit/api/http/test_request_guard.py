@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from multidict import CIMultiDict
 
-from discovery.api.http.request_guard import HOST_CACHE_MAX, RequestGuard, RateLimiter
+from discovery.api.http.request_guard import HOST_CACHE_MAX, RateLimiter, RequestGuard
 from discovery.errors import ClientError, TooManyRequests
 
 GUARD = RequestGuard(frozenset({"n1.example.org"}), frozenset({"n1.discovery.system"}))

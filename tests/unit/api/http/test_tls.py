@@ -21,7 +21,7 @@ from discovery.cli.root import group
 from discovery.command import Put
 from discovery.security import client_tls
 from discovery.security.cert_reloader import CertReloader
-from discovery.security.server_tls import TlsFiles, InvalidCertificate, load_https
+from discovery.security.server_tls import InvalidCertificate, TlsFiles, load_https
 from discovery.supervisor import upgrade_status
 from harness.cluster.certificates import Authority
 
@@ -114,7 +114,9 @@ async def test_a_node_is_healthy_whatever_its_certificate_is_for(
     served: Served, said: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The health check of the image knows no authority, and asks by 127.0.0.1."""
-    found = upgrade_status.Daemon(1, Path("/feed"), 2, f"https://127.0.0.1:{served.port}", requires_client_cert=said != "200")
+    found = upgrade_status.Daemon(
+        1, Path("/feed"), 2, f"https://127.0.0.1:{served.port}", requires_client_cert=said != "200"
+    )
     monkeypatch.setattr(upgrade_status, "find", lambda place: found)
     done = await asyncio.to_thread(CliRunner().invoke, group, ["health", "--data-dir", "/data"])
     assert (done.exit_code, said in done.output) == (0, True), done.output

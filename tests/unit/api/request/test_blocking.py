@@ -38,7 +38,7 @@ def until(client: Any) -> Callable[[int], Awaitable[None]]:
 
     async def waited(count: int) -> None:
         async with asyncio.timeout(30):
-            while client.server.errors.followers.count != count:
+            while client.server.app.long_polls.count != count:
                 await asyncio.sleep(0.002)
 
     return waited
@@ -46,13 +46,13 @@ def until(client: Any) -> Callable[[int], Awaitable[None]]:
 
 async def change(client: Any, path: str) -> None:
     body = b"v" if "/kv/" in path else {"address": "10.0.0.7"}
-    assert (await client.ask("PUT", path, body)).status in (200, 201)
+    assert (await client.request("PUT", path, body)).status in (200, 201)
 
 
 def blocked(client: Any, path: str, index: int, wait: str = "30s") -> asyncio.Task[Any]:
     """A read that waits, as a task."""
     sign = "&" if "?" in path else "?"
-    return asyncio.ensure_future(client.ask("GET", f"{path}{sign}index={index}&wait={wait}"))
+    return asyncio.ensure_future(client.request("GET", f"{path}{sign}index={index}&wait={wait}"))
 
 
 def test_every_read_says_what_its_index_is_the_index_of() -> None:
@@ -64,7 +64,7 @@ def test_every_read_says_what_its_index_is_the_index_of() -> None:
 async def test_a_read_is_answered_once_what_it_asks_for_changes(
     client: Any, until: Any, path: str, changed: str
 ) -> None:
-    before = await client.ask("GET", path)
+    before = await client.request("GET", path)
     index = int(before.headers["X-Registry-Index"])
     task = blocked(client, path, index)
     await until(1)
@@ -85,20 +85,20 @@ async def test_a_change_of_something_else_does_not_end_the_wait(client: Any, unt
 
 
 async def test_after_the_wait_the_answer_is_what_there_is(client: Any) -> None:
-    answer = await client.ask("GET", "/api/v1/kv/a?index=0&wait=10ms")
+    answer = await client.request("GET", "/api/v1/kv/a?index=0&wait=10ms")
     assert (answer.status, answer.headers["X-Registry-Index"]) == (404, "0")
 
 
 async def test_an_index_that_is_passed_already_is_answered_at_once(client: Any) -> None:
     await change(client, "/api/v1/kv/a")
-    assert (await client.ask("GET", "/api/v1/kv/a?index=0&wait=10m")).body == b"v"
+    assert (await client.request("GET", "/api/v1/kv/a?index=0&wait=10m")).body == b"v"
 
 
 async def test_a_deletion_is_a_change(client: Any, until: Any) -> None:
     await change(client, "/api/v1/kv/a")
     task = blocked(client, "/api/v1/kv/a", 1)
     await until(1)
-    await client.ask("DELETE", "/api/v1/kv/a")
+    await client.request("DELETE", "/api/v1/kv/a")
     answer = await task
     assert (answer.status, answer.headers["X-Registry-Index"]) == (404, "2")
 
@@ -116,7 +116,7 @@ async def test_an_index_above_the_revision_waits_for_it_and_then_for_the_change(
 
 async def test_an_index_that_this_node_does_not_reach_is_503(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "AHEAD_S_MAX", 0.01)
-    answer = await client.ask("GET", "/api/v1/kv/a?index=5")
+    answer = await client.request("GET", "/api/v1/kv/a?index=5")
     assert (answer.status, answer.headers["Retry-After"]) == (503, "1")
     assert "before 5" in answer.json["detail"]
 
@@ -131,7 +131,7 @@ async def test_a_strong_read_confirms_after_the_wait(client: Any, registry: Any,
 
 
 async def test_head_waits_as_get_does(client: Any, until: Any) -> None:
-    task = asyncio.ensure_future(client.ask("HEAD", "/api/v1/kv/a?index=0"))
+    task = asyncio.ensure_future(client.request("HEAD", "/api/v1/kv/a?index=0"))
     await until(1)
     await change(client, "/api/v1/kv/a")
     answer = await task
@@ -150,10 +150,10 @@ async def test_when_the_node_ends_those_that_wait_are_sent_to_another(client: An
     tasks = [blocked(client, "/api/v1/kv/a", 0), blocked(client, WEB, 7)]
     await until(2)
     registry.waiting.close()
-    answers = [*await asyncio.gather(*tasks), await client.ask("GET", "/api/v1/kv/a?index=0")]
+    answers = [*await asyncio.gather(*tasks), await client.request("GET", "/api/v1/kv/a?index=0")]
     assert [answer.status for answer in answers] == [503, 503, 503]
     assert all("this node is ending" in answer.json["detail"] for answer in answers)
-    assert (await client.ask("GET", "/api/v1/kv/a")).status == 404, "reads that do not wait are answered to the end"
+    assert (await client.request("GET", "/api/v1/kv/a")).status == 404, "reads that do not wait are answered to the end"
 
 
 async def test_more_than_may_wait_are_refused_and_the_others_go_on(
@@ -162,10 +162,10 @@ async def test_more_than_may_wait_are_refused_and_the_others_go_on(
     monkeypatch.setattr(limits, "FOLLOWERS_PER_CLIENT_MAX", 2)
     tasks = [blocked(client, "/api/v1/kv/a", 0) for _ in range(2)]
     await until(2)
-    refused = await client.ask("GET", "/api/v1/kv/a?index=0")
+    refused = await client.request("GET", "/api/v1/kv/a?index=0")
     assert (refused.status, refused.json["type"]) == (503, "/problems/overloaded")
     await change(client, "/api/v1/kv/a")
     assert [answer.body for answer in await asyncio.gather(*tasks)] == [b"v", b"v"]
     monkeypatch.setattr(limits, "FOLLOWERS_PER_CLIENT_MAX", 4)
     monkeypatch.setattr(limits, "FOLLOWERS_MAX", 0)
-    assert (await client.ask("GET", "/api/v1/kv/a?index=1")).status == 503
+    assert (await client.request("GET", "/api/v1/kv/a?index=1")).status == 503

@@ -39,46 +39,46 @@ async def fill(registry: Any, count: int = 1) -> None:
 @pytest.mark.parametrize("path", TAGGED)
 async def test_what_the_client_has_is_not_sent_again(client: Any, registry: Any, path: str) -> None:
     await fill(registry)
-    first = await client.ask("GET", path)
+    first = await client.request("GET", path)
     tag = first.headers["ETag"]
     for known in (tag, tag.removeprefix("W/"), f'"other", {tag}'):
-        same = await client.ask("GET", path, headers={"If-None-Match": known})
+        same = await client.request("GET", path, headers={"If-None-Match": known})
         assert (same.status, same.body, same.headers["ETag"]) == (304, b"", tag)
         assert same.headers["X-Registry-Index"] == first.headers["X-Registry-Index"]
-    head = await client.ask("HEAD", path, headers={"If-None-Match": tag})
+    head = await client.request("HEAD", path, headers={"If-None-Match": tag})
     assert head.status == 304
 
 
 @pytest.mark.parametrize("path", TAGGED)
 async def test_what_has_changed_is_sent(client: Any, registry: Any, path: str) -> None:
     await fill(registry)
-    tag = (await client.ask("GET", path)).headers["ETag"]
-    await client.ask("PUT", f"{WEB}/instances/web-0/status", {"status": "draining"})
+    tag = (await client.request("GET", path)).headers["ETag"]
+    await client.request("PUT", f"{WEB}/instances/web-0/status", {"status": "draining"})
     await registry.write(Put("a", b"2"))
-    again = await client.ask("GET", path, headers={"If-None-Match": tag})
+    again = await client.request("GET", path, headers={"If-None-Match": tag})
     assert again.status == 200
     assert again.headers["ETag"] != tag
 
 
 async def test_a_change_elsewhere_leaves_the_tag_as_it_is(client: Any, registry: Any) -> None:
     await fill(registry)
-    tag = (await client.ask("GET", f"{WEB}/instances")).headers["ETag"]
+    tag = (await client.request("GET", f"{WEB}/instances")).headers["ETag"]
     await registry.write(Put("b", b"2"))
-    assert (await client.ask("GET", f"{WEB}/instances", headers={"If-None-Match": tag})).status == 304
+    assert (await client.request("GET", f"{WEB}/instances", headers={"If-None-Match": tag})).status == 304
 
 
 async def test_what_is_gone_is_404_whatever_the_client_has(client: Any, registry: Any) -> None:
     await fill(registry)
-    tag = (await client.ask("GET", "/api/v1/kv/a")).headers["ETag"]
-    await client.ask("DELETE", "/api/v1/kv/a")
-    gone = await client.ask("GET", "/api/v1/kv/a", headers={"If-None-Match": tag})
+    tag = (await client.request("GET", "/api/v1/kv/a")).headers["ETag"]
+    await client.request("DELETE", "/api/v1/kv/a")
+    gone = await client.request("GET", "/api/v1/kv/a", headers={"If-None-Match": tag})
     assert (gone.status, "ETag" in gone.headers) == (404, False)
 
 
 async def test_what_shows_more_than_its_index_tells_has_no_tag(client: Any, registry: Any) -> None:
     await fill(registry)
     for path in ("/api/v1/cluster", "/api/v1/events", "/api/v1/leases/0000000000000001"):
-        assert "ETag" not in (await client.ask("GET", path)).headers
+        assert "ETag" not in (await client.request("GET", path)).headers
 
 
 async def ask_raw(client: Any, path: str, accept: str) -> Any:
@@ -123,10 +123,10 @@ async def test_when_the_thread_has_enough_to_do_answers_are_sent_as_they_are(
 
 async def waiting(client: Any, count: int, path: str, index: int) -> list[asyncio.Task[Any]]:
     """So many more who wait for a path to change."""
-    before = client.server.errors.followers.count
-    tasks = [asyncio.ensure_future(client.ask("GET", f"{path}index={index}&wait=60s")) for _ in range(count)]
+    before = client.server.app.long_polls.count
+    tasks = [asyncio.ensure_future(client.request("GET", f"{path}index={index}&wait=60s")) for _ in range(count)]
     async with asyncio.timeout(30):
-        while client.server.errors.followers.count < before + count:
+        while client.server.app.long_polls.count < before + count:
             await asyncio.sleep(0.002)
     return tasks
 
@@ -162,7 +162,7 @@ class ByClient:
 
 
 async def test_who_waits_for_what_dns_answers_is_told_what_is_for_his_address(client: Any, registry: Any) -> None:
-    client.server.errors.resolver = ByClient()
+    client.server.app.resolver = ByClient()
     path = f"/api/v1/resolve?name=web.default.svc.cluster.local&index={registry.store.revision}&wait=30s"
     head = f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()
 
@@ -175,7 +175,7 @@ async def test_who_waits_for_what_dns_answers_is_told_what_is_for_his_address(cl
 
     sources = ["127.0.0.1", "127.0.0.2", "127.0.0.2", "127.0.0.3"]
     asked = [asyncio.create_task(ask(source)) for source in sources]
-    while client.server.errors.followers.count < len(sources):
+    while client.server.app.long_polls.count < len(sources):
         await asyncio.sleep(0.01)
     await fill(registry)
     told = await asyncio.gather(*asked)
@@ -186,13 +186,13 @@ async def test_who_was_told_and_is_not_woken_can_go_on_soon(client: Any, registr
     await registry.write(Put("a", b"0"))
     [one] = await waiting(client, 1, "/api/v1/kv/a?", 1)
     [other] = await waiting(client, 1, "/api/v1/kv/b?", 1)
-    server = client.server.errors
+    server = client.server.app
     key, at = list(server.coalescer._subscribers)
     [seat] = server.coalescer._subscribers[at]
     request = seat.connection._current_request
     made = await server.coalescer.admit(request, lambda: key, woken=True)
     with pytest.raises(ResponseReady):
-        await server.coalescer.tell(made, server.respond(200, b"told", "text/plain"), 99, request)
+        await server.coalescer.publish(made, server.respond(200, b"told", "text/plain"), 99, request)
     assert [(await task).body for task in (one, other)] == [b"told"] * 2
     async with asyncio.timeout(30):
         while key in server.coalescer._subscribers:
@@ -223,14 +223,14 @@ async def test_a_connection_goes_on_after_a_shared_answer(client: Any, registry:
 
 async def test_answers_kept_for_others_are_bounded(client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SHARED_ANSWERS_BYTES_MAX", 3_000)
-    reading = client.server.errors.coalescer
+    reading = client.server.app.coalescer
     for number in range(8):
         tasks = await waiting(client, 1, f"/api/v1/kv/k{number}?", number)
         await registry.write(Put(f"k{number}", bytes(1_000)))
         await asyncio.gather(*tasks)
-        assert reading._bytes == sum(made.size for made in reading._made.values()) <= 3_000
+        assert reading._bytes == sum(made.size for made in reading._flights.values()) <= 3_000
     async with asyncio.timeout(30):
-        while reading._made:
+        while reading._flights:
             await asyncio.sleep(0.02)
     assert reading._bytes == 0
 
@@ -240,9 +240,9 @@ async def test_one_clock_forgets_them_however_often_the_same_is_asked(
 ) -> None:
     """Each change of a thing that others waited for began one more, and none ended while it went on."""
     monkeypatch.setattr(coalescing, "REUSE_S", 0.05)
-    reading = client.server.errors.coalescer
-    cleared, clear = [], reading._clear
-    monkeypatch.setattr(reading, "_clear", lambda: (cleared.append(1), clear()))
+    reading = client.server.app.coalescer
+    cleared, clear = [], reading._expire
+    monkeypatch.setattr(reading, "_expire", lambda: (cleared.append(1), clear()))
     loop = asyncio.get_running_loop()
     began = loop.time()
     for number in range(60):

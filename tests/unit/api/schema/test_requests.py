@@ -46,7 +46,9 @@ def test_the_short_way_reads_as_the_strict_one_or_leaves_it_to_that(
 
 def test_the_usual_registration_takes_the_short_way() -> None:
     body = b'{"address": "10.0.0.7", "ports": {"http": 8080}, "ttl": 10, "tags": ["v2"]}'
-    assert requests._parse_fast("default", "web", "web-0", body) == requests._parse_strict("default", "web", "web-0", body, "n1")
+    assert requests._parse_fast("default", "web", "web-0", body) == requests._parse_strict(
+        "default", "web", "web-0", body, "n1"
+    )
     assert requests._parse_fast("default", "web", "web-0", body) is not None
 
 

@@ -15,7 +15,7 @@ from discovery import limits
 from discovery.api.consul import routes as consul
 from discovery.api.routes import ROUTES
 from discovery.api.watch import edge_feed
-from discovery.command import StartHistory, Meta, Put, PutToken, encode
+from discovery.command import Meta, Put, PutToken, StartHistory, encode
 from discovery.edge.feed_client import FeedClient
 from discovery.edge.main import StateFile
 from discovery.edge.replica import Replica
@@ -78,7 +78,7 @@ async def test_it_reads_the_state_once_and_then_every_change(registry, client) -
     await registry.write(Put("before", b""))
     async with following(client) as edge:
         await until(lambda: edge.knows("before"))
-        assert (await client.ask("PUT", INSTANCE, {"address": "10.0.0.1", "ttl": 30})).status == 201
+        assert (await client.request("PUT", INSTANCE, {"address": "10.0.0.1", "ttl": 30})).status == 201
         await until(lambda: edge.replica.store.revision == registry.store.revision)
         assert edge.follower.snapshots == 1
         record = edge.replica.store.instance("default", "web", "web-0")
@@ -229,7 +229,7 @@ async def test_a_token_is_known_at_an_edge_once_it_was_made(registry, client, no
             for number in range(3):
                 text, token = tokens.generate(f"one{number}", ("read",))
                 await registry.write(PutToken(token))
-                answer = await own.ask("GET", "/api/v1/namespaces", headers={"Authorization": f"Bearer {text}"})
+                answer = await own.request("GET", "/api/v1/namespaces", headers={"Authorization": f"Bearer {text}"})
                 assert answer.status == 200
 
 
@@ -253,23 +253,23 @@ def test_what_an_edge_keeps_is_as_young_as_its_tokens(tmp_path) -> None:
 
 async def test_a_state_that_nobody_reads_any_more_is_let_go(registry, client, monkeypatch) -> None:
     monkeypatch.setattr(edge_feed, "REUSE_S", 0.05)
-    files = client.server.errors.watching.files
-    await client.ask("GET", "/api/v1/feed")
+    files = client.server.app.watches.files
+    await client.request("GET", "/api/v1/feed")
     await until(lambda: not files._files)
 
 
 async def test_the_feed_refuses_what_it_cannot_go_on_from(registry, client) -> None:
-    assert (await client.ask("GET", "/api/v1/feed?since=0&history=other")).status == 410
+    assert (await client.request("GET", "/api/v1/feed?since=0&history=other")).status == 410
     assert (
-        await client.ask("GET", "/api/v1/feed?since=9999999&history=other")
+        await client.request("GET", "/api/v1/feed?since=9999999&history=other")
     ).status == 410  # at once, not after 10 s
-    assert (await client.ask("GET", "/api/v1/feed?namespace=default")).status == 400
+    assert (await client.request("GET", "/api/v1/feed?namespace=default")).status == 400
     registry.store = Store()
-    assert (await client.ask("GET", "/api/v1/feed")).status == 503
+    assert (await client.request("GET", "/api/v1/feed")).status == 503
 
 
 async def test_many_who_come_at_once_share_one_state(client) -> None:
-    answers = await asyncio.gather(*(client.ask("GET", "/api/v1/feed") for _ in range(20)))
+    answers = await asyncio.gather(*(client.request("GET", "/api/v1/feed") for _ in range(20)))
     assert len({answer.body for answer in answers}) == 1
     assert edge_frames.unpack([answers[0].body]).history == "h1"
     assert answers[0].headers["X-Registry-Zone"] == "cluster.local"
@@ -294,15 +294,15 @@ async def test_an_edge_serves_its_copy_and_sends_on_the_rest(registry, client, n
     async with following(client) as edge:
         await until(lambda: edge.follower.following)
         async with node(edge.replica, elsewhere=lambda: edge.follower.url) as own:
-            assert (await own.ask("GET", "/api/v1/kv/a")).body == b"1"
+            assert (await own.request("GET", "/api/v1/kv/a")).body == b"1"
             await registry.write(Put("a", b"2"))
-            assert (await own.ask("GET", "/api/v1/kv/a?consistency=strong")).body == b"2"
+            assert (await own.request("GET", "/api/v1/kv/a?consistency=strong")).body == b"2"
             assert registry.barriers == 1
             for route in (*ROUTES, *consul.ROUTES):
                 for method, endpoint in route.methods.items():
                     if endpoint.permission in ("register", "operate"):
                         path = route.pattern.replace("{", "").replace("}", "").replace("*", "") + "?x=%2F"
-                        answer = await own.ask(method, path, b"{}" if method in ("PUT", "POST") else None)
+                        answer = await own.request(method, path, b"{}" if method in ("PUT", "POST") else None)
                         assert answer.status == 307, (method, path)
                         assert answer.headers["Location"] == edge.follower.url + path
             async with following(own) as second:  # an edge of an edge

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.api.watch import encoding
-from discovery.api.watch.encoding import Chunk, ChangeEncoder, Format
+from discovery.api.watch.encoding import ChangeEncoder, Chunk, Format
 from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, Lease, Service, ServiceRecord
 from discovery.registry.topics import Topic
 
@@ -103,7 +103,11 @@ def test_every_change_of_the_topic_comes_once_in_order_and_in_whole_groups(
 def test_a_piece_says_up_to_where_everything_has_come(log: list[Group], topic: Topic, style: Format, step: int) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(encoding, "STEP", step)
-        pieces = [one for one in encoding.encode_chunks(encoding.changes_of_groups(topic, log), style, SHOWN) if one is not None]
+        pieces = [
+            one
+            for one in encoding.encode_chunks(encoding.changes_of_groups(topic, log), style, SHOWN)
+            if one is not None
+        ]
     for count in range(1, len(pieces) + 1):
         read = [one for one, _ in unwrapped(pieces[:count], style)]
         whole = max((one["revision"] for one in read if not one.get("more")), default=0)
