@@ -292,6 +292,11 @@ _LeaseCommand = Grant | Revoke | Evict | Unbrake | Checkpoint
 _OtherCommand = Put | Delete | Txn | StartHistory | Stage | Switch | Unstage | PutToken | DropToken
 Command = _CatalogCommand | _LeaseCommand | _OtherCommand
 
+Judge = ReportChecks
+"""Earlier name of :class:`ReportChecks`, kept for existing importers."""
+Found = StartHistory
+"""Earlier name of :class:`StartHistory`, kept for existing importers."""
+
 
 SINCE: Final[dict[type, int]] = {
     PutToken: feature_levels.TOKENS,

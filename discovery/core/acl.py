@@ -115,7 +115,7 @@ class Access:
         view: equal for those who may read the same; empty: everything.
     """
 
-    __slots__ = ("_max_level", "_global_level", "rules", "view", "name")
+    __slots__ = ("_global_level", "_max_level", "name", "rules", "view")
 
     def __init__(self, rules: Iterable[Rule], name: str = "") -> None:
         self.rules: Final = tuple(rules)
@@ -124,7 +124,9 @@ class Access:
         self._global_level: Final = max(everywhere, default=0)
         self._max_level: Final = max((one.level for one in self.rules), default=0)
         where = sorted({(one.namespace or "", one.service, one.key or "") for one in self.rules})
-        self.view: Final = "" if self._global_level else hashlib.blake2b(repr(where).encode(), digest_size=8).hexdigest()
+        self.view: Final = (
+            "" if self._global_level else hashlib.blake2b(repr(where).encode(), digest_size=8).hexdigest()
+        )
 
     def allows(self, right: Permission, what: AccessTarget = EVERYTHING) -> bool:
         """Whether the right holds for all of ``what``."""
@@ -143,7 +145,9 @@ class Access:
     def allows_any_in(self, right: Permission, namespace: str) -> bool:
         """Whether the right holds for some service of the namespace."""
         level = LEVEL[right]
-        return self._global_level >= level or any(one.level >= level and one.covers_any_in(namespace) for one in self.rules)
+        return self._global_level >= level or any(
+            one.level >= level and one.covers_any_in(namespace) for one in self.rules
+        )
 
 
 FULL: Final = Access([Rule(LEVEL["operate"])])

@@ -213,7 +213,9 @@ def meta(meta: tuple[tuple[str, str], ...]) -> list[FieldError]:
         if len(value) > limits.META_VALUE_CHARS_MAX:
             found.append(
                 _error(
-                    f"meta.{key[:_ERROR_VALUE_CHARS_MAX]}", f"must be at most {limits.META_VALUE_CHARS_MAX} characters", value
+                    f"meta.{key[:_ERROR_VALUE_CHARS_MAX]}",
+                    f"must be at most {limits.META_VALUE_CHARS_MAX} characters",
+                    value,
                 )
             )
         last = key
@@ -353,7 +355,9 @@ def token(spec: Token) -> list[FieldError]:
         found.append(_error("allow", "must hold at least one rule"))
     if not found:
         chars = limits.TOKEN_RULE_CHARS_MAX
-        found += [_error("allow", acl.RULE_SYNTAX, one) for one in spec.rules if len(one) > chars or not acl.parse_rule(one)]
+        found += [
+            _error("allow", acl.RULE_SYNTAX, one) for one in spec.rules if len(one) > chars or not acl.parse_rule(one)
+        ]
     if len(spec.digest) != 32:
         found.append(_error("digest", "must be a SHA-256"))
     return found + _check_range("ttl", spec.expires_ms, 0, 2**53)

@@ -113,7 +113,9 @@ class WorkerConnection(asyncio.Protocol):
         self.pid = 0
         self.history = ""
         self.revision = 0
-        self._view_complete = True  # of what was sent, up to `revision`; false while a view is under way, or was broken off
+        self._view_complete = (
+            True  # of what was sent, up to `revision`; false while a view is under way, or was broken off
+        )
         self.acked = -1
         self.bound = False
         self.samples: tuple[feed.Sample, ...] = ()

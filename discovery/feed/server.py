@@ -68,7 +68,9 @@ class FeedHub:
         self._waiters: list[tuple[int, int, asyncio.Future[bool]]] = []
         self._sequence = itertools.count()
         self._dns_revision = 0
-        self._initial_views: dict[int, tuple[str, int]] = {}  # by process on the port: history and revision that it came with
+        self._initial_views: dict[
+            int, tuple[str, int]
+        ] = {}  # by process on the port: history and revision that it came with
         self._state = (False, 0)
         self._server: asyncio.Server | None = None
         self._path = ""
@@ -215,7 +217,9 @@ class FeedHub:
             link = links.get(pid)
             served = -1 if link is None else self._served_revision(link)
             index = named.get(pid, -1) if link is None else link.worker
-            found.append((index, served if served >= 0 else None, pid in self._on_port and served >= max(self._dns_revision, 0)))
+            found.append(
+                (index, served if served >= 0 else None, pid in self._on_port and served >= max(self._dns_revision, 0))
+            )
         return sorted(found, key=lambda one: one[0])
 
     def _served_revision(self, link: WorkerConnection) -> int:
@@ -249,7 +253,9 @@ class FeedHub:
 
     def on_hello(self, link: WorkerConnection) -> None:
         """A worker said Hello: bring it in step."""
-        for other in [one for one in self._connections if one is not link and one.pid == link.pid and one.phase != "new"]:
+        for other in [
+            one for one in self._connections if one is not link and one.pid == link.pid and one.phase != "new"
+        ]:
             other.abort()
         if link.bound:
             self._initial_views[link.pid] = (link.history, link.revision)
@@ -291,7 +297,9 @@ class FeedHub:
         store = self._store
         if store is None or link.phase == "new":
             return
-        link.sync(store, max((revision for own, revision in self._initial_views.values() if own == store.history), default=0))
+        link.sync(
+            store, max((revision for own, revision in self._initial_views.values() if own == store.history), default=0)
+        )
 
     def _send_state(self, link: WorkerConnection) -> None:
         revision = self._store.revision if self._store is not None else 0
@@ -370,7 +378,9 @@ class FeedHub:
             self._schedule_check()
 
     def _overdue_pids(self, now: float) -> set[int]:
-        for link in [one for one in self._connections if one.phase == "new" and one.connected_at + limits.FEED_HELLO_S_MAX <= now]:
+        for link in [
+            one for one in self._connections if one.phase == "new" and one.connected_at + limits.FEED_HELLO_S_MAX <= now
+        ]:
             logger.warning("feed: process %d connected and said nothing, it is cut off", link.pid)
             link.abort()
             self._connections.pop(link, None)

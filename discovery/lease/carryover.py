@@ -28,7 +28,7 @@ from discovery.command import LeaseEffect
 from discovery.core import feature_levels
 from discovery.errors import InvalidInput, NotApplied, RegistryError
 from discovery.lease.evictions import Evictor
-from discovery.lease.leadership import Consensus, Leadership, BackgroundTasks
+from discovery.lease.leadership import BackgroundTasks, Consensus, Leadership
 from discovery.store import Store
 
 logger: Final = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from typing import Final
 from discovery import limits
 from discovery.command import Checkpoint, Failure, encode
 from discovery.errors import NotApplied, RegistryError
-from discovery.lease.leadership import Consensus, Leadership, BackgroundTasks
+from discovery.lease.leadership import BackgroundTasks, Consensus, Leadership
 
 logger: Final = logging.getLogger(__name__)
 

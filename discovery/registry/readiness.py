@@ -28,7 +28,9 @@ class Problem(msgspec.Struct, frozen=True):
     areas: frozenset[str]
 
 
-def problems(status: RaftStatus, bootstrapped: bool, workers_behind: Sequence[str], bootstrap: str = "") -> list[Problem]:
+def problems(
+    status: RaftStatus, bootstrapped: bool, workers_behind: Sequence[str], bootstrap: str = ""
+) -> list[Problem]:
     """Everything that keeps a node from being ready (CONTRACT section 2, Operating)."""
     found = []
     if status.member_role == "removed":

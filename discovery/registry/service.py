@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from discovery import limits
-from discovery.command import Command, Failure, StartHistory, Idempotency, LeaseEffect, Meta, TxnDone, Written, encode
+from discovery.command import Command, Failure, Idempotency, LeaseEffect, Meta, StartHistory, TxnDone, Written, encode
 from discovery.errors import FieldError, InvalidInput, NotApplied, NotFound, RegistryError, TooLarge, from_code
 from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
@@ -23,7 +23,7 @@ from discovery.lease.carryover import Carryover
 from discovery.lease.checkpoints import Checkpointer
 from discovery.lease.evictions import Evictor
 from discovery.lease.heartbeats import MISSING, Beat, HeartbeatResult, HeartbeatService, Records, summary
-from discovery.lease.leadership import Consensus, Leadership, BackgroundTasks, log_task_failure, require_feature_level
+from discovery.lease.leadership import BackgroundTasks, Consensus, Leadership, log_task_failure, require_feature_level
 from discovery.model import Lease, lease_text
 from discovery.raft.protocol.types import RaftStatus, Role
 from discovery.registry.disk_health import DiskHealth

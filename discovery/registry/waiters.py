@@ -39,7 +39,9 @@ class Waiter:
 
     __slots__ = ("_notifier", "future", "index", "topic")
 
-    def __init__(self, waiting: ChangeNotifier, topic: Topic, index: int, future: asyncio.Future[bool] | None = None) -> None:
+    def __init__(
+        self, waiting: ChangeNotifier, topic: Topic, index: int, future: asyncio.Future[bool] | None = None
+    ) -> None:
         """``future``: of another one, when one client waits for several topics."""
         self._notifier = waiting
         self.topic = topic

@@ -79,7 +79,7 @@ def follow(tables: Tables, groups: Iterable[Group], told: SideData) -> list[Grou
     """
     for lease, ttl_ms in told.leases:
         if lease not in tables.leases.records or tables.leases.records[lease].ttl_ms != ttl_ms:
-            tables.leases.replace(lease, tables.interner.ttls.intern(ttl_ms, []), own=True)
+            tables.leases.replace(lease, tables.interner.ttls.intern(ttl_ms, []), implicit=True)
     if told.events_floor > tables.revision:
         tables.events.floor = told.events_floor
     tables.events.extend(list(told.events))
@@ -175,7 +175,7 @@ class _Applier:
         """A lease that was not told has ended meanwhile: that is among the changes to come, and its TTL is unknown."""
         if lease:
             if lease not in self.tables.leases.records:
-                self.tables.leases.replace(lease, TTL_UNKNOWN, own=True)
+                self.tables.leases.replace(lease, TTL_UNKNOWN, implicit=True)
             self.tables.leases.attach(lease, what)
 
     def _detach(self, lease: int, what: Instance | str) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import HttpResponse, Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, HttpResponse, Node, eventually
 
 PROGRAM = str(Path(sys.executable).with_name("discovery"))
 INSTANCES = "/api/v1/namespaces/team-a/services/web/instances"

@@ -12,7 +12,7 @@ from discovery.command import Batch, Deregister, Failure, Guards, Register, Resu
 from discovery.core import feature_levels, validation
 from discovery.errors import FieldError
 from discovery.store.apply import catalog as registrations
-from discovery.store.apply.context import ApplyContext, limit_reached, invalid, unknown_lease
+from discovery.store.apply.context import ApplyContext, invalid, limit_reached, unknown_lease
 from discovery.store.apply.kv import check_legacy_limits
 from discovery.store.apply.quotas import Growth
 from discovery.store.tables.state import Tables
@@ -115,7 +115,11 @@ def _lease_refusal(work: ApplyContext, batch: Batch) -> Failure | None:
         if len(attached.pop(grant.id)) > limits.LEASE_ATTACHMENTS_MAX:
             return invalid([FieldError("lease", f"must carry at most {limits.LEASE_ATTACHMENTS_MAX} keys")])
     for lease_id, keys in attached.items():
-        if failure := registrations.check_attachment_limit(work, lease_id, keys) if lease_id in held else unknown_lease(lease_id):
+        if (
+            failure := registrations.check_attachment_limit(work, lease_id, keys)
+            if lease_id in held
+            else unknown_lease(lease_id)
+        ):
             return failure
     return None
 

@@ -9,7 +9,7 @@ from discovery.command import DeleteService, Deregister, Failure, Guarded, Regis
 from discovery.core import feature_levels, validation
 from discovery.errors import FieldError
 from discovery.model import OWN_SERVICE, Instance, InstanceRecord, ServiceRecord, Status, lease_text
-from discovery.store.apply.context import ApplyContext, limit_reached, invalid, check_revision, unknown_lease
+from discovery.store.apply.context import ApplyContext, check_revision, invalid, limit_reached, unknown_lease
 from discovery.store.apply.quotas import Growth, fits_any_registration
 from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.drains import Drain
@@ -78,7 +78,9 @@ def _quota_refusal(work: ApplyContext, old: InstanceRecord | None, spec: Instanc
     growth = Growth(work)
     growth.put_instance(spec)
     if lease_id and lease_id not in leases.records:
-        replaces_lease = old is not None and old.lease and leases.records[old.lease].implicit and leases.count(old.lease) == 1
+        replaces_lease = (
+            old is not None and old.lease and leases.records[old.lease].implicit and leases.count(old.lease) == 1
+        )
         growth.add_leases(0 if replaces_lease else 1)
     return growth.refusal()
 

@@ -51,10 +51,10 @@ class ApplyContext:
         "_actor",
         "_catalog",
         "_changes",
+        "_detached",
         "_events",
         "_leases",
         "_ledger",
-        "_detached",
         "_published_brakes",
         "_touches_dns",
         "effects",
@@ -189,7 +189,7 @@ class ApplyContext:
         ttl_ms = self.tables.interner.ttls.intern(ttl_ms, [])
         if self.owner and lease_id not in self._leases.records:
             self._ledger.add(LEASES, lease_id, self.owner)
-        held = self._leases.replace(lease_id, ttl_ms, own=implicit)
+        held = self._leases.replace(lease_id, ttl_ms, implicit=implicit)
         self.unbrake(lease_id)
         self.effects.append(LeaseEffect("started", lease_id, held.version, ttl_ms))
 

@@ -13,7 +13,7 @@ from discovery.core import feature_levels, validation
 from discovery.errors import FieldError
 from discovery.model import KeyRecord
 from discovery.store.apply.catalog import check_attachment_limit
-from discovery.store.apply.context import ApplyContext, limit_reached, invalid, check_revision, unknown_lease
+from discovery.store.apply.context import ApplyContext, check_revision, invalid, limit_reached, unknown_lease
 from discovery.store.apply.quotas import Growth
 
 _OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {"==": eq, "!=": ne, "<": lt, ">": gt}
@@ -47,7 +47,9 @@ def delete(work: ApplyContext, command: Delete) -> Result:
     if errors := errors + _limit_errors(command):
         return invalid(errors)
     old = work.tables.keys.records.get(command.key)
-    refusal = check_revision(command.if_revision, old.mod_revision if old else 0) or _check_delete_limit(work, [command])
+    refusal = check_revision(command.if_revision, old.mod_revision if old else 0) or _check_delete_limit(
+        work, [command]
+    )
     return work.written(deleted=_delete(work, command)) if refusal is None else refusal
 
 

@@ -8,10 +8,10 @@ from typing import Final
 import msgspec
 
 from discovery import limits
-from discovery.command import Checkpoint, Evict, Failure, StartHistory, Grant, LeaseEffect, Result, Revoke, Unbrake
+from discovery.command import Checkpoint, Evict, Failure, Grant, LeaseEffect, Result, Revoke, StartHistory, Unbrake
 from discovery.core import validation
 from discovery.store.apply.catalog import lease_exists
-from discovery.store.apply.context import ApplyContext, limit_reached, invalid
+from discovery.store.apply.context import ApplyContext, invalid, limit_reached
 from discovery.store.apply.quotas import Growth
 from discovery.store.tables.brakes import braked_services, dependent_instances
 from discovery.store.tables.leases import LeaseRecord
@@ -78,7 +78,9 @@ def evict(work: ApplyContext, command: Evict) -> Result:
     return work.written(deleted=expired, braked=tuple(braked))
 
 
-def _apply_brake(work: ApplyContext, lease_id: int, lease: LeaseRecord, heard_ms: int | None, overdue: bool) -> int | None:
+def _apply_brake(
+    work: ApplyContext, lease_id: int, lease: LeaseRecord, heard_ms: int | None, overdue: bool
+) -> int | None:
     """Milliseconds for which a lease that has expired is held back; ``None``: it goes, and what it leaves is noted."""
     tables, brakes = work.tables, work.tables.brakes
     services, policies = braked_services(lease, tables.catalog, work.level)

@@ -32,7 +32,14 @@ SERIAL_STEP_MAX: Final = 2**31 - 2**24
 """Secondaries see a step of 2**31 as going back (RFC 1982). The margin covers changes until their next transfer."""
 FORCE_HINT: Final = "to replace its contents, run `discovery snapshot restore --force` (API: ?force=true)"
 _LEGACY_BYTES_MAX: Final = 2**30
-_INVALID_BACKUP_ERRORS: Final = (CorruptData, InvalidInput, KeyError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
+_INVALID_BACKUP_ERRORS: Final = (
+    CorruptData,
+    InvalidInput,
+    KeyError,
+    msgspec.MsgspecError,
+    UnicodeDecodeError,
+    RecursionError,
+)
 _RESTORE_SUPERSEDED: Final = "the restore was given up, or another one has begun: begin anew"
 
 

@@ -7,7 +7,7 @@ import msgspec
 from discovery import limits
 from discovery.command import DropToken, Failure, PutToken, Result
 from discovery.core import validation
-from discovery.store.apply.context import ApplyContext, limit_reached, invalid
+from discovery.store.apply.context import ApplyContext, invalid, limit_reached
 
 
 def put(work: ApplyContext, command: PutToken) -> Result:

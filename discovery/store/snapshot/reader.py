@@ -18,11 +18,11 @@ from discovery.store.snapshot.writer import (
     BrakeRow,
     ChangeRow,
     IdempotencyRow,
-    SnapshotHeader,
     KeyRow,
     LeaseRow,
     NamespaceRow,
     ServiceRow,
+    SnapshotHeader,
     StagedRow,
 )
 from discovery.store.tables.catalog import NamespaceState, ServiceState, instance_size, settings_size

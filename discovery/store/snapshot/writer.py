@@ -93,10 +93,10 @@ class Snapshot:
 
     __slots__ = (
         "_brakes",
-        "_idempotency",
         "_drains",
         "_events",
         "_groups",
+        "_idempotency",
         "_keys",
         "_leases",
         "_namespaces",
@@ -211,7 +211,9 @@ class Snapshot:
         return {
             "namespaces": namespaces,
             "services": (service[:4] for service in services),
-            "leases": ((number, held.ttl_ms, held.version, held.remaining_ms, held.implicit) for number, held in leases),
+            "leases": (
+                (number, held.ttl_ms, held.version, held.remaining_ms, held.implicit) for number, held in leases
+            ),
             "instances": _instances(services, ordered),
             "keys": keys,
             "changes": change_rows(self._groups),

@@ -162,7 +162,9 @@ def dependent_instances(held: LeaseRecord, catalog: Catalog, level: int) -> list
     return [record for name in names if (record := catalog.instance(*name)) is not None]
 
 
-def braked_services(held: LeaseRecord, catalog: Catalog, level: int) -> tuple[dict[ServiceKey, int], dict[ServiceKey, Policy]]:
+def braked_services(
+    held: LeaseRecord, catalog: Catalog, level: int
+) -> tuple[dict[ServiceKey, int], dict[ServiceKey, Policy]]:
     """Count the ready instances that each braked service would lose with a lease. Also return their policies."""
     if isinstance(held.attached, Instance):  # the common case
         specs = [held.attached]

@@ -64,7 +64,7 @@ class NamespaceState(msgspec.Struct, gc=False):
 class Catalog:
     """All services of all namespaces. Reading is O(answer), a change O(1)."""
 
-    __slots__ = ("bytes", "changed", "tombstones", "instances", "namespaces", "services")
+    __slots__ = ("bytes", "changed", "instances", "namespaces", "services", "tombstones")
 
     def __init__(self) -> None:
         self.namespaces: dict[str, NamespaceState] = {}

@@ -81,7 +81,7 @@ def is_essential(command: Command, catalog: Catalog) -> bool:
 class IdempotencyTable:
     """Results by Idempotency-Key, oldest first."""
 
-    __slots__ = ("_ledger", "bytes", "results", "order")
+    __slots__ = ("_ledger", "bytes", "order", "results")
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger

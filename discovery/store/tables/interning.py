@@ -69,7 +69,9 @@ class Interner:
             validation.meta, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
         )
         self.networks: InternPool[tuple[str | None, ...]] = InternPool(validation.networks, limits.SHARED_VALUES_MAX)
-        self.checks: InternPool[Checks] = InternPool(validation.checks, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX)
+        self.checks: InternPool[Checks] = InternPool(
+            validation.checks, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
+        )
         self.ttls: InternPool[int] = InternPool(validation.ttl, limits.SHARED_ADDRESSES_MAX)
 
     def instance(self, spec: Instance, namespace: str, service: str, errors: list[FieldError]) -> Instance:

@@ -21,7 +21,7 @@ class Keyspace:
     The order holds every key once that lives or is gone (deleted, its index still known).
     """
 
-    __slots__ = ("_sorted", "bytes", "changed", "consul_bytes", "consul_records", "tombstones", "records")
+    __slots__ = ("_sorted", "bytes", "changed", "consul_bytes", "consul_records", "records", "tombstones")
 
     def __init__(self) -> None:
         self.records: dict[str, KeyRecord] = {}

@@ -42,7 +42,11 @@ class Leases:
     def replace(self, lease_id: int, ttl_ms: int, *, implicit: bool) -> LeaseRecord:
         """Grant the lease, or move its version and begin its TTL anew, keeping what hangs on it."""
         old = self.records.get(lease_id)
-        held = LeaseRecord(ttl_ms, 1, None, implicit) if old is None else LeaseRecord(ttl_ms, old.version + 1, None, old.implicit, old.attached)
+        held = (
+            LeaseRecord(ttl_ms, 1, None, implicit)
+            if old is None
+            else LeaseRecord(ttl_ms, old.version + 1, None, old.implicit, old.attached)
+        )
         self.records[lease_id] = held
         return held
 

@@ -21,13 +21,43 @@ def access(*texts: str) -> Access:
 @pytest.mark.parametrize(
     ("text", "inside", "outside"),
     [
-        ("read", [EVERYTHING, AccessTarget("a"), AccessTarget("a", "b"), AccessTarget(key="k"), AccessTarget(key="", prefix=True)], []),
-        ("read:a", [AccessTarget("a"), AccessTarget("a", "b")], [EVERYTHING, AccessTarget("ab"), AccessTarget("b", "a"), AccessTarget(key="a")]),
-        ("read:a/web", [AccessTarget("a", "web")], [AccessTarget("a"), AccessTarget("a", "web2"), AccessTarget("b", "web"), AccessTarget(key="a/web")]),
-        ("read:a/web*", [AccessTarget("a", "web"), AccessTarget("a", "web-2")], [AccessTarget("a"), AccessTarget("a", "we")]),
+        (
+            "read",
+            [
+                EVERYTHING,
+                AccessTarget("a"),
+                AccessTarget("a", "b"),
+                AccessTarget(key="k"),
+                AccessTarget(key="", prefix=True),
+            ],
+            [],
+        ),
+        (
+            "read:a",
+            [AccessTarget("a"), AccessTarget("a", "b")],
+            [EVERYTHING, AccessTarget("ab"), AccessTarget("b", "a"), AccessTarget(key="a")],
+        ),
+        (
+            "read:a/web",
+            [AccessTarget("a", "web")],
+            [AccessTarget("a"), AccessTarget("a", "web2"), AccessTarget("b", "web"), AccessTarget(key="a/web")],
+        ),
+        (
+            "read:a/web*",
+            [AccessTarget("a", "web"), AccessTarget("a", "web-2")],
+            [AccessTarget("a"), AccessTarget("a", "we")],
+        ),
         ("read:*", [AccessTarget("a"), AccessTarget("b", "c")], [EVERYTHING, AccessTarget(key="a")]),
-        ("read:key:a/*", [AccessTarget(key="a/b"), AccessTarget(key="a/", prefix=True)], [EVERYTHING, AccessTarget("a"), AccessTarget(key="a")]),
-        ("read:key:a", [AccessTarget(key="a")], [AccessTarget(key="a", prefix=True), AccessTarget(key="ab"), AccessTarget(key="")]),
+        (
+            "read:key:a/*",
+            [AccessTarget(key="a/b"), AccessTarget(key="a/", prefix=True)],
+            [EVERYTHING, AccessTarget("a"), AccessTarget(key="a")],
+        ),
+        (
+            "read:key:a",
+            [AccessTarget(key="a")],
+            [AccessTarget(key="a", prefix=True), AccessTarget(key="ab"), AccessTarget(key="")],
+        ),
     ],
 )
 def test_a_rule_covers_what_it_names(text: str, inside: list[AccessTarget], outside: list[AccessTarget]) -> None:
@@ -60,7 +90,8 @@ def test_what_is_no_rule_is_none(text: str) -> None:
 
 def test_each_right_has_those_before_it() -> None:
     may = [
-        [access(one).allows(right) for right in ("read", "register", "operate")] for one in ("read", "register", "operate")
+        [access(one).allows(right) for right in ("read", "register", "operate")]
+        for one in ("read", "register", "operate")
     ]
     assert may == [[True, False, False], [True, True, False], [True, True, True]]
     assert not acl.global_access("none").allows_any("read")

@@ -12,7 +12,7 @@ import pytest
 from msgspec import structs
 
 from discovery import limits
-from discovery.command import Deregister, StartHistory, Grant, Meta, Put, Revoke, encode
+from discovery.command import Deregister, Grant, Meta, Put, Revoke, StartHistory, encode
 from discovery.feed import frames as feed
 from discovery.feed import server
 from discovery.feed.connection import kernel_pid

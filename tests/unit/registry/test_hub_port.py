@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from discovery.command import StartHistory, Meta, encode
+from discovery.command import Meta, StartHistory, encode
 from discovery.feed import frames
 from discovery.feed.server import FeedHub
 from discovery.store import Store

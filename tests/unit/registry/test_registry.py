@@ -8,7 +8,7 @@ import time
 import pytest
 
 from discovery import limits
-from discovery.command import SINCE, Deregister, StartHistory, Grant, Idempotency, Meta, Put, Revoke, encode
+from discovery.command import SINCE, Deregister, Grant, Idempotency, Meta, Put, Revoke, StartHistory, encode
 from discovery.core.feature_levels import LEVEL
 from discovery.errors import (
     Conflict,

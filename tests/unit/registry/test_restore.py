@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from discovery.command import StartHistory, Grant, Meta, Put, Stage, Switch, encode
+from discovery.command import Grant, Meta, Put, Stage, StartHistory, Switch, encode
 from discovery.errors import Conflict
 from discovery.store import Store
 from discovery.store.apply.restore import STEP

@@ -7,7 +7,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.command import Command, Delete, Deregister, StartHistory, Meta, Put, Register, encode
+from discovery.command import Command, Delete, Deregister, Meta, Put, Register, StartHistory, encode
 from discovery.model import Change, Instance
 from discovery.registry import topics
 from discovery.registry.topics import Topic, TopicIndex, index_of

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from discovery import limits
-from discovery.command import Command, Delete, StartHistory, Meta, Put, Register, encode
+from discovery.command import Command, Delete, Meta, Put, Register, StartHistory, encode
 from discovery.model import Group, Instance
 from discovery.registry import topics
 from discovery.registry.topics import Topic

@@ -2,7 +2,7 @@
 
 import pytest
 
-from discovery.command import DeleteService, Deregister, Evict, ReportChecks, Meta, SetService, Unbrake, encode
+from discovery.command import DeleteService, Deregister, Evict, Meta, ReportChecks, SetService, Unbrake, encode
 from discovery.core import feature_levels
 from discovery.model import Service, Verdict
 from discovery.store import Store

@@ -7,7 +7,20 @@ import pytest
 
 from discovery import command as commands
 from discovery import limits
-from discovery.command import Delete, Failure, Get, Idempotency, ReportChecks, Meta, Put, Register, Stage, Txn, Written, encode
+from discovery.command import (
+    Delete,
+    Failure,
+    Get,
+    Idempotency,
+    Meta,
+    Put,
+    Register,
+    ReportChecks,
+    Stage,
+    Txn,
+    Written,
+    encode,
+)
 from discovery.core import feature_levels
 from discovery.model import Check, Checks, Instance, Port
 from discovery.store import Store

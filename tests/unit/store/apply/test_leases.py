@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from discovery import limits
-from discovery.command import Checkpoint, Evict, StartHistory, Grant, Put, Revoke
+from discovery.command import Checkpoint, Evict, Grant, Put, Revoke, StartHistory
 
 
 def effects(outcome):

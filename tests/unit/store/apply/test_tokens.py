@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from discovery import limits
-from discovery.command import DropToken, Failure, StartHistory, Meta, PutToken, Stage, Switch, Written, encode
+from discovery.command import DropToken, Failure, Meta, PutToken, Stage, StartHistory, Switch, Written, encode
 from discovery.core import feature_levels
 from discovery.model import Token
 from discovery.store import Store

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery import limits
-from discovery.command import Checkpoint, Delete, StartHistory, Grant, Put, PutToken, SetService, SetStatus
+from discovery.command import Checkpoint, Delete, Grant, Put, PutToken, SetService, SetStatus, StartHistory
 from discovery.errors import CorruptData
 from discovery.model import Port, Service, Token
 from discovery.store import Store
