@@ -1,1 +1,1 @@
-"""The authoritative DNS server: name, answer, wire (pure) and the worker process around them."""
+"""The DNS server. It runs in worker processes that follow the node's feed; ``worker`` is the entry point."""

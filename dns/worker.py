@@ -1,8 +1,10 @@
-"""A DNS worker process: ``python -m discovery.dns.worker``, started and watched by the supervisor.
+"""The DNS worker process, ``python -m discovery.dns.worker``. The supervisor starts and monitors it.
 
-One of a node (``--join first``) joins the port once it knows what to answer, or after ``SYNC_S_MAX`` to say SERVFAIL;
-all others, and replacements, when whoever is on the port knows it too (``--join synced``). It ends with its parent, and
-on SIGTERM after answering what has arrived.
+With ``--join first``, a worker binds its ports after the first sync. If that takes longer than ``SYNC_S_MAX``, it binds
+them anyway and responds with SERVFAIL. With ``--join synced`` (all other workers, and replacements), it binds them only
+when it is as current as the workers that already serve.
+
+A worker exits with its parent. On SIGTERM it first responds to the queries that it has already received.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 import discovery
-from discovery.dns.forward.handler import ForwardHandler, DeferringServer
+from discovery.dns.forward.handler import DeferringServer, ForwardHandler
 from discovery.dns.primary.handler import TsigHandler
 from discovery.dns.primary.journal import JournaledZone
 from discovery.dns.primary.keyring import KeyFiles
@@ -46,19 +48,17 @@ if TYPE_CHECKING:
 log: Final = logging.getLogger("discovery.dns.worker")  # not __main__
 
 REPORT_INTERVAL_S: Final = 1.0
-SYNC_S_MAX: Final = 3.0  # a closed port has clients ask elsewhere or again; after SERVFAIL nginx and others give up
-FORWARD_LINGER_S: Final = 1.0  # for answers of other servers, once this worker is to go
+SYNC_S_MAX: Final = 3.0  # Clients retry or fail over if the port is closed. After SERVFAIL, nginx and others give up.
+FORWARD_LINGER_S: Final = 1.0  # how long shutdown waits for upstream responses
 COOKIE_SECRET_BYTES: Final = 32
-_GC_THRESHOLD: Final = (
-    50_000  # allocations; what a worker holds has no cycles, so that a collection finds next to none
-)
+_GC_THRESHOLD: Final = 50_000  # allocations; the worker's data has no cycles, so a collection frees almost nothing
 
 
 class Worker:
-    """One worker: its sockets, its view, its clockwork.
+    """A DNS worker: its sockets, its feed client and its periodic tasks.
 
     Args:
-        options: of the command line, see :func:`parse`.
+        options: the command line, see :func:`parse`.
     """
 
     def __init__(self, options: argparse.Namespace) -> None:
@@ -88,14 +88,13 @@ class Worker:
             )  # fmt: skip
             self.tcp.defer = self.tsig_handler.handle_stream
         self.notifier: Notifier | None = None
-        if settings.notify and options.index == 0:  # one worker speaks for the node
+        if settings.notify and options.index == 0:  # only one worker per node sends NOTIFY
             random = secrets.SystemRandom().getrandbits
             self.notifier = Notifier(self.loop, origin, settings.notify, self.keys.keys, *clocks, random)
         self.encrypted: EncryptedListeners | None = None
         if options.tls_fd or options.https_fd:
-            from discovery.dns.transport.encrypted import (
-                EncryptedListeners,  # not at the head: only who has a listener pays for OpenSSL
-            )
+            # Imported late, so that only workers with a TLS or HTTPS listener load OpenSSL.
+            from discovery.dns.transport.encrypted import EncryptedListeners
 
             self.encrypted = EncryptedListeners(self.loop, time.monotonic, settings, options.tls_fd, options.https_fd)
         self.udp: list[UdpSocket] = []
@@ -105,24 +104,26 @@ class Worker:
         self._listen_deadline = float("inf")
         if options.join == "first":
             self._listen_deadline = time.monotonic() + SYNC_S_MAX
-            self.feed.bound, self.feed.on_full_sync = True, self._start_listening  # no write counts as visible before that
+            # No write may count as visible before the ports are open.
+            self.feed.bound, self.feed.on_full_sync = True, self._start_listening
         self._wakeup_read, self._wakeup_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def run(self) -> None:
-        """Serve until SIGTERM, or until the parent is gone."""
+        """Serve until SIGTERM or until the parent process exits."""
         self._install_signal_handlers()
         gc.set_threshold(_GC_THRESHOLD, 50, 100)
         self._liveness.touch()
         frozen = -1
         while not self._stopping:
-            if frozen != self.feed.full_syncs:  # at the start, and after each whole view: no collection walks it again
+            # At startup and after each full sync, exclude the zone from garbage collection.
+            if frozen != self.feed.full_syncs:
                 frozen = self.feed.full_syncs
                 gc.freeze()
             self._run_once()
         self._shut_down()
 
     def _install_signal_handlers(self) -> None:
-        """SIGTERM wakes the loop through a pipe; Ctrl-C is the supervisor's affair."""
+        """Make SIGTERM wake the loop through a pipe. Ignore SIGINT, which the supervisor handles."""
         signal.set_wakeup_fd(self._wakeup_write, warn_on_full_buffer=False)
         signal.signal(signal.SIGTERM, self._on_sigterm)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -165,7 +166,7 @@ class Worker:
             self.feed.report(self._samples())
 
     def _start_listening(self) -> None:
-        """Take part in the ports, unless that is done."""
+        """Bind the UDP ports and accept on the inherited listeners. Do nothing if already listening."""
         if self.udp:
             return
         batched = self.responder.settings.udp_batches
@@ -180,10 +181,13 @@ class Worker:
         if self.encrypted is not None:
             self.encrypted.listen(self.tcp)
         self.feed.mark_bound()
-        log.info("on the port", extra={"synced": self.feed.synced})
+        log.info("DNS worker is listening", extra={"synced": self.feed.synced})
 
     def _udp_server(self, host: str, front: DeferringServer | None) -> Server:
-        """Who answers at an address. At a loopback one only loopback asks: when it is exempt nobody need be counted."""
+        """Return the server for one UDP address.
+
+        Only loopback clients reach a loopback address, so it needs no rate limiter if loopback is exempt.
+        """
         server = front or self.responder
         settings = self.responder.settings
         address = ipaddress.ip_address(host)
@@ -192,7 +196,7 @@ class Worker:
         return RateLimitedServer(server, self.responder, self._limiter) if is_limited else server
 
     def _shut_down(self) -> None:
-        """Answer what has arrived already, then go; what waits for another server has a moment for it."""
+        """Respond to the queries already received, then close. Forwarded queries get ``FORWARD_LINGER_S`` to finish."""
         end = time.monotonic() + FORWARD_LINGER_S
         while self.forwarding is not None and self.forwarding.forwarder.waiting and time.monotonic() < end:
             self._run_once()
@@ -205,13 +209,13 @@ class Worker:
         self.tcp.close()
 
     def _samples(self) -> tuple[frames.Sample, ...]:
-        """What ``/metrics`` shows of this worker, counted since its start."""
+        """Return this worker's metrics. Counters start with the process."""
         responder = self.responder
-        counted = [
+        by_rcode = [
             frames.Sample("dns_responses_total", (("rcode", codes.RCODE_TEXT.get(rcode, str(rcode))),), count)
             for rcode, count in sorted(responder.responses_by_rcode().items())
         ]
-        plain = {
+        unlabeled = {
             "dns_queries_total": responder.queries,
             "dns_cache_hits_total": responder.cache_hits + responder.lowercase_hits,
             "dns_dropped_total": responder.dropped,
@@ -229,11 +233,16 @@ class Worker:
         }
         forwarded = self.forwarding.samples() if self.forwarding is not None else ()
         encrypted = self.encrypted.samples() if self.encrypted is not None else ()
-        return (*counted, *forwarded, *encrypted, *(frames.Sample(name, (), value) for name, value in plain.items()))
+        return (
+            *by_rcode,
+            *forwarded,
+            *encrypted,
+            *(frames.Sample(name, (), value) for name, value in unlabeled.items()),
+        )
 
 
 def _cookie_secret(fd: int | None) -> bytes:
-    """What the supervisor has written there for all workers; without a descriptor one of our own."""
+    """Read the cookie secret that the supervisor shares with all workers, or generate one if ``fd`` is ``None``."""
     if fd is None:
         return os.urandom(COOKIE_SECRET_BYTES)
     with os.fdopen(fd, "rb") as file:
@@ -246,24 +255,26 @@ def _parse_address(text: str) -> tuple[str, int]:
 
 
 def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
-    """The command line; ``SystemExit`` with code 2 when it is wrong."""
+    """Parse the command line. Exit with code 2 if it is invalid."""
     parser = argparse.ArgumentParser(prog="discovery.dns.worker", description="A DNS worker of a discovery node.")
-    parser.add_argument("--index", type=int, required=True, help="number of this worker, from 0")
+    parser.add_argument("--index", type=int, required=True, help="index of this worker, starting at 0")
     parser.add_argument("--feed", required=True, help="Unix socket of the node's feed")
-    parser.add_argument("--listen", type=_parse_address, action="append", required=True, help="HOST:PORT for UDP (repeat)")
-    parser.add_argument("--tcp-fd", type=int, action="append", default=[], help="inherited TCP listener (repeat)")
+    parser.add_argument(
+        "--listen", type=_parse_address, action="append", required=True, help="UDP HOST:PORT (repeatable)"
+    )
+    parser.add_argument("--tcp-fd", type=int, action="append", default=[], help="inherited TCP listener (repeatable)")
     for protocol in ("tls", "https"):
-        text = f"inherited listener for DNS over {protocol.upper()} (repeat)"
+        text = f"inherited listener for DNS over {protocol.upper()} (repeatable)"
         parser.add_argument(f"--{protocol}-fd", type=int, action="append", default=[], help=text)
     parser.add_argument("--zone", required=True)
     parser.add_argument("--settings", default="{}", help="JSON, see dns/zone/settings.py")
-    parser.add_argument("--pulse", default="", help="inherited page of memory and slot for signs of life, FD:SLOT")
+    parser.add_argument("--pulse", default="", help="FD:SLOT of the shared memory page for liveness timestamps")
     parser.add_argument("--join", choices=("first", "synced"), default="first")
     return parser.parse_args(arguments)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run a worker until it is told to end."""
+    """Run a worker until it is stopped."""
     process.die_with_parent(os.getppid())
     Worker(parse(arguments)).run()
 

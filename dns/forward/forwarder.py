@@ -1,8 +1,9 @@
-"""One question, several servers, the first good answer: what is sent when, and what is made of what comes back.
+"""The forwarding state machine: upstream selection, retries, timeouts and response validation.
 
-Pure: sockets and clock are the shell's, randomness is handed in. Many askers of one question share one *flight*; a
-flight makes *attempts*, each a message to one server. The next server is asked when the one before has not answered
-for :data:`STAGGER_S`, and at once when it failed; all of them are listened to until the first good answer.
+No I/O: the caller supplies the transport, the time and the random numbers. Clients that send the same query share one
+:class:`PendingQuery`, which makes one :class:`Attempt` per message sent. The next upstream is tried after
+:data:`STAGGER_S` without a response, or at once after a failure. All attempts stay open until the first usable response
+arrives.
 """
 
 from __future__ import annotations
@@ -10,14 +11,13 @@ from __future__ import annotations
 import heapq
 import logging
 from collections import Counter
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final, Protocol
 
 from discovery import limits
 from discovery.dns.forward import message
-from discovery.dns.forward.cache import ForwardCache, CacheKey
-from discovery.dns.forward.forward_flight import SERVE_STALE_AFTER_S, Attempt, QueryKey, ResponseCallback, PendingQuery, PendingQueries, Transport
-from discovery.dns.forward.message import MalformedResponse, UpstreamResponse, UpstreamQuery
+from discovery.dns.forward.cache import CacheKey, ForwardCache
+from discovery.dns.forward.message import MalformedResponse, UpstreamQuery, UpstreamResponse
 from discovery.dns.forward.upstreams import Pool, Random, Upstream
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import Labels
@@ -27,32 +27,162 @@ log: Final = logging.getLogger(__name__)
 
 STAGGER_S: Final = 0.25
 RETRY_S: Final = 1.0
-PROBE_TIMEOUT_S: Final = 2.0  # for the answer of a server that was down
-LETTERS_MIN: Final = 8  # of a name, for its letter case to tell that a question is our own
-MISMATCHES_MAX: Final = 16  # datagrams that answer something else; then the question goes over TCP
-_RANDOM_BITS: Final = 288  # id and letter case
-_CASE_TRIES_MAX: Final = 8  # of a letter case: 1 of 128 draws at most is no good
+SERVE_STALE_AFTER_S: Final = 1.8  # RFC 8767 section 5: the client response timer
+PROBE_TIMEOUT_S: Final = 2.0
+LETTERS_MIN: Final = 8  # letters that a name needs before its random case identifies a query as this server's
+MISMATCHES_MAX: Final = 16  # UDP responses that do not match the query, before it is retried over TCP
+_RANDOM_BITS: Final = 288  # for the message ID and the letter case
+_CASE_TRIES_MAX: Final = 8  # at most 1 try in 128 gives a name that is all upper or all lower case
 _FINAL_RCODES: Final = frozenset({codes.NOERROR, codes.NXDOMAIN})
 _NO_EDNS_RCODES: Final = frozenset({codes.FORMERR, codes.NOTIMP})
 
+ResponseCallback = Callable[[Response], None]
+QueryKey = tuple[CacheKey, tuple[bytes, ...]]  # the cache key, and the IDs of the servers that the query passed through
 
-class Forwarder:
-    """All flights of one worker.
+
+class Attempt:
+    """One query sent to one upstream.
+
+    ``handle`` belongs to the transport. ``pending`` is ``None`` for a health probe of an upstream that is down.
+    """
+
+    __slots__ = ("handle", "mismatches", "pending", "query", "sent_at", "tcp", "upstream")
+
+    def __init__(
+        self, pending: PendingQuery | None, upstream: Upstream, query: UpstreamQuery, now: float, *, tcp: bool
+    ) -> None:
+        self.pending = pending
+        self.upstream = upstream
+        self.query = query
+        self.sent_at = now
+        self.tcp = tcp
+        self.mismatches = 0
+        self.handle: Any = None
+
+
+class Transport(Protocol):
+    """The interface through which the forwarder sends queries."""
+
+    def start(self, attempt: Attempt) -> bool:
+        """Send the attempt's query over UDP or TCP. Return false if it cannot be sent now."""
+
+    def stop(self, attempt: Attempt) -> None:
+        """Stop waiting for the attempt's response."""
+
+
+class PendingQuery:
+    """A query being forwarded, shared by all clients that sent the same query along the same path.
 
     Args:
-        pools: servers by zone; the root's are the default.
-        cache: of answers.
-        network: sends.
-        random: ``getrandbits`` of a generator that nobody can foresee.
-        own_id: 8 bytes that no other server has, to know a question of ours again.
+        query_key: the cache key, and the IDs of the discovery servers that the query passed through.
+        own_id: the ID of this server.
+    """
+
+    __slots__ = (
+        "attempts",
+        "deadline",
+        "failed_upstreams",
+        "key",
+        "next_attempt_at",
+        "path",
+        "query_key",
+        "served_stale",
+        "started_at",
+        "timer_id",
+        "tries",
+        "truncated_reply",
+        "upstreams",
+        "waiters",
+    )  # fmt: skip
+
+    def __init__(self, query_key: QueryKey, upstreams: list[Upstream], own_id: bytes, now: float) -> None:
+        self.query_key = query_key
+        self.key = query_key[0]
+        self.upstreams = upstreams
+        self.path = [*query_key[1], own_id]
+        self.started_at = now
+        self.deadline = now + limits.DNS_FORWARD_S_MAX
+        self.next_attempt_at = now
+        self.tries = 0
+        self.timer_id = 0  # identifies the current timer; older ones are ignored
+        self.attempts: list[Attempt] = []
+        self.waiters: list[tuple[str, ResponseCallback]] = []
+        self.failed_upstreams: set[Upstream] = set()  # responded with an error, or are unreachable
+        self.truncated_reply: UpstreamResponse | None = None
+        self.served_stale = False
+
+    def next_wakeup(self) -> float:
+        """Return the time of the next retry, stale response or deadline."""
+        wake = min(self.deadline, self.next_attempt_at)
+        return wake if self.served_stale else min(wake, self.started_at + SERVE_STALE_AFTER_S)
+
+
+class PendingQueries:
+    """The table of pending queries, indexed by cache key and path.
+
+    Each open query for a name gives a forged response another chance to match (RFC 5452 section 5), and a client can
+    invent any number of paths. Beyond ``DNS_FORWARD_PATHS_MAX``, queries with a new path therefore share an existing
+    entry.
+    """
+
+    def __init__(self) -> None:
+        self._by_key: dict[CacheKey, dict[tuple[bytes, ...], PendingQuery]] = {}
+        self._count = 0
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[PendingQuery]:
+        return iter([pending for by_path in self._by_key.values() for pending in by_path.values()])
+
+    def __contains__(self, pending: PendingQuery) -> bool:
+        return self._by_key.get(pending.key, {}).get(pending.query_key[1]) is pending
+
+    def find(self, query_key: QueryKey) -> PendingQuery | None:
+        """Return the pending query to join, or ``None`` if a new one is needed.
+
+        A query without a path never joins one that has a path.
+        """
+        key, path = query_key
+        by_path = self._by_key.get(key, {})
+        if path in by_path or not path or len(by_path) < limits.DNS_FORWARD_PATHS_MAX:
+            return by_path.get(path)
+        return by_path.get(()) or next(iter(by_path.values()))
+
+    def add(self, pending: PendingQuery) -> None:
+        """Add a pending query. The table must not hold one with the same key and path."""
+        self._by_key.setdefault(pending.key, {})[pending.query_key[1]] = pending
+        self._count += 1
+
+    def remove(self, pending: PendingQuery) -> None:
+        """Remove a pending query, if it is in the table."""
+        if pending in self:
+            self._count -= 1
+            del self._by_key[pending.key][pending.query_key[1]]
+            if not self._by_key[pending.key]:
+                del self._by_key[pending.key]
+
+
+class Forwarder:
+    """The forwarder of one worker.
+
+    Args:
+        pools: upstreams by forward zone. The root zone holds the default upstreams.
+        cache: the cache of upstream responses.
+        transport: sends the queries.
+        random: ``getrandbits`` of a cryptographically secure generator.
+        own_id: 8 bytes that identify this server, for loop detection.
 
     Attributes:
-        cached, stale, overloaded, loops: answers from the cache, such from before, refusals for want of room, questions
-            that were our own.
+        forwarded: queries forwarded, not counting retries.
+        cache_hits, stale_responses: responses served from the cache, before and after their expiry.
+        overloaded: queries rejected because the client's quota was used up.
+        loops: queries that this server had already forwarded.
+        waiting: client queries that wait for a response now.
     """
 
     def __init__(
-        self, pools: Mapping[Labels, Pool], cache: ForwardCache, network: Transport, random: Random, own_id: bytes
+        self, pools: Mapping[Labels, Pool], cache: ForwardCache, transport: Transport, random: Random, own_id: bytes
     ) -> None:
         self.cache = cache
         self.cache_hits = 0
@@ -61,7 +191,7 @@ class Forwarder:
         self.loops = 0
         self.forwarded = 0
         self.waiting = 0
-        self._transport = network
+        self._transport = transport
         self._random = random
         self._own_id = own_id
         self._pending = PendingQueries()
@@ -73,7 +203,7 @@ class Forwarder:
         self.set_pools(pools)
 
     def set_pools(self, pools: Mapping[Labels, Pool]) -> None:
-        """Ask these servers from now on."""
+        """Replace the upstreams."""
         self.pools = dict(pools)
         upstreams = {upstream.address: upstream for pool in self.pools.values() for upstream in pool.upstreams}
         self.upstreams = list(upstreams.values())
@@ -81,118 +211,125 @@ class Forwarder:
     def __len__(self) -> int:
         return len(self._pending)
 
-    def resolve(self, key: CacheKey, path: list[bytes], asked: bytes, client: str, now: float, done: ResponseCallback) -> Response | None:
-        """The answer, or ``None``: ``done`` is called with it later, within ``limits.DNS_FORWARD_S_MAX``.
+    def resolve(
+        self, key: CacheKey, path: list[bytes], question: bytes, client: str, now: float, callback: ResponseCallback
+    ) -> Response | None:
+        """Return the response, or ``None`` if ``callback`` will receive it within ``limits.DNS_FORWARD_S_MAX``.
 
-        1. a question that has been here before, or through too many of us, goes round in a circle;
-        2. what is known is said at once; when all servers are down, what was known, while they are asked anew;
-        3. a client may wait for as many answers as there are places left: who asks much never takes the last one.
+        1. A query that has passed through this server, or through too many others, is in a loop.
+        2. A cached response is returned at once. So is a stale one if all upstreams are down; they are still tried.
+        3. A client may have only as many queries waiting as there are free slots, so it cannot take the last slot.
 
         Args:
-            path: ids of our servers that the question came through.
-            asked: the question's bytes, with its letter case.
-            client: in whose share it is counted.
+            path: IDs of the discovery servers that the query passed through.
+            question: the question section, in its original letter case.
+            client: the key under which the client's quota is counted.
         """
-        course = (key, tuple(path))
-        if self._own_id in path or len(path) >= message.PATH_MAX or self._is_own_query(course, asked):  # 1
+        query_key = (key, tuple(path))
+        if self._own_id in path or len(path) >= message.PATH_MAX or self._is_own_query(query_key, question):  # 1
             self.loops += 1
             return _servfail(codes.EDE_OTHER)
-        known = self.cache.get(key, now)  # 2
-        if known is not None:
+        cached = self.cache.get(key, now)  # 2
+        if cached is not None:
             self.cache_hits += 1
-            return known
-        old = self.cache.get_stale(key, now)
+            return cached
+        stale = self.cache.get_stale(key, now)
         pool = self.pools[key.zone]
         if self._closed or self.cache.has_failed(key, now):
-            return self._count_stale(old) or self._unreachable_response(key)
-        if old is not None and pool.is_down:
-            if self._pending.find(course) is None and self._within_quota(client):
-                self._start(course, now)
-            return self._count_stale(old)
+            return self._count_stale(stale) or self._unreachable_response(key)
+        if stale is not None and pool.is_down:
+            if self._pending.find(query_key) is None and self._within_quota(client):
+                self._start(query_key, now)
+            return self._count_stale(stale)
         if not self._within_quota(client):  # 3
             self.overloaded += 1
-            return self._count_stale(old) or _servfail(codes.EDE_OTHER)
-        flight = self._pending.find(course) or self._start(course, now)
-        if flight.served_stale and old is not None:
-            return self._count_stale(old)
-        if flight not in self._pending:  # nobody could be reached at all
-            return self._count_stale(old) or self._unreachable_response(key)
-        flight.waiters.append((client, done))
+            return self._count_stale(stale) or _servfail(codes.EDE_OTHER)
+        pending = self._pending.find(query_key) or self._start(query_key, now)
+        if pending.served_stale and stale is not None:
+            return self._count_stale(stale)
+        if pending not in self._pending:  # no upstream could be reached
+            return self._count_stale(stale) or self._unreachable_response(key)
+        pending.waiters.append((client, callback))
         self.waiting += 1
         self._waiting_by_client[client] += 1
         return None
 
-    def _is_own_query(self, course: QueryKey, asked: bytes) -> bool:
-        """Whether a question has the very letters that we drew for it: a server that we ask asks us."""
-        if not message.is_mixed_case(asked):  # anybody may write it so
+    def _is_own_query(self, query_key: QueryKey, question: bytes) -> bool:
+        """Return whether ``question`` has the random case that this server chose for it, which indicates a loop."""
+        if not message.is_mixed_case(question):  # any client may send a name in uniform case
             return False
-        flight = self._pending.find(course)
-        if flight is None or not any(attempt.query.question == asked for attempt in flight.attempts):
+        pending = self._pending.find(query_key)
+        if pending is None or not any(attempt.query.question == question for attempt in pending.attempts):
             return False
-        return _has_enough_letters(course[0].labels)
+        return _has_enough_letters(query_key[0].labels)
 
     def _within_quota(self, client: str) -> bool:
         return self._waiting_by_client[client] < limits.DNS_FORWARDS_MAX - max(self.waiting, len(self._pending))
 
-    def _count_stale(self, old: Response | None) -> Response | None:
-        self.stale_responses += old is not None
-        return old
+    def _count_stale(self, stale: Response | None) -> Response | None:
+        self.stale_responses += stale is not None
+        return stale
 
     def _unreachable_response(self, key: CacheKey) -> Response:
-        """A short name is unknown rather than unanswerable: search lists end in one (CONTAINERS: 5 s in musl)."""
+        """Return SERVFAIL, or NXDOMAIN for a single label.
+
+        A search list ends with the bare short name, and SERVFAIL for that name delays musl by 5 s.
+        """
         if len(key.labels) == 1:
             return Response(rcode=codes.NXDOMAIN, authoritative=False, ede=codes.EDE_NO_REACHABLE_AUTHORITY)
         return _servfail(codes.EDE_NO_REACHABLE_AUTHORITY)
 
-    def _start(self, course: QueryKey, now: float) -> PendingQuery:
-        """A path is part of what is asked: one that a client made up decides about nobody's answer but his own."""
+    def _start(self, query_key: QueryKey, now: float) -> PendingQuery:
+        """Start forwarding a query. The path is part of its key, so a forged path cannot affect other clients."""
         self.forwarded += 1
-        flight = PendingQuery(course, self.pools[course[0].zone].ranked(self._random), self._own_id, now)
-        self._pending.add(flight)
-        self._try_next_upstream(flight, now)
-        return flight
+        pending = PendingQuery(query_key, self.pools[query_key[0].zone].ranked(self._random), self._own_id, now)
+        self._pending.add(pending)
+        self._try_next_upstream(pending, now)
+        return pending
 
     # Attempts
 
-    def _try_next_upstream(self, flight: PendingQuery, now: float) -> None:
-        """Ask the next server; in the second round those again that have been silent so far."""
-        while flight.tries < limits.DNS_FORWARD_TRIES_MAX and len(flight.failed_upstreams) < len(flight.upstreams):
-            upstream = flight.upstreams[flight.tries % len(flight.upstreams)]
-            first_round = flight.tries < len(flight.upstreams)
-            flight.tries += 1
-            if upstream in flight.failed_upstreams:
+    def _try_next_upstream(self, pending: PendingQuery, now: float) -> None:
+        """Send the query to the next upstream. In later rounds, retry those that have not responded."""
+        while pending.tries < limits.DNS_FORWARD_TRIES_MAX and len(pending.failed_upstreams) < len(pending.upstreams):
+            upstream = pending.upstreams[pending.tries % len(pending.upstreams)]
+            first_round = pending.tries < len(pending.upstreams)
+            pending.tries += 1
+            if upstream in pending.failed_upstreams:
                 continue
             edns = upstream.use_edns(now) and (first_round or upstream.edns is True)
-            if self._send(flight, upstream, now, edns=edns):
+            if self._send(pending, upstream, now, edns=edns):
                 break
-            flight.failed_upstreams.add(upstream)
-        flight.next_attempt_at = now + (STAGGER_S if flight.tries < len(flight.upstreams) else RETRY_S)
-        if flight.tries >= limits.DNS_FORWARD_TRIES_MAX:
-            flight.next_attempt_at = flight.deadline
-        if not flight.attempts and (len(flight.failed_upstreams) >= len(flight.upstreams) or flight.next_attempt_at >= flight.deadline):
-            self._fail(flight, now)
+            pending.failed_upstreams.add(upstream)
+        pending.next_attempt_at = now + (STAGGER_S if pending.tries < len(pending.upstreams) else RETRY_S)
+        if pending.tries >= limits.DNS_FORWARD_TRIES_MAX:
+            pending.next_attempt_at = pending.deadline
+        if not pending.attempts and (
+            len(pending.failed_upstreams) >= len(pending.upstreams) or pending.next_attempt_at >= pending.deadline
+        ):
+            self._fail(pending, now)
         else:
-            self._set_timer(flight)
+            self._set_timer(pending)
 
-    def _send(self, flight: PendingQuery, upstream: Upstream, now: float, *, edns: bool, tcp: bool = False) -> bool:
-        attempt = Attempt(flight, upstream, self._build_query(flight, edns=edns), now, tcp=tcp)
+    def _send(self, pending: PendingQuery, upstream: Upstream, now: float, *, edns: bool, tcp: bool = False) -> bool:
+        attempt = Attempt(pending, upstream, self._build_query(pending, edns=edns), now, tcp=tcp)
         if not self._transport.start(attempt):
             return False
         upstream.queries += 1
-        flight.attempts.append(attempt)
+        pending.attempts.append(attempt)
         return True
 
-    def _build_query(self, flight: PendingQuery, *, edns: bool) -> UpstreamQuery:
-        """In letters that nobody else writes it in, if it has enough of them: drawn again when all are alike."""
-        key = flight.key
+    def _build_query(self, pending: PendingQuery, *, edns: bool) -> UpstreamQuery:
+        """Build the upstream query. If the name has enough letters, retry until its random case is mixed."""
+        key = pending.key
         for _ in range(_CASE_TRIES_MAX):
-            sent = message.build_query(
+            query = message.build_query(
                 key.labels, key.rtype, dnssec_ok=key.dnssec_ok, checking_disabled=key.checking_disabled, edns=edns,
-                path=flight.path, bits=self._random(_RANDOM_BITS) | self._random(_RANDOM_BITS) << _RANDOM_BITS,
+                path=pending.path, bits=self._random(_RANDOM_BITS) | self._random(_RANDOM_BITS) << _RANDOM_BITS,
             )  # fmt: skip
-            if message.is_mixed_case(sent.question) or not _has_enough_letters(key.labels):
+            if message.is_mixed_case(query.question) or not _has_enough_letters(key.labels):
                 break
-        return sent
+        return query
 
     def _cancel(self, attempt: Attempt) -> None:
         self._transport.stop(attempt)
@@ -203,11 +340,11 @@ class Forwarder:
             attempt.upstream.probing = False
 
     def received(self, attempt: Attempt, packet: bytes, now: float) -> None:
-        """A message came to the attempt's socket, from the address that was asked.
+        """Handle a message that arrived on the attempt's socket.
 
-        1. what answers another question is nobody's: the answer may still come;
-        2. another letter case may be a forgery or an old server: TCP cannot be forged by who does not see it;
-        3. an answer cut short is asked for again over TCP.
+        1. A message that does not match the query is ignored, because the real response may still arrive.
+        2. Different letter case means a forgery or an old server. Retry over TCP, which resists off-path forgery.
+        3. A truncated response is retried over TCP.
         """
         if not message.matches(attempt.query, packet):  # 1
             attempt.upstream.mismatches += 1
@@ -238,107 +375,112 @@ class Forwarder:
             self._handle_reply(attempt, attempt.pending, reply, now)
 
     def _retry_over_tcp(self, attempt: Attempt, now: float) -> None:
-        flight = attempt.pending
+        pending = attempt.pending
         self._cancel(attempt)
-        if flight is None:
+        if pending is None:
             return
-        flight.next_attempt_at = now + RETRY_S  # it has answered: no hurry to ask the others
-        if self._send(flight, attempt.upstream, now, edns=attempt.query.edns, tcp=True):
-            self._set_timer(flight)
+        pending.next_attempt_at = now + RETRY_S  # This upstream is responding, so do not try the others yet.
+        if self._send(pending, attempt.upstream, now, edns=attempt.query.edns, tcp=True):
+            self._set_timer(pending)
         else:
-            self._give_up(flight, attempt.upstream, now)
+            self._give_up(pending, attempt.upstream, now)
 
-    def _handle_reply(self, attempt: Attempt, flight: PendingQuery, reply: UpstreamResponse, now: float) -> None:
-        """A server answered: take it, ask it again in plainer words, or ask another.
+    def _handle_reply(self, attempt: Attempt, pending: PendingQuery, reply: UpstreamResponse, now: float) -> None:
+        """Accept a valid response, retry without EDNS, or move on to another upstream.
 
-        An OPT record in a refusal shows that EDNS is not what it refuses (RFC 6891 section 7).
+        An error response that has an OPT record shows that EDNS is not the cause (RFC 6891 section 7).
         """
         upstream = attempt.upstream
         if reply.rcode in _NO_EDNS_RCODES and attempt.query.edns and not reply.edns:
             upstream.disable_edns(now)
             self._cancel(attempt)
-            if not self._send(flight, upstream, now, edns=False, tcp=attempt.tcp):
-                self._give_up(flight, upstream, now)
+            if not self._send(pending, upstream, now, edns=False, tcp=attempt.tcp):
+                self._give_up(pending, upstream, now)
         elif reply.rcode in _FINAL_RCODES and not reply.lame:
-            self._succeed(flight, reply, upstream, now)
+            self._succeed(pending, reply, upstream, now)
         else:
             self._cancel(attempt)
-            self._give_up(flight, upstream, now)
+            self._give_up(pending, upstream, now)
 
     def failed(self, attempt: Attempt, now: float) -> None:
-        """The attempt's server cannot be reached, or what it says makes no sense."""
-        flight = attempt.pending
+        """Handle an attempt whose upstream is unreachable or sent a malformed response."""
+        pending = attempt.pending
         attempt.upstream.record_failure(now, self._random(8))
         self._cancel(attempt)
-        if flight is not None:
-            self._give_up(flight, attempt.upstream, now)
+        if pending is not None:
+            self._give_up(pending, attempt.upstream, now)
 
-    def _give_up(self, flight: PendingQuery, upstream: Upstream, now: float) -> None:
-        flight.failed_upstreams.add(upstream)
-        if len(flight.failed_upstreams) < len(flight.upstreams) and flight.tries < len(flight.upstreams):
-            self._try_next_upstream(flight, now)
-        elif not flight.attempts and len(flight.failed_upstreams) >= len(flight.upstreams):
-            self._fail(flight, now)
+    def _give_up(self, pending: PendingQuery, upstream: Upstream, now: float) -> None:
+        pending.failed_upstreams.add(upstream)
+        if len(pending.failed_upstreams) < len(pending.upstreams) and pending.tries < len(pending.upstreams):
+            self._try_next_upstream(pending, now)
+        elif not pending.attempts and len(pending.failed_upstreams) >= len(pending.upstreams):
+            self._fail(pending, now)
 
-    # The end of a flight
+    # Completion
 
-    def _succeed(self, flight: PendingQuery, reply: UpstreamResponse, upstream: Upstream, now: float) -> None:
-        answer = Response(reply.rcode, *reply.sections, authoritative=False)
-        self.cache.put(flight.key, answer, reply.ttl, now)
-        self._finish(flight, answer, upstream, now)
+    def _succeed(self, pending: PendingQuery, reply: UpstreamResponse, upstream: Upstream, now: float) -> None:
+        response = Response(reply.rcode, *reply.sections, authoritative=False)
+        self.cache.put(pending.key, response, reply.ttl, now)
+        self._finish(pending, response, upstream, now)
 
-    def _fail(self, flight: PendingQuery, now: float) -> None:
-        """Nobody gave an answer: half a one, one from before, or none."""
-        reply = flight.truncated_reply
+    def _fail(self, pending: PendingQuery, now: float) -> None:
+        """Finish a query that got no usable response. Use a truncated response, a stale one or an error."""
+        reply = pending.truncated_reply
         if reply is not None and reply.sections[0]:
-            self._finish(flight, Response(reply.rcode, reply.sections[0], authoritative=False, truncated=True), None, now)
+            self._finish(
+                pending, Response(reply.rcode, reply.sections[0], authoritative=False, truncated=True), None, now
+            )
             return
-        if not flight.query_key[1]:
-            self.cache.put_failure(flight.key, now)
-        old = self.cache.get_stale(flight.key, now)
-        self.stale_responses += len(flight.waiters) if old is not None else 0
-        self._finish(flight, old or self._unreachable_response(flight.key), None, now)
+        if not pending.query_key[1]:
+            self.cache.put_failure(pending.key, now)
+        stale = self.cache.get_stale(pending.key, now)
+        self.stale_responses += len(pending.waiters) if stale is not None else 0
+        self._finish(pending, stale or self._unreachable_response(pending.key), None, now)
 
-    def _finish(self, flight: PendingQuery, answer: Response, by: Upstream | None, now: float) -> None:
-        """Tell everybody; another server that was silent for so long that the next was asked is blamed, once."""
-        self._pending.remove(flight)
-        silent = {attempt.upstream for attempt in flight.attempts if now - attempt.sent_at >= STAGGER_S} - {by}
+    def _finish(self, pending: PendingQuery, response: Response, source: Upstream | None, now: float) -> None:
+        """Deliver the response to all waiters.
+
+        Every other upstream that was silent for at least ``STAGGER_S`` is charged one failure.
+        """
+        self._pending.remove(pending)
+        silent = {attempt.upstream for attempt in pending.attempts if now - attempt.sent_at >= STAGGER_S} - {source}
         for upstream in silent:
             if upstream is not None:
                 upstream.record_failure(now, self._random(8))
-        for attempt in list(flight.attempts):
+        for attempt in list(pending.attempts):
             self._cancel(attempt)
-        self._notify_waiters(flight, answer)
+        self._notify_waiters(pending, response)
 
-    def _notify_waiters(self, flight: PendingQuery, answer: Response) -> None:
-        waiters, flight.waiters = flight.waiters, []
+    def _notify_waiters(self, pending: PendingQuery, response: Response) -> None:
+        waiters, pending.waiters = pending.waiters, []
         self.waiting -= len(waiters)
-        for client, done in waiters:
+        for client, callback in waiters:
             self._waiting_by_client[client] -= 1
             if self._waiting_by_client[client] <= 0:
                 del self._waiting_by_client[client]
             try:
-                done(answer)
-            except Exception:  # one that cannot be told keeps it from nobody else
-                log.exception("an answer could not be given: a defect, report it", extra={"client": client})
+                callback(response)
+            except Exception:  # one failing callback must not affect the others
+                log.exception("internal error while delivering a forwarded response", extra={"client": client})
 
-    # Time
+    # Timers
 
-    def _set_timer(self, flight: PendingQuery) -> None:
-        """Timers that count no more stay until they are due, but not too many of them."""
+    def _set_timer(self, pending: PendingQuery) -> None:
+        """Schedule the query's next wakeup. Obsolete timers stay in the heap until they are due or too numerous."""
         self._sequence += 1
-        flight.timer_id = self._sequence
-        heapq.heappush(self._timers, (flight.next_wakeup(), self._sequence, flight))
+        pending.timer_id = self._sequence
+        heapq.heappush(self._timers, (pending.next_wakeup(), self._sequence, pending))
         if len(self._timers) > 4 * limits.DNS_FORWARDS_MAX:
             self._timers = [timer for timer in self._timers if self._is_current(timer)]
             heapq.heapify(self._timers)
 
     def _is_current(self, timer: tuple[float, int, PendingQuery]) -> bool:
-        flight = timer[2]
-        return timer[1] == flight.timer_id and flight in self._pending
+        pending = timer[2]
+        return timer[1] == pending.timer_id and pending in self._pending
 
     def tick(self, now: float) -> float:
-        """Do what is due; seconds until there is something to do again."""
+        """Run the timers that are due. Return the seconds until the next one."""
         while self._timers and self._timers[0][0] <= now:
             timer = heapq.heappop(self._timers)
             if self._is_current(timer):
@@ -346,44 +488,52 @@ class Forwarder:
         self._probe(now)
         return max(0.0, self._timers[0][0] - now) if self._timers else 1.0
 
-    def _on_timer(self, flight: PendingQuery, now: float) -> None:
-        if now >= flight.deadline:
-            self._fail(flight, now)
+    def _on_timer(self, pending: PendingQuery, now: float) -> None:
+        if now >= pending.deadline:
+            self._fail(pending, now)
             return
-        if not flight.served_stale and now >= flight.started_at + SERVE_STALE_AFTER_S:
-            flight.served_stale = True
-            old = self.cache.get_stale(flight.key, now)
-            if old is not None:
-                self.stale_responses += len(flight.waiters)
-                self._notify_waiters(flight, old)
-        if now >= flight.next_attempt_at:
-            self._try_next_upstream(flight, now)
+        if not pending.served_stale and now >= pending.started_at + SERVE_STALE_AFTER_S:
+            pending.served_stale = True
+            stale = self.cache.get_stale(pending.key, now)
+            if stale is not None:
+                self.stale_responses += len(pending.waiters)
+                self._notify_waiters(pending, stale)
+        if now >= pending.next_attempt_at:
+            self._try_next_upstream(pending, now)
         else:
-            self._set_timer(flight)
+            self._set_timer(pending)
 
     def _probe(self, now: float) -> None:
-        """Look after servers that are down, with a question that every server can answer."""
+        """Probe the upstreams that are down with a query for the root NS records, which any server can handle."""
         for attempt in list(self._probes):
             if now - attempt.sent_at >= PROBE_TIMEOUT_S:
                 self.failed(attempt, now)
         for upstream in self.upstreams:
             if upstream.probe_due(now):
-                sent = message.build_query(
-                    (), codes.NS, dnssec_ok=False, checking_disabled=False, edns=False, path=(), bits=self._random(_RANDOM_BITS)
+                query = message.build_query(
+                    (),
+                    codes.NS,
+                    dnssec_ok=False,
+                    checking_disabled=False,
+                    edns=False,
+                    path=(),
+                    bits=self._random(_RANDOM_BITS),
                 )
-                attempt = Attempt(None, upstream, sent, now, tcp=False)
+                attempt = Attempt(None, upstream, query, now, tcp=False)
                 upstream.probing = self._transport.start(attempt)
                 if upstream.probing:
                     upstream.queries += 1
                     self._probes.append(attempt)
-                else:  # later again, not in every round
+                else:  # back off, instead of retrying on every tick
                     upstream.record_failure(now, self._random(8))
 
     def close(self, now: float) -> None:
-        """Answer everybody who waits, that there is no answer, and whoever asks from now on at once."""
+        """Fail all pending queries, with stale data where there is any. Later queries get a response at once."""
         self._closed = True
-        for flight in self._pending:
-            self._finish(flight, self.cache.get_stale(flight.key, now) or self._unreachable_response(flight.key), None, now)
+        for pending in self._pending:
+            self._finish(
+                pending, self.cache.get_stale(pending.key, now) or self._unreachable_response(pending.key), None, now
+            )
         for attempt in list(self._probes):
             self._cancel(attempt)
 

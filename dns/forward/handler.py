@@ -1,8 +1,8 @@
-"""Names outside the zone in a worker: who asks, who is asked for them, and the answer on its way back.
+"""Connects the forwarder to a worker's sockets and responder.
 
-Stands between the sockets and the responder. What the responder leaves unanswered because it is not the last word
-(:class:`discovery.dns.forward.policy.ForwardPolicy`) is asked for elsewhere without keeping anything waiting: the answer is
-sent when it comes. Questions about the zone pass untouched.
+The responder returns no response for a query that :class:`discovery.dns.forward.policy.ForwardPolicy` selects for
+forwarding. This module forwards such a query without blocking and sends the response when it arrives. Queries for the
+local zone are not affected.
 """
 
 from __future__ import annotations
@@ -16,17 +16,16 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from discovery.config import upstreams as config_forward
-from discovery.dns.forward import message as forward_message
+from discovery.config.upstreams import InvalidTarget, parse_excluding_self
 from discovery.dns.forward import policy
-from discovery.dns.forward.cache import ForwardCache, CacheKey
+from discovery.dns.forward.cache import CacheKey, ForwardCache
 from discovery.dns.forward.forwarder import Forwarder
+from discovery.dns.forward.message import PATH_ID_BYTES, read_path
 from discovery.dns.forward.policy import ForwardPolicy, Routes
 from discovery.dns.forward.sockets import SocketTransport
 from discovery.dns.forward.upstreams import Pool, Upstream
 from discovery.dns.protocol import codes, name
-from discovery.dns.protocol import message as wire
-from discovery.dns.protocol.message import Query
+from discovery.dns.protocol.message import CD, RA, RD, Query, QueryRejected, error_response, parse_query
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.server.edns_options import packed_address
@@ -46,17 +45,17 @@ Send = Callable[[bytes], None]
 
 
 class ForwardHandler:
-    """The whole of it, for one worker.
+    """The forwarding support of one worker.
 
     Args:
-        loop: to be registered with.
-        responder: answers about the zone.
-        origin: of the zone.
-        listen: host and port of each address that we answer on.
-        clock: monotonic seconds.
+        loop: the worker's event loop.
+        responder: handles queries for the local zone.
+        origin: the local zone.
+        listen: host and port of each address that this server listens on.
+        clock: returns monotonic seconds.
 
     Attributes:
-        refused: questions of clients that may not ask.
+        refused: queries from clients that may not use forwarding.
     """
 
     def __init__(
@@ -80,110 +79,114 @@ class ForwardHandler:
         sockets = SocketTransport(loop, clock, random)
         self.forwarder = Forwarder(pools, ForwardCache(), sockets, random, _server_id(listen))
         sockets.receiver = self.forwarder
-        responder.should_forward, responder.ra_flag = self._should_forward, wire.RA
+        responder.should_forward, responder.ra_flag = self._should_forward, RA
 
-    def _should_forward(self, query: Query, answer: Response) -> bool:
-        """Whether a question is to come to :meth:`handle`."""
-        return self._target(query, answer) is not None
+    def _should_forward(self, query: Query, response: Response) -> bool:
+        """Return whether the responder should leave this query to :meth:`handle`."""
+        return self._target(query, response) is not None
 
-    def _target(self, query: Query, answer: Response) -> Labels | None:
-        """The name to ask others for; only for clients that want that (RD), and of our class."""
-        if not query.flags & wire.RD or query.rclass != codes.IN:
+    def _target(self, query: Query, response: Response) -> Labels | None:
+        """Return the name to forward, or ``None``. Only class IN queries with the RD bit are forwarded."""
+        if not query.flags & RD or query.rclass != codes.IN:
             return None
-        return self._policy.target(query.labels, query.rtype, answer)
+        return self._policy.target(query.labels, query.rtype, response)
 
     def handle(self, packet: bytes, host: str, send: Send, idle_s: float | None) -> bytes | None:
-        """The reply to a message that the responder left unanswered, or ``None``.
+        """Handle a message for which the responder returned no response.
 
         Args:
-            packet: the message, id included.
-            host: address of the client.
-            send: is called with the reply when it comes later.
-            idle_s: how long its TCP connection may be idle; ``None``: it came by UDP.
+            packet: the message, including its ID.
+            host: the client's address.
+            send: receives the response if it is deferred.
+            idle_s: the idle timeout of the TCP connection, or ``None`` for UDP.
 
         Returns:
-            The reply; ``b""`` when it comes later; ``None`` when the message deserves none.
+            The response, ``b""`` if it is deferred, or ``None`` if the message is dropped.
         """
         try:
             return self._handle(packet, host, send, idle_s)
-        except wire.QueryRejected:
+        except QueryRejected:
             return None
         except Exception:
             log.exception(
-                "a question could not be sent on: a defect, report it",
+                "internal error while forwarding a query",
                 extra={"packet": packet[:512].hex()},
             )
-            return wire.error_response(packet, codes.SERVFAIL)
+            return error_response(packet, codes.SERVFAIL)
 
     def _handle(self, packet: bytes, host: str, send: Send, idle_s: float | None) -> bytes | None:
-        query = wire.read(packet)
+        query = parse_query(packet)
         if query is None:
             return None
         query.client, query.idle_s, query.ra_flag = packed_address((host,)), idle_s, self.responder.ra_flag
-        answer = self.responder.resolve_locally(query)
-        target = self._target(query, answer)
+        response = self.responder.resolve_locally(query)
+        target = self._target(query, response)
         if target is None:
             return None
         if not self._policy.allows(host):
             self.refused += 1
-            return self.responder.encode(query, _prohibited(answer, query))
-        return self._forward(query, packet, answer, target, host, send)
+            return self.responder.encode(query, _prohibited(response, query))
+        return self._forward(query, packet, response, target, host, send)
 
-    def _forward(self, query: Query, packet: bytes, own: Response, target: Labels, host: str, send: Send) -> bytes | None:
-        def finish(answer: Response) -> bytes:
-            return self.responder.encode(query, _with_cname_chain(own, target, answer))
+    def _forward(
+        self, query: Query, packet: bytes, local: Response, target: Labels, host: str, send: Send
+    ) -> bytes | None:
+        def finish(response: Response) -> bytes:
+            return self.responder.encode(query, _with_cname_chain(local, target, response))
 
         zone = self._routes.zone(target)
         if zone is None:
             return finish(policy.special_use_response(target, query.rtype))
         dnssec_ok = query.edns is not None and query.edns.dnssec_ok
-        key = CacheKey(target, query.rtype, dnssec_ok, bool(query.flags & wire.CD), zone)
-        path = forward_message.read_path(packet) if query.edns is not None and query.edns.has_options else []
-        share = policy.quota_key(host)
+        key = CacheKey(target, query.rtype, dnssec_ok, bool(query.flags & CD), zone)
+        path = read_path(packet) if query.edns is not None and query.edns.has_options else []
+        client = policy.quota_key(host)
         now = self._clock()
-        known = self.forwarder.resolve(key, path, query.question, share, now, lambda answer: send(finish(answer)))
-        return b"" if known is None else finish(known)
+        immediate = self.forwarder.resolve(
+            key, path, query.question, client, now, lambda response: send(finish(response))
+        )
+        return b"" if immediate is None else finish(immediate)
 
-    def handle_stream(self, message: bytes, asker: ReplyChannel) -> bool:
-        """Take a message of a TCP connection; false: it deserves no answer."""
-        return handle_stream_message(self, message, asker)
+    def handle_stream(self, message: bytes, channel: ReplyChannel) -> bool:
+        """Handle a message from a TCP, TLS or HTTPS connection. Return false if it gets no response."""
+        return handle_stream_message(self, message, channel)
 
     def tick(self) -> float:
-        """Do what is due; seconds until there is something to do again."""
+        """Run the timers that are due. Return the seconds until the next one."""
         return self.forwarder.tick(self._clock())
 
     def reload(self) -> None:
-        """Read a resolv.conf again that has changed; where nobody is named any more those from before are asked on."""
+        """Reload any resolv.conf that has changed. If a file now lists no servers, keep the previous ones."""
         entries = self.responder.settings.forward
         files = _stat_files(entries)
         if files != self._file_versions:
             self._file_versions = files
             pools = _build_pools(entries, self._listen, self.forwarder.upstreams)
-            named = {zone: pool for zone, pool in pools.items() if pool.upstreams}
-            self.forwarder.set_pools(self.forwarder.pools | named)
+            nonempty = {zone: pool for zone, pool in pools.items() if pool.upstreams}
+            self.forwarder.set_pools(self.forwarder.pools | nonempty)
 
     def close(self) -> None:
-        """Answer everybody who waits."""
+        """Respond to all waiting clients."""
         self.forwarder.close(self._clock())
 
     def samples(self) -> tuple[frames.Sample, ...]:
-        """What ``/metrics`` shows, counted since the start."""
-        core = self.forwarder
-        plain = {
-            "dns_forward_questions_total": core.forwarded,
-            "dns_forward_cache_hits_total": core.cache_hits,
-            "dns_forward_stale_total": core.stale_responses,
+        """Return the forwarding metrics. Counters start with the process."""
+        forwarder = self.forwarder
+        unlabeled = {
+            "dns_forward_questions_total": forwarder.forwarded,
+            "dns_forward_cache_hits_total": forwarder.cache_hits,
+            "dns_forward_stale_total": forwarder.stale_responses,
             "dns_forward_refused_total": self.refused,
-            "dns_forward_overloaded_total": core.overloaded,
-            "dns_forward_loops_total": core.loops,
-            "dns_forward_waiting": core.waiting,
-            "dns_forward_cache_entries": len(core.cache),
-            "dns_forward_cache_bytes": core.cache.bytes,
+            "dns_forward_overloaded_total": forwarder.overloaded,
+            "dns_forward_loops_total": forwarder.loops,
+            "dns_forward_waiting": forwarder.waiting,
+            "dns_forward_cache_entries": len(forwarder.cache),
+            "dns_forward_cache_bytes": forwarder.cache.bytes,
         }
-        each = [
-            frames.Sample(what, (("upstream", upstream.address),), value)
-            for upstream in core.upstreams
-            for what, value in (
+        per_upstream = [
+            frames.Sample(metric, (("upstream", upstream.address),), value)
+            for upstream in forwarder.upstreams
+            for metric, value in (
                 ("dns_upstream_questions_total", upstream.queries),
                 ("dns_upstream_answers_total", upstream.responses),
                 ("dns_upstream_failures_total", upstream.failures_total),
@@ -191,11 +194,11 @@ class ForwardHandler:
                 ("dns_upstream_up", int(not upstream.is_down)),
             )
         ]
-        return (*(frames.Sample(what, (), value) for what, value in plain.items()), *each)
+        return (*(frames.Sample(metric, (), value) for metric, value in unlabeled.items()), *per_upstream)
 
 
 class DeferredHandler(Protocol):
-    """Who answers what the responder leaves unanswered."""
+    """A handler for messages to which the responder returns no response."""
 
     responder: Responder
 
@@ -203,39 +206,39 @@ class DeferredHandler(Protocol):
         """See :meth:`ForwardHandler.handle`."""
 
 
-def handle_stream_message(later: DeferredHandler, message: bytes, asker: ReplyChannel) -> bool:
-    """Have a message of a TCP connection answered, now or when the answer comes; false: it deserves none."""
-    reply = later.handle(message, asker.client, asker.send_deferred, asker.idle_s)
+def handle_stream_message(handler: DeferredHandler, message: bytes, channel: ReplyChannel) -> bool:
+    """Pass a message from a connection to ``handler`` and queue the response. Return false if there is none."""
+    reply = handler.handle(message, channel.client, channel.send_deferred, channel.idle_s)
     if reply is None:
         return False
-    later.responder.dropped -= 1
+    handler.responder.dropped -= 1
     if reply:
-        asker.queue_deferred(reply)
+        channel.queue_deferred(reply)
     return True
 
 
 class DeferringServer:
-    """A :class:`discovery.dns.transport.udp.Server`: the responder, and for what it leaves unanswered somebody else."""
+    """A :class:`discovery.dns.transport.udp.Server` that tries the responder first, then a deferred handler."""
 
-    def __init__(self, forwarding: DeferredHandler) -> None:
-        self.sock: socket.socket | None = None  # to be set once the socket is there
-        self._handler = forwarding
-        self._responder = forwarding.responder
+    def __init__(self, handler: DeferredHandler) -> None:
+        self.sock: socket.socket | None = None  # set by the worker after it creates the socket
+        self._handler = handler
+        self._responder = handler.responder
 
     def serve(self, batch: list[tuple[bytes, Any]]) -> list[tuple[bytes, Any]]:
-        """Replies that are there now; others are sent when they come."""
+        """Return the responses that are available now. Deferred ones are sent later."""
         replies = []
-        for packet, place in batch:
-            now = self._responder.serve(((packet, place),))
-            reply = now[0][0] if now else self._defer(packet, place)
+        for packet, sender in batch:
+            immediate = self._responder.serve(((packet, sender),))
+            reply = immediate[0][0] if immediate else self._defer(packet, sender)
             if reply:
-                replies.append((reply, place))
+                replies.append((reply, sender))
         return replies
 
     def serve_slots(self, slots: Slots, count: int) -> int:
-        """The same where datagrams lie in slots."""
-        silent = self._responder.serve_slots(slots, count)
-        if not silent:
+        """Like :meth:`serve`, for a batch in slots. Return the number of slots without a response."""
+        dropped = self._responder.serve_slots(slots, count)
+        if not dropped:
             return 0
         for slot in range(count):
             if slots.lengths[slot] or slots.is_truncated(slot):
@@ -246,88 +249,93 @@ class DeferringServer:
             if reply:
                 slots.memory[start - 2 : start - 2 + len(reply)] = reply
                 slots.lengths[slot] = len(reply)
-                silent -= 1
-        return silent
+                dropped -= 1
+        return dropped
 
-    def _defer(self, packet: bytes, place: Any) -> bytes | None:
-        address = place if isinstance(place[0], str) else place[1]
-        reply = self._handler.handle(packet, address[0], lambda late: self._send(late, place), None)
+    def _defer(self, packet: bytes, sender: Any) -> bytes | None:
+        address = sender if isinstance(sender[0], str) else sender[1]
+        reply = self._handler.handle(packet, address[0], lambda late: self._send(late, sender), None)
         if reply is not None:
             self._responder.dropped -= 1
         return reply
 
-    def _send(self, reply: bytes, place: Any) -> None:
-        """Send a reply, from the address that was asked where that is known."""
+    def _send(self, reply: bytes, sender: Any) -> None:
+        """Send a deferred response. On a wildcard socket, send it from the address that received the query."""
         if self.sock is None or self.sock.fileno() < 0:
             return
-        with contextlib.suppress(OSError):  # as datagrams may be lost
-            if isinstance(place[0], str):
-                self.sock.sendto(reply, place)
+        with contextlib.suppress(OSError):  # UDP is unreliable anyway
+            if isinstance(sender[0], str):
+                self.sock.sendto(reply, sender)
             else:
-                self.sock.sendmsg([reply], place[0], 0, place[1])
+                self.sock.sendmsg([reply], sender[0], 0, sender[1])
 
 
-def _prohibited(own: Response, query: Query) -> Response:
-    """What a client is told that may not have questions sent on: the alias that we know, or that it may not."""
-    if own.answer:
-        return own
+def _prohibited(local: Response, query: Query) -> Response:
+    """Return the response for a client that may not use forwarding: the local CNAME, if any, or an error."""
+    if local.answer:
+        return local
     rcode = codes.NXDOMAIN if len(query.labels) == 1 else codes.REFUSED
     return Response(rcode=rcode, authoritative=False, ede=codes.EDE_PROHIBITED)
 
 
-def _with_cname_chain(own: Response, target: Labels, found: Response) -> Response:
-    """An alias of ours and what it leads to."""
-    if not own.answer or own.answer[-1].rtype != codes.CNAME:
-        return found
+def _with_cname_chain(local: Response, target: Labels, upstream: Response) -> Response:
+    """Append the upstream response for ``target`` to the local CNAME chain that led to it, if there is one."""
+    if not local.answer or local.answer[-1].rtype != codes.CNAME:
+        return upstream
     owner = name.to_wire(target)
 
-    def placed(sets: list[RRSet]) -> list[RRSet]:
-        return [RRSet(one.rtype, one.ttl, one.data, owner if one.owner is None else one.owner) for one in sets]
+    def with_owner(sets: list[RRSet]) -> list[RRSet]:
+        return [
+            RRSet(rrset.rtype, rrset.ttl, rrset.data, owner if rrset.owner is None else rrset.owner) for rrset in sets
+        ]
 
     return Response(
-        found.rcode, [*own.answer, *placed(found.answer)], placed(found.authority), placed(found.additional),
-        authoritative=found.rcode != codes.SERVFAIL, ede=found.ede, truncated=found.truncated,
+        upstream.rcode, [*local.answer, *with_owner(upstream.answer)], with_owner(upstream.authority), with_owner(upstream.additional),
+        authoritative=upstream.rcode != codes.SERVFAIL, ede=upstream.ede, truncated=upstream.truncated,
     )  # fmt: skip
 
 
-def _build_pools(entries: Sequence[str], listen: Sequence[tuple[str, int]], before: Sequence[Upstream]) -> dict[Labels, Pool]:
-    """Servers by zone, as the entries name them; one that is in two zones, or was there before, is one server.
+def _build_pools(
+    entries: Sequence[str], listen: Sequence[tuple[str, int]], previous: Sequence[Upstream]
+) -> dict[Labels, Pool]:
+    """Build the upstream pool of each forward zone from the ``dns.forward`` entries.
 
-    A file stands for everything even while it names nobody: who begins without a network sends questions on later.
+    A server that appears in several zones, or in ``previous``, keeps a single :class:`Upstream`. A resolv.conf always
+    creates the root pool, even if it lists no servers, so a node that starts without a network can forward later.
     """
-    known = {(upstream.host, upstream.port): upstream for upstream in before}
+    by_address = {(upstream.host, upstream.port): upstream for upstream in previous}
     zones: dict[Labels, dict[Upstream, None]] = {}
     for entry in entries:
         try:
-            targets = config_forward.parse_excluding_self(entry, listen)
-        except config_forward.InvalidTarget as problem:  # a file that was good when the node started
-            log.error("no server for names outside by %s, it is left out: it %s", entry, problem)
+            targets = parse_excluding_self(entry, listen)
+        except InvalidTarget as error:  # a file that was valid when the node started
+            log.error("ignoring invalid DNS upstream", extra={"upstream": entry, "error": str(error)})
             if entry.startswith("/"):
                 zones.setdefault((), {})
             continue
         for target in targets:
-            place = (target.host, target.port)
-            upstream = known.setdefault(place, Upstream(*place))
+            address = (target.host, target.port)
+            upstream = by_address.setdefault(address, Upstream(*address))
             zones.setdefault(name.from_text(target.zone), {})[upstream] = None
     return {zone: Pool(list(upstreams)) for zone, upstreams in zones.items()}
 
 
 def _stat_files(entries: Sequence[str]) -> list[tuple[int, int]]:
-    """What changes when a file among the entries does."""
-    found = []
+    """Return the inode and modification time of each file among ``entries``, to detect changes."""
+    versions = []
     for entry in entries:
         with contextlib.suppress(OSError):
             if entry.startswith("/"):
                 stat = Path(entry).stat()
-                found.append((stat.st_ino, stat.st_mtime_ns))
-    return found
+                versions.append((stat.st_ino, stat.st_mtime_ns))
+    return versions
 
 
 def _server_id(listen: Sequence[tuple[str, int]]) -> bytes:
-    """Eight bytes that all workers of one server have and no other server has: this network, these addresses."""
+    """Return an ID that all workers of this server share: a hash of its addresses, boot and network namespace."""
     parts = [repr(sorted(listen))]
     with contextlib.suppress(OSError):
         parts.append(_BOOT_ID.read_text())
     with contextlib.suppress(OSError):
         parts.append(str(Path("/proc/self/ns/net").stat().st_ino))
-    return hashlib.sha256("\0".join(parts).encode()).digest()[: forward_message.PATH_ID_BYTES]
+    return hashlib.sha256("\0".join(parts).encode()).digest()[:PATH_ID_BYTES]

@@ -1,7 +1,7 @@
-"""Which questions are sent on, whither, and for whom.
+"""Decides which queries are forwarded, to which upstreams, and for which clients. No I/O.
 
-Pure. A name of our zone never leaves, nor does a special-use name (RFC 6761, 6762, 7686, 9462, 9476, 8375) or the
-reverse name of a private address (RFC 6303, 7793), unless a zone of its own says where it goes.
+Names in the local zone are never forwarded. Special-use names (RFC 6761, 6762, 7686, 9462, 9476, 8375) and reverse
+names of private addresses (RFC 6303, 7793) are forwarded only if a forward zone is configured for them.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ _SPECIAL_USE_TEXT: Final = (
 )  # fmt: skip
 SPECIAL_USE: Final[frozenset[Labels]] = frozenset(map(name.from_text, _SPECIAL_USE_TEXT))
 _SPECIAL_USE_LABELS_MAX: Final = max(map(len, SPECIAL_USE))
-_META_TYPES: Final = frozenset({0, codes.OPT, *range(128, 255)})  # RFC 6895 section 3.1: no data of a zone; 255 is ANY
+_META_TYPES: Final = frozenset({0, codes.OPT, *range(128, 255)})  # RFC 6895 section 3.1: not zone data; 255 is ANY
 _LOOPBACK: Final = {codes.A: "127.0.0.1", codes.AAAA: "::1"}
 
 
 def is_special_use(labels: Labels) -> bool:
-    """Whether a name is one that must not leave the house."""
+    """Return whether a name is special-use and must not be sent to the default upstreams."""
     count = min(len(labels), _SPECIAL_USE_LABELS_MAX)
     return any(labels[-length:] in SPECIAL_USE for length in range(1, count + 1))
 
 
 def special_use_response(labels: Labels, rtype: int) -> Response:
-    """What such a name is told: loopback for ``localhost`` (RFC 6761 section 6.3), else that it does not exist."""
+    """Return the response for a special-use name: loopback for ``localhost`` (RFC 6761 section 6.3), else NXDOMAIN."""
     if labels[-1:] != LOCALHOST:
         return Response(rcode=codes.NXDOMAIN, authoritative=False)
     address = _LOOPBACK.get(rtype)
@@ -51,10 +51,10 @@ def special_use_response(labels: Labels, rtype: int) -> Response:
 
 
 class Routes:
-    """Names to zones that have servers: the longest one that holds the name.
+    """Maps a name to the longest forward zone that contains it.
 
     Args:
-        zones: the root (no labels) is the default.
+        zones: the forward zones. The root (no labels) is the default.
     """
 
     def __init__(self, zones: Iterable[Labels]) -> None:
@@ -62,7 +62,7 @@ class Routes:
         self._lengths = sorted(map(len, self._zones), reverse=True)
 
     def zone(self, labels: Labels) -> Labels | None:
-        """The zone whose servers are asked for a name; ``None``: nobody is."""
+        """Return the forward zone for a name, or ``None`` if the name is not forwarded."""
         for length in self._lengths:
             suffix = labels[len(labels) - length :] if length <= len(labels) else None
             if suffix is not None and suffix in self._zones:
@@ -71,12 +71,12 @@ class Routes:
 
 
 class ForwardPolicy:
-    """What of the answers that we have is not the last word.
+    """The rules for replacing or completing a local response by forwarding.
 
     Args:
-        origin: of our zone.
-        routes: where names go.
-        clients: networks that may ask, in CIDR text: nobody else, lest a stranger uses us to flood a third party.
+        origin: the local zone.
+        routes: the forward zones.
+        clients: CIDR ranges that may use forwarding. An open resolver could be used to flood third parties.
     """
 
     def __init__(self, origin: Origin, routes: Routes, clients: Sequence[str]) -> None:
@@ -85,43 +85,43 @@ class ForwardPolicy:
         self._networks = [ipaddress.ip_network(text) for text in clients]
         self._allowed: dict[str, bool] = {}
 
-    def target(self, labels: Labels, rtype: int, answer: Response) -> Labels | None:
-        """The name to be asked for elsewhere, or ``None`` when ``answer`` is all there is to say.
+    def target(self, labels: Labels, rtype: int, response: Response) -> Labels | None:
+        """Return the name to forward, or ``None`` if the local ``response`` is final.
 
-        1. an alias that leads out of the zone is followed, unless the alias itself was asked for;
-        2. what is in the zone stays;
-        3. names that are nobody's here are sent on or denied; but what stands above our zones is never denied by us
-           (RFC 8020: that would deny the zone too); nor is a reverse name before the first sync, when nobody knows yet
-           which addresses are registered;
-        4. a zone with servers of its own wins over "no such name" of a reverse zone of ours.
+        1. A CNAME that leads out of the zone is followed, unless the query is for the CNAME itself.
+        2. Names in the zone are never forwarded.
+        3. Other names are forwarded, or get NXDOMAIN if they are special-use. Ancestors of local zones never get
+        NXDOMAIN, which would deny the zone too (RFC 8020). Neither do reverse names before the first sync, when the
+        registered addresses are unknown.
+        4. A forward zone overrides NXDOMAIN from a local reverse zone.
         """
         if rtype in _META_TYPES:
             return None
-        target = external_cname_target(self._origin, rtype, answer)
+        target = external_cname_target(self._origin, rtype, response)
         if target is not None:  # 1
             return target if self.can_resolve(target) else None
-        if is_in_zone(self._origin, labels) or answer.rcode in (codes.FORMERR, codes.BADVERS):  # 2
+        if is_in_zone(self._origin, labels) or response.rcode in (codes.FORMERR, codes.BADVERS):  # 2
             return None
         zone = self._routes.zone(labels)
-        if answer.ede == codes.EDE_NOT_READY and reverse.is_reverse(labels) and not zone:  # 3
+        if response.ede == codes.EDE_NOT_READY and reverse.is_reverse(labels) and not zone:  # 3
             return None
-        if answer.ede in (codes.EDE_NOT_AUTHORITATIVE, codes.EDE_NOT_READY):
-            denied = is_special_use(labels) and labels not in self._origin.ancestors
-            return labels if zone is not None or denied else None
-        return labels if zone and answer.rcode == codes.NXDOMAIN else None  # 4
+        if response.ede in (codes.EDE_NOT_AUTHORITATIVE, codes.EDE_NOT_READY):
+            is_nxdomain = is_special_use(labels) and labels not in self._origin.ancestors
+            return labels if zone is not None or is_nxdomain else None
+        return labels if zone and response.rcode == codes.NXDOMAIN else None  # 4
 
     def can_resolve(self, labels: Labels) -> bool:
-        """Whether a name outside the zone has an answer through us: from a server, or as a special one."""
+        """Return whether a name outside the zone has upstreams or is special-use."""
         return self._routes.zone(labels) is not None or is_special_use(labels)
 
     def allows(self, host: str) -> bool:
-        """Whether a client may have questions sent on."""
-        known = self._allowed.get(host)
-        if known is None:
+        """Return whether a client may use forwarding."""
+        allowed = self._allowed.get(host)
+        if allowed is None:
             if len(self._allowed) >= 4096:
                 self._allowed.clear()
-            known = self._allowed[host] = self._in_allowed_networks(host)
-        return known
+            allowed = self._allowed[host] = self._in_allowed_networks(host)
+        return allowed
 
     def _in_allowed_networks(self, host: str) -> bool:
         address = ipaddress.ip_address(host.partition("%")[0])
@@ -130,11 +130,11 @@ class ForwardPolicy:
         return any(address in network for network in self._networks)
 
 
-def external_cname_target(origin: Origin, rtype: int, answer: Response) -> Labels | None:
-    """The name outside the zone that the last record of an answer is an alias of."""
-    if rtype in (codes.CNAME, codes.ANY) or not answer.answer or answer.rcode != codes.NOERROR:
+def external_cname_target(origin: Origin, rtype: int, response: Response) -> Labels | None:
+    """Return the target of the last record if that is a CNAME to a name outside the zone, else ``None``."""
+    if rtype in (codes.CNAME, codes.ANY) or not response.answer or response.rcode != codes.NOERROR:
         return None
-    last = answer.answer[-1]
+    last = response.answer[-1]
     if last.rtype != codes.CNAME or not last.data:
         return None
     target = name.from_wire(last.data[0][2:])
@@ -142,7 +142,7 @@ def external_cname_target(origin: Origin, rtype: int, answer: Response) -> Label
 
 
 def quota_key(host: str) -> str:
-    """Whose share a client's questions are counted in: its address, of IPv6 the first 64 bits (RFC 6177)."""
+    """Return the key for a client's quota: its IPv4 address, or the first 64 bits of its IPv6 address (RFC 6177)."""
     if ":" not in host:
         return host
     packed = ipaddress.IPv6Address(host.partition("%")[0]).packed

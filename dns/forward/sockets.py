@@ -1,6 +1,7 @@
-"""Sockets to other servers: a new one for each question, from a port drawn at random, connected to who is asked.
+"""Sockets for upstream queries.
 
-A connected socket takes nothing from anybody else: the kernel compares address and port (RFC 5452 section 9).
+Each attempt gets a new connected socket; UDP sockets use a random source port. The kernel discards datagrams from any
+other address or port (RFC 5452 section 9).
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from discovery import limits
-from discovery.dns.forward.forward_flight import Attempt
+from discovery.dns.forward.forwarder import Attempt
 from discovery.dns.forward.upstreams import Random
 from discovery.dns.transport.loop import READ, WRITE, Loop
 
@@ -20,30 +21,30 @@ log: Final = logging.getLogger(__name__)
 
 _PORT_MIN: Final = 1024
 _PORTS: Final = 65536 - _PORT_MIN
-_BIND_TRIES: Final = 4  # then the kernel draws, from fewer
+_BIND_TRIES: Final = 4  # then the kernel picks a port from its smaller ephemeral range
 _DATAGRAM_BYTES: Final = 65535
 _READ_BYTES: Final = 64 * 1024
 _LENGTH_BYTES: Final = 2
-_DATAGRAMS_PER_EVENT: Final = 8  # of one socket at a time; a forger must not keep the loop
+_DATAGRAMS_PER_EVENT: Final = 8  # so that a flood of forged responses cannot starve the loop
 
 
 class Receiver(Protocol):
-    """Who judges what comes; :class:`discovery.dns.forward.forwarder.Forwarder` is one."""
+    """The consumer of upstream responses, normally :class:`discovery.dns.forward.forwarder.Forwarder`."""
 
     def received(self, attempt: Attempt, packet: bytes, now: float) -> None:
-        """A message came."""
+        """Handle a message from the upstream."""
 
     def failed(self, attempt: Attempt, now: float) -> None:
-        """The server cannot be reached."""
+        """Handle an unreachable upstream."""
 
 
 class SocketTransport:
-    """A :class:`discovery.dns.forward.forward_flight.Transport` of real sockets.
+    """A :class:`discovery.dns.forward.forwarder.Transport` that uses real sockets.
 
     Args:
-        loop: to be registered with.
-        clock: monotonic seconds.
-        random: ``getrandbits`` of a generator that nobody can foresee.
+        loop: the worker's event loop.
+        clock: returns monotonic seconds.
+        random: ``getrandbits`` of a cryptographically secure generator.
     """
 
     def __init__(self, loop: Loop, clock: Callable[[], float], random: Random) -> None:
@@ -57,7 +58,7 @@ class SocketTransport:
         return self._open
 
     def start(self, attempt: Attempt) -> bool:
-        """Send; false when there is no room for another socket or the server has no way to it."""
+        """Send the query. Return false if the socket limit is reached or the upstream is unreachable."""
         if self._open >= limits.DNS_FORWARD_SOCKETS_MAX:
             return False
         upstream = attempt.upstream
@@ -65,7 +66,7 @@ class SocketTransport:
         kind = socket.SOCK_STREAM if attempt.tcp else socket.SOCK_DGRAM
         try:
             sock = socket.socket(family, kind | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
-        except OSError:  # no descriptor left, or no such family here
+        except OSError:  # out of file descriptors, or the address family is unsupported
             return False
         try:
             self._connect(sock, attempt)
@@ -92,12 +93,12 @@ class SocketTransport:
     def _bind(self, sock: socket.socket) -> None:
         wildcard = "::" if sock.family == socket.AF_INET6 else ""
         for _ in range(_BIND_TRIES):
-            with contextlib.suppress(OSError):  # taken by another
+            with contextlib.suppress(OSError):  # the port is in use
                 sock.bind((wildcard, _PORT_MIN + self._random(32) % _PORTS))
                 return
 
     def stop(self, attempt: Attempt) -> None:
-        """Listen no more. May be called again."""
+        """Close the attempt's socket. Idempotent."""
         handle, attempt.handle = attempt.handle, None
         if handle is not None:
             self._loop.remove(handle.sock.fileno())
@@ -105,30 +106,30 @@ class SocketTransport:
             self._open -= 1
 
     def received(self, attempt: Attempt, packet: bytes) -> None:
-        """Pass a message on. No message may end the worker: a bug met on the way is logged and is a failure."""
+        """Pass a message to the receiver. An unexpected exception is logged and fails only this attempt."""
         if self.receiver is None:
             return
         try:
             self.receiver.received(attempt, packet, self._clock())
         except Exception:
             log.exception(
-                "an answer could not be read: a defect, report it",
+                "internal error while handling an upstream response",
                 extra={"packet": packet[:512].hex()},
             )
             self.failed(attempt)
 
     def failed(self, attempt: Attempt) -> None:
-        """Pass on that there is no way."""
+        """Report to the receiver that the upstream is unreachable."""
         if self.receiver is not None:
             self.receiver.failed(attempt, self._clock())
 
     def set_events(self, fd: int, events: int) -> None:
-        """Wait for other events."""
+        """Change the events that the loop waits for on ``fd``."""
         self._loop.modify(fd, events)
 
 
 class _UdpExchange:
-    """One question by UDP."""
+    """One query over UDP."""
 
     def __init__(self, sockets: SocketTransport, sock: socket.socket, attempt: Attempt) -> None:
         self._sockets = sockets
@@ -141,7 +142,7 @@ class _UdpExchange:
                 packet = self.sock.recv(_DATAGRAM_BYTES)
             except BlockingIOError:
                 return
-            except OSError:  # nobody listens there (ICMP)
+            except OSError:  # ICMP port unreachable
                 self._sockets.failed(self._attempt)
                 return
             self._sockets.received(self._attempt, packet)
@@ -150,7 +151,7 @@ class _UdpExchange:
 
 
 class _TcpExchange:
-    """One question by TCP (RFC 7766): connect, send, read one answer."""
+    """One query over TCP (RFC 7766): connect, send, and read one response."""
 
     def __init__(self, sockets: SocketTransport, sock: socket.socket, attempt: Attempt) -> None:
         self._sockets = sockets

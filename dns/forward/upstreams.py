@@ -1,8 +1,7 @@
-"""Servers that questions are sent on to: which is asked first, which is left alone for a while.
+"""Health and ranking of upstream servers. No I/O.
 
-Pure. A server that does not answer three times in a row is *down*: it is asked last, and a question of our own looks
-after it at growing intervals until it answers. When all are down all are asked: being wrong here must not cost more
-than what it saves.
+An upstream is *down* after three consecutive failures. It is then tried last, and probed with exponential backoff until
+it responds. If all upstreams are down, all are still tried, so a wrong health state cannot cause an outage.
 """
 
 from __future__ import annotations
@@ -13,20 +12,21 @@ from typing import Final
 FAILURES_MAX: Final = 3
 BACKOFF_S_MIN: Final = 1.0
 BACKOFF_S_MAX: Final = 30.0
-NO_EDNS_S: Final = 900.0  # how long a server that refused EDNS is asked without
-_RTT_WEIGHT: Final = 0.25  # of a new round trip in the mean
-_EXPLORE_EVERY: Final = 16  # of so many questions one goes to another server first, to keep the means true
+NO_EDNS_S: Final = 900.0  # how long to omit EDNS after an upstream rejected it
+_RTT_WEIGHT: Final = 0.25  # weight of a new sample in the moving average
+_EXPLORE_EVERY: Final = 16  # one query in this many goes to a random upstream first, to keep all RTT estimates current
 
 Random = Callable[[int], int]  # getrandbits
 
 
 class Upstream:
-    """One server and what is known of it.
+    """An upstream server and its health.
 
     Attributes:
-        failures: questions without an answer, in a row.
-        edns: whether it speaks EDNS; ``None``: not known yet.
-        asked, answered, failed, mismatched: counted since the start.
+        consecutive_failures: queries without a response since the last response.
+        edns: whether it supports EDNS, or ``None`` if not yet known.
+        rtt_s: moving average of the round-trip time.
+        queries, responses, failures_total, mismatches: counters since the worker started.
     """
 
     def __init__(self, host: str, port: int) -> None:
@@ -46,23 +46,23 @@ class Upstream:
 
     @property
     def address(self) -> str:
-        """``HOST:PORT``."""
+        """The address as ``HOST:PORT``."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     @property
     def is_down(self) -> bool:
-        """Whether it has not answered of late."""
+        """Whether the last ``FAILURES_MAX`` queries all failed."""
         return self.consecutive_failures >= FAILURES_MAX
 
-    def record_response(self, took_s: float) -> None:
-        """It answered, whatever: it lives."""
+    def record_response(self, rtt_s: float) -> None:
+        """Record a response. Any RCODE shows that the upstream is alive."""
         self.responses += 1
         self.consecutive_failures = 0
         self._backoff_s = BACKOFF_S_MIN
-        self.rtt_s = took_s if not self.rtt_s else self.rtt_s + _RTT_WEIGHT * (took_s - self.rtt_s)
+        self.rtt_s = rtt_s if not self.rtt_s else self.rtt_s + _RTT_WEIGHT * (rtt_s - self.rtt_s)
 
     def record_failure(self, now: float, bits: int) -> None:
-        """It did not answer in time, or cannot be reached. ``bits``: 8 random ones, so that probes do not meet."""
+        """Record a timeout or a network error. ``bits`` are 8 random bits that add jitter to the next probe."""
         self.failures_total += 1
         self.consecutive_failures += 1
         if self.is_down:
@@ -70,32 +70,32 @@ class Upstream:
             self._backoff_s = min(BACKOFF_S_MAX, self._backoff_s * 2)
 
     def probe_due(self, now: float) -> bool:
-        """Whether it is time to ask how it is."""
+        """Return whether a health probe should be sent now."""
         return self.is_down and not self.probing and now >= self._probe_at
 
     def disable_edns(self, now: float) -> None:
-        """It does not understand EDNS (RFC 6891 section 7)."""
+        """Record that the upstream does not support EDNS (RFC 6891 section 7)."""
         self.edns = False
         self._no_edns_until = now + NO_EDNS_S
 
     def use_edns(self, now: float) -> bool:
-        """Whether to ask with EDNS."""
+        """Return whether the next query should use EDNS."""
         return self.edns is not False or now >= self._no_edns_until
 
 
 class Pool:
-    """The servers of one zone, in the order they were given."""
+    """The upstreams of one forward zone, in the configured order."""
 
     def __init__(self, upstreams: Sequence[Upstream]) -> None:
         self.upstreams = list(upstreams)
 
     @property
     def is_down(self) -> bool:
-        """Whether none of them has answered of late."""
+        """Whether all upstreams are down."""
         return all(upstream.is_down for upstream in self.upstreams)
 
     def ranked(self, random: Random) -> list[Upstream]:
-        """All of them, the one to be asked first first: who is up, then who is quick; the unknown before the known."""
+        """Return the upstreams in the order to try them: up before down, then by RTT, unmeasured ones first."""
         ranked = sorted(self.upstreams, key=lambda upstream: (upstream.is_down, upstream.rtt_s))
         if len(ranked) > 1 and random(32) % _EXPLORE_EVERY == 0:
             up = sum(not upstream.is_down for upstream in ranked)

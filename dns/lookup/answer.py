@@ -1,8 +1,8 @@
-"""From a question to the sections of its answer, by the table in DESIGN section 7.
+"""Resolves a name and type to the sections of a response. No I/O.
 
-Pure. Sources: Kubernetes DNS-Based Service Discovery 1.1.0; RFC 1034 section 4.3.2; RFC 2308 (negatives); RFC 8020
-(empty non-terminals); RFC 8482 (ANY); RFC 2782 (SRV); RFC 9460 (SVCB, HTTPS); RFC 6763
-(browsing).
+``docs/reference/dns.md`` lists the names and records. Sources: Kubernetes DNS-Based Service Discovery 1.1.0, RFC 1034
+section 4.3.2, RFC 2308 (negative responses), RFC 8020 (empty non-terminals), RFC 8482 (ANY), RFC 2782 (SRV), RFC 9460
+(SVCB and HTTPS) and RFC 6763 (DNS-SD).
 """
 
 from __future__ import annotations
@@ -12,288 +12,320 @@ from typing import Final
 
 from discovery import limits
 from discovery.dns.lookup import consul, dnssd, svcb
-from discovery.dns.lookup.records import NXDOMAIN, NODATA, LookupResult, host_records, address_records, additional_addresses
+from discovery.dns.lookup.records import (
+    NODATA,
+    NXDOMAIN,
+    LookupResult,
+    additional_addresses,
+    address_records,
+    host_records,
+)
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Kind, Labels, ParsedName
 from discovery.dns.protocol.sections import Response, RRSet
-from discovery.dns.zone import catalog, reverse
-from discovery.dns.zone.catalog import Catalog, Origin
+from discovery.dns.zone import reverse
+from discovery.dns.zone.catalog import (
+    ADDRESS_TYPES,
+    HINFO_RFC8482,
+    NEGATIVE_TTL_S,
+    SPEC_VERSION,
+    VERSION_TTL_S,
+    Catalog,
+    Origin,
+    ptr_target,
+)
 from discovery.dns.zone.instance import rdata, srv_rdata
 from discovery.dns.zone.service import DNSSD_PROTOCOLS, VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, ServiceView
 from discovery.model import Port
 
-_WITHOUT_RECORDS: Final = frozenset({Kind.EMPTY_NON_TERMINAL, Kind.NAMESPACE, Kind.PROTOCOL, Kind.BROWSE_PROTOCOL, Kind.NONEXISTENT})
+_WITHOUT_RECORDS: Final = frozenset(
+    {Kind.EMPTY_NON_TERMINAL, Kind.NAMESPACE, Kind.PROTOCOL, Kind.BROWSE_PROTOCOL, Kind.NONEXISTENT}
+)
 
 
-def resolve(catalogue: Catalog, labels: Labels, rtype: int) -> Response:
-    """The answer for a name in lower-case labels and a type, class IN.
+def resolve(catalog: Catalog, labels: Labels, rtype: int) -> Response:
+    """Return the response to a class IN query. ``labels`` must be in lower case.
 
-    1. in the zone, or in that with names in Consul's form: by its grammar;
-    2. a reverse name: from the registered addresses;
-    3. else outside.
+    1. A name in the main zone or the Consul zone is resolved by that zone's grammar.
+    2. A reverse name is resolved from the registered addresses.
+    3. For any other name this server is not authoritative.
     """
-    origin = catalogue.origin.enclosing_zone(labels)
+    origin = catalog.origin.enclosing_zone(labels)
     if origin is not None:  # 1
-        return _resolve_in_zone(catalogue, origin, labels, rtype)
+        return _resolve_in_zone(catalog, origin, labels, rtype)
     if reverse.is_reverse(labels):  # 2
-        return _resolve_reverse(catalogue, labels, rtype)
-    return _resolve_out_of_zone(catalogue.origin, labels)  # 3
+        return _resolve_reverse(catalog, labels, rtype)
+    return _resolve_out_of_zone(catalog.origin, labels)  # 3
 
 
 def is_in_zone(origin: Origin, labels: Labels) -> bool:
-    """Whether the name is that of a zone of ours or below it."""
+    """Return whether the name is at or below the apex of the main zone or the Consul zone."""
     return origin.enclosing_zone(labels) is not None
 
 
-def _resolve_in_zone(catalogue: Catalog, origin: Origin, labels: Labels, rtype: int) -> Response:
-    """Follow aliases as long as they stay in our zones, at most ``CNAME_CHAIN_MAX`` of them.
+def _resolve_in_zone(catalog: Catalog, origin: Origin, labels: Labels, rtype: int) -> Response:
+    """Resolve a name, following up to ``CNAME_CHAIN_MAX`` CNAMEs within the local zones.
 
-    A longer chain, or a loop, ends with what was found so far: a resolver that wants to goes on by itself.
+    For a longer chain or a loop, return the CNAMEs found so far. A resolver can continue from there.
     """
     chain: list[RRSet] = []
     owner = None
     while len(chain) < limits.CNAME_CHAIN_MAX:
-        found, has_records = _find(catalogue, origin, labels[: -origin.label_count], rtype)
-        if found.cname is None:
-            return _build_response(catalogue, origin, found, rtype, chain, owner, has_records)
-        labels = name.from_text(found.cname)
+        result, has_records = _find(catalog, origin, labels[: -origin.label_count], rtype)
+        if result.cname is None:
+            return _build_response(catalog, origin, result, rtype, chain, owner, has_records)
+        labels = name.from_text(result.cname)
         target = name.to_wire(labels)
-        chain.append(RRSet(codes.CNAME, found.cname_ttl, [rdata(target)], owner))
+        chain.append(RRSet(codes.CNAME, result.cname_ttl, [rdata(target)], owner))
         owner = target
-        inside = catalogue.origin.enclosing_zone(labels)
-        if rtype in (codes.CNAME, codes.ANY) or inside is None:
+        target_zone = catalog.origin.enclosing_zone(labels)
+        if rtype in (codes.CNAME, codes.ANY) or target_zone is None:
             break
-        origin = inside
+        origin = target_zone
     return Response(answer=chain)
 
 
-def _find(catalogue: Catalog, origin: Origin, below: Labels, rtype: int) -> tuple[LookupResult, bool]:
-    """What stands at a name below the apex of ``origin``, and whether the name can have records at all."""
-    if not below:
-        return _apex(catalogue, origin, rtype), True
-    if origin is catalogue.origin:
-        place = name.parse(below)
-        return _LOOKUPS[place.kind](catalogue, place, rtype), place.kind not in _WITHOUT_RECORDS
-    if below == name.CONSUL_NS_LABELS:
+def _find(catalog: Catalog, origin: Origin, relative: Labels, rtype: int) -> tuple[LookupResult, bool]:
+    """Look up a name relative to the apex. Return the result, and whether the name can own records at all."""
+    if not relative:
+        return _apex(catalog, origin, rtype), True
+    if origin is catalog.origin:
+        parsed = name.parse(relative)
+        return _LOOKUPS[parsed.kind](catalog, parsed, rtype), parsed.kind not in _WITHOUT_RECORDS
+    if relative == name.CONSUL_NS_LABELS:
         return _server_addresses(origin, rtype), True
-    found = consul.find(catalogue, below, rtype)
-    return found, found is not NODATA
+    result = consul.find(catalog, relative, rtype)
+    return result, result is not NODATA
 
 
 def _build_response(
-    catalogue: Catalog, origin: Origin, found: LookupResult, rtype: int, chain: list[RRSet], owner: bytes | None,
+    catalog: Catalog, origin: Origin, result: LookupResult, rtype: int, chain: list[RRSet], owner: bytes | None,
     has_records: bool,
 ) -> Response:  # fmt: skip
-    """The answer once no alias is left: records, "no such type" or "no such name"."""
-    if found.refused:
+    """Build the response for the last name of a CNAME chain: records, NODATA or NXDOMAIN."""
+    if result.refused:
         return Response(rcode=codes.REFUSED, authoritative=False, ede=codes.EDE_NOT_SUPPORTED)
-    rrset = found.rrset
-    if rtype == codes.ANY and found.exists and has_records and (rrset is None or not rrset.data):
-        rrset = RRSet(codes.HINFO, origin.settings.ttl, [catalog.HINFO_RFC8482])  # RFC 8482 section 4.2
+    rrset = result.rrset
+    if rtype == codes.ANY and result.exists and has_records and (rrset is None or not rrset.data):
+        rrset = RRSet(codes.HINFO, origin.settings.ttl, [HINFO_RFC8482])  # RFC 8482 section 4.2
     if rrset is None or not rrset.data:
-        rcode = codes.NOERROR if found.exists else codes.NXDOMAIN  # of the last name: RFC 2308 section 2.1
-        view = found.view if not chain else None
-        soa = _soa(catalogue, origin, origin.wire)
+        rcode = codes.NOERROR if result.exists else codes.NXDOMAIN  # RFC 2308 section 2.1: refers to the last name
+        view = result.view if not chain else None
+        soa = _soa(catalog, origin, origin.wire)
         return Response(rcode=rcode, answer=chain, authority=[soa], view=view, negative=True)
     rrset.owner = owner
-    view = found.view if not chain else None
-    return Response(answer=[*chain, rrset], additional=found.additional, view=view)
+    view = result.view if not chain else None
+    return Response(answer=[*chain, rrset], additional=result.additional, view=view)
 
 
-def _soa(catalogue: Catalog, origin: Origin, apex: bytes | None, ttl: int = catalog.NEGATIVE_TTL_S) -> RRSet:
-    return RRSet(codes.SOA, ttl, [origin.soa(catalogue.serial)], apex)
+def _soa(catalog: Catalog, origin: Origin, apex: bytes | None, ttl: int = NEGATIVE_TTL_S) -> RRSet:
+    return RRSet(codes.SOA, ttl, [origin.soa(catalog.serial)], apex)
 
 
-def _apex(catalogue: Catalog, origin: Origin, rtype: int) -> LookupResult:
+def _apex(catalog: Catalog, origin: Origin, rtype: int) -> LookupResult:
     ttl = origin.settings.ttl
     if rtype in (codes.SOA, codes.ANY):
-        return LookupResult(rrset=_soa(catalogue, origin, None, ttl))
+        return LookupResult(rrset=_soa(catalog, origin, None, ttl))
     if rtype == codes.NS:
         return LookupResult(rrset=RRSet(codes.NS, ttl, [rdata(origin.ns)]), additional=_ns_addresses(origin))
     return NODATA
 
 
 def _ns_addresses(origin: Origin) -> list[RRSet]:
-    sets = [(rtype, origin.ns_addresses.of_type(rtype)) for rtype in catalog.ADDRESS_TYPES]
-    return [RRSet(rtype, origin.settings.ttl, rotor.select(len(rotor)), origin.ns) for rtype, rotor in sets if rotor]
+    sets = [(rtype, origin.ns_addresses.of_type(rtype)) for rtype in ADDRESS_TYPES]
+    return [
+        RRSet(rtype, origin.settings.ttl, rotation.select(len(rotation)), origin.ns)
+        for rtype, rotation in sets
+        if rotation
+    ]
 
 
-def _version(catalogue: Catalog, place: ParsedName, rtype: int) -> LookupResult:
+def _version(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
     if rtype != codes.TXT:
         return NODATA
-    text = bytes((len(catalog.SPEC_VERSION),)) + catalog.SPEC_VERSION
-    return LookupResult(rrset=RRSet(codes.TXT, catalog.VERSION_TTL_S, [rdata(text)]))
+    text = bytes((len(SPEC_VERSION),)) + SPEC_VERSION
+    return LookupResult(rrset=RRSet(codes.TXT, VERSION_TTL_S, [rdata(text)]))
 
 
-def _name_server(catalogue: Catalog, place: ParsedName, rtype: int) -> LookupResult:
-    return _server_addresses(catalogue.origin, rtype)
+def _name_server(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
+    return _server_addresses(catalog.origin, rtype)
 
 
 def _server_addresses(origin: Origin, rtype: int) -> LookupResult:
     return address_records(origin.settings, origin.ns_addresses, rtype, origin.settings.ttl, None)
 
 
-def _empty_non_terminal(catalogue: Catalog, place: ParsedName, rtype: int) -> LookupResult:
+def _empty_non_terminal(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
     return NODATA
 
 
-def _nonexistent(catalogue: Catalog, place: ParsedName, rtype: int) -> LookupResult:
+def _nonexistent(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
     return NXDOMAIN
 
 
-def _namespace(catalogue: Catalog, place: ParsedName, rtype: int) -> LookupResult:
-    return NODATA if catalogue.has_namespace(place.namespace) else NXDOMAIN
+def _namespace(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
+    return NODATA if catalog.has_namespace(parsed.namespace) else NXDOMAIN
 
 
-def _service(catalogue: Catalog, place: ParsedName, rtype: int) -> LookupResult:
-    view = catalogue.find(place.namespace, place.service)
+def _service(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
+    view = catalog.find(parsed.namespace, parsed.service)
     if view is None:
         return NXDOMAIN
-    ttl = view.ttl_cap(catalogue.origin.settings.ttl)
+    ttl = view.ttl_cap(catalog.origin.settings.ttl)
     alias = view.external_name()
     if alias is not None:
         return LookupResult(cname=alias, cname_ttl=ttl)
     if rtype == codes.SRV:
         return (
-            _virtual_srv(catalogue, view, view.settings.ports if view.settings else ())
+            _virtual_srv(catalog, view, view.settings.ports if view.settings else ())
             if view.is_virtual()
-            else (_headless_srv(catalogue, view, None, None))
+            else (_headless_srv(catalog, view, None, None))
         )
     if rtype in svcb.TYPES:
-        return svcb.find(view, rtype, None, ttl, catalogue.origin.settings.max_answers)
+        return svcb.find(view, rtype, None, ttl, catalog.origin.settings.max_answers)
     addresses = view.virtual if view.is_virtual() else view.addresses
-    return address_records(catalogue.origin.settings, addresses, rtype, ttl, view)
+    return address_records(catalog.origin.settings, addresses, rtype, ttl, view)
 
 
-def _host(catalogue: Catalog, place: ParsedName, rtype: int) -> LookupResult:
-    view = catalogue.find(place.namespace, place.service)
-    there = view.hosts.get(place.host) if view is not None else None
-    if view is None or there is None:
+def _host(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
+    view = catalog.find(parsed.namespace, parsed.service)
+    host = view.hosts.get(parsed.host) if view is not None else None
+    if view is None or host is None:
         return NXDOMAIN
-    ttl = view.ttl_cap(catalogue.origin.settings.ttl)
-    return host_records(catalogue.origin.settings, there, rtype, ttl, view)
+    ttl = view.ttl_cap(catalog.origin.settings.ttl)
+    return host_records(catalog.origin.settings, host, rtype, ttl, view)
 
 
-def _protocol(catalogue: Catalog, place: ParsedName, rtype: int) -> LookupResult:
-    view = catalogue.find(place.namespace, place.service)
+def _protocol(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
+    view = catalog.find(parsed.namespace, parsed.service)
     if view is None:
         return NXDOMAIN
     if view.is_virtual():
-        return LookupResult(view=view) if any(_virtual_ports(view, place.protocol, None)) else NXDOMAIN
-    return LookupResult(view=view) if place.protocol in view.ports else NXDOMAIN
+        return LookupResult(view=view) if any(_virtual_ports(view, parsed.protocol, None)) else NXDOMAIN
+    return LookupResult(view=view) if parsed.protocol in view.ports else NXDOMAIN
 
 
-def _port(catalogue: Catalog, place: ParsedName, rtype: int) -> LookupResult:
-    view = catalogue.find(place.namespace, place.service)
+def _port(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
+    view = catalog.find(parsed.namespace, parsed.service)
     if view is None:
         return NXDOMAIN
-    key = (place.protocol, place.port)
+    key = (parsed.protocol, parsed.port)
     ports = list(_virtual_ports(view, *key)) if view.is_virtual() else ()
-    if not ports and (view.is_virtual() or place.port not in view.ports.get(place.protocol, ())):
+    if not ports and (view.is_virtual() or parsed.port not in view.ports.get(parsed.protocol, ())):
         return NXDOMAIN
-    if rtype == codes.PTR and place.protocol in DNSSD_PROTOCOLS:
-        found = dnssd.list_instances(catalogue, (view,), key)
-        found.view = view
-        return found
+    if rtype == codes.PTR and parsed.protocol in DNSSD_PROTOCOLS:
+        result = dnssd.list_instances(catalog, (view,), key)
+        result.view = view
+        return result
     if rtype == codes.SVCB:
-        settings = catalogue.origin.settings
+        settings = catalog.origin.settings
         return svcb.find(view, rtype, key, view.ttl_cap(settings.ttl), settings.max_answers)
     if rtype != codes.SRV:
         return LookupResult(view=view)
-    return _virtual_srv(catalogue, view, ports) if view.is_virtual() else _headless_srv(catalogue, view, *key)
+    return _virtual_srv(catalog, view, ports) if view.is_virtual() else _headless_srv(catalog, view, *key)
 
 
 def _virtual_ports(view: ServiceView, protocol: bytes, port: bytes | None) -> Iterable[Port]:
-    for own in view.settings.ports if view.settings is not None else ():
-        if own.name and own.protocol.encode() == protocol and port in (None, own.name.encode()):
-            yield own
+    for candidate in view.settings.ports if view.settings is not None else ():
+        if candidate.name and candidate.protocol.encode() == protocol and port in (None, candidate.name.encode()):
+            yield candidate
 
 
-def _virtual_srv(catalogue: Catalog, view: ServiceView, ports: Iterable[Port]) -> LookupResult:
-    """One record for each named port; the target is the service itself (section 2.3.2)."""
-    origin = catalogue.origin
+def _virtual_srv(catalog: Catalog, view: ServiceView, ports: Iterable[Port]) -> LookupResult:
+    """Return one SRV record per named port, with the service as its target (Kubernetes specification 2.3.2)."""
+    origin = catalog.origin
     ttl = view.ttl_cap(origin.settings.ttl)
     numbers = dict.fromkeys(port.port for port in ports if port.name)
     data = [srv_rdata(VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, number, view.wire) for number in numbers]
-    found = [(rtype, view.virtual.of_type(rtype)) for rtype in catalog.ADDRESS_TYPES]
-    additional = [RRSet(rtype, ttl, rotor.select(len(rotor)), view.wire) for rtype, rotor in found if rotor]
-    return LookupResult(rrset=RRSet(codes.SRV, ttl, data[: origin.settings.max_answers]), additional=additional, view=view)
+    families = [(rtype, view.virtual.of_type(rtype)) for rtype in ADDRESS_TYPES]
+    additional = [
+        RRSet(rtype, ttl, rotation.select(len(rotation)), view.wire) for rtype, rotation in families if rotation
+    ]
+    return LookupResult(
+        rrset=RRSet(codes.SRV, ttl, data[: origin.settings.max_answers]), additional=additional, view=view
+    )
 
 
-def _headless_srv(catalogue: Catalog, view: ServiceView, protocol: bytes | None, port: bytes | None) -> LookupResult:
-    """One record for each published instance and named port, all or the one asked for (section 2.4.2)."""
-    count_max = catalogue.origin.settings.max_answers
-    ttl = view.ttl_cap(catalogue.origin.settings.ttl)
-    rotor = view.with_named_ports if protocol is None or port is None else view.ports[protocol][port]
+def _headless_srv(catalog: Catalog, view: ServiceView, protocol: bytes | None, port: bytes | None) -> LookupResult:
+    """Return one SRV record per published instance and named port (Kubernetes specification 2.4.2).
+
+    ``protocol`` and ``port`` select one port. If they are ``None``, all named ports are included.
+    """
+    count_max = catalog.origin.settings.max_answers
+    ttl = view.ttl_cap(catalog.origin.settings.ttl)
+    rotation = view.with_named_ports if protocol is None or port is None else view.ports[protocol][port]
     data: list[bytes] = []
     additional: list[RRSet] = []
-    for member in rotor.select_by_priority(count_max):
-        target = view.target(member)
+    for instance in rotation.select_by_priority(count_max):
+        target = view.target(instance)
         owner = bytes((len(target),)) + target + view.wire
-        spec = member.spec
-        for number in dict.fromkeys(member.port_numbers(protocol, port)):
+        spec = instance.spec
+        for number in dict.fromkeys(instance.port_numbers(protocol, port)):
             data.append(srv_rdata(spec.priority, spec.weight, number, owner))
-        additional += additional_addresses(member, ttl, owner)
+        additional += additional_addresses(instance, ttl, owner)
         if len(data) >= count_max:
             break
-    rrset = RRSet(codes.SRV, rotor.ttls.minimum(ttl), data[:count_max])
+    rrset = RRSet(codes.SRV, rotation.ttls.minimum(ttl), data[:count_max])
     return LookupResult(rrset=rrset, additional=additional, view=view)
 
 
-def _resolve_reverse(catalogue: Catalog, labels: Labels, rtype: int) -> Response:
-    """A name under ``in-addr.arpa`` or ``ip6.arpa``.
+def _resolve_reverse(catalog: Catalog, labels: Labels, rtype: int) -> Response:
+    """Resolve a name under ``in-addr.arpa`` or ``ip6.arpa``.
 
-    1. a reverse zone of ours has an apex with SOA and NS;
-    2. a registered address answers, wherever it is;
-    3. above a registered address is an empty non-terminal; outside our zones that is not ours to say, as above them;
-    4. anything else does not exist: with our SOA inside our zones, without one outside them.
+    1. The apex of a local reverse zone has SOA and NS records.
+    2. A registered address has PTR records, even outside the local reverse zones.
+    3. An ancestor of a registered address is an empty non-terminal. Outside the local reverse zones, and for their
+    ancestors, this server is not authoritative.
+    4. Any other name gets NXDOMAIN, with an SOA only inside a local reverse zone.
     """
-    origin = catalogue.origin
+    origin = catalog.origin
     apex = origin.reverse_zone(labels)
     if labels == apex:  # 1
-        found = _apex(catalogue, origin, rtype)
-        return _build_reverse_response(catalogue, found, apex)
+        result = _apex(catalog, origin, rtype)
+        return _build_reverse_response(catalog, result, apex)
     prefix = reverse.parse(labels)
     address = prefix.address() if prefix is not None else None
-    pointers = catalogue.ptr_names(address) if address is not None else None
-    if pointers is not None:  # 2
-        found = LookupResult(rrset=_ptr_rrset(catalogue, pointers) if rtype in (codes.PTR, codes.ANY) else None)
-        return _build_reverse_response(catalogue, found, apex)
-    above = prefix is not None and prefix.bits < prefix.address_bits and catalogue.has_address_below(prefix)
-    if above or labels in origin.ancestors:  # 3
-        return _build_reverse_response(catalogue, NODATA, apex) if apex is not None else _resolve_out_of_zone(origin, labels)
-    answer = _build_reverse_response(catalogue, NXDOMAIN, apex)  # 4
+    ptr_names = catalog.ptr_names(address) if address is not None else None
+    if ptr_names is not None:  # 2
+        result = LookupResult(rrset=_ptr_rrset(catalog, ptr_names) if rtype in (codes.PTR, codes.ANY) else None)
+        return _build_reverse_response(catalog, result, apex)
+    is_ancestor = prefix is not None and prefix.bits < prefix.address_bits and catalog.has_address_below(prefix)
+    if is_ancestor or labels in origin.ancestors:  # 3
+        return (
+            _build_reverse_response(catalog, NODATA, apex) if apex is not None else _resolve_out_of_zone(origin, labels)
+        )
+    response = _build_reverse_response(catalog, NXDOMAIN, apex)  # 4
     if apex is None:
-        answer.authoritative, answer.ede = False, codes.EDE_NOT_AUTHORITATIVE
-    return answer
+        response.authoritative, response.ede = False, codes.EDE_NOT_AUTHORITATIVE
+    return response
 
 
-def _build_reverse_response(catalogue: Catalog, found: LookupResult, apex: Labels | None) -> Response:
-    if found.rrset is not None:
-        return Response(answer=[found.rrset], additional=found.additional)
-    rcode = codes.NOERROR if found.exists else codes.NXDOMAIN
-    authority = [_soa(catalogue, catalogue.origin, name.to_wire(apex))] if apex is not None else []
+def _build_reverse_response(catalog: Catalog, result: LookupResult, apex: Labels | None) -> Response:
+    if result.rrset is not None:
+        return Response(answer=[result.rrset], additional=result.additional)
+    rcode = codes.NOERROR if result.exists else codes.NXDOMAIN
+    authority = [_soa(catalog, catalog.origin, name.to_wire(apex))] if apex is not None else []
     return Response(rcode=rcode, authority=authority, negative=True)
 
 
-def _ptr_rrset(catalogue: Catalog, pointers: reverse.PtrNames) -> RRSet:
-    origin = catalogue.origin
-    ttl = pointers.ttls.minimum(origin.settings.ttl)
+def _ptr_rrset(catalog: Catalog, ptr_names: reverse.PtrNames) -> RRSet:
+    origin = catalog.origin
+    ttl = ptr_names.ttls.minimum(origin.settings.ttl)
     data = []
-    for text in pointers.first(limits.DNS_PTR_NAMES_MAX):
+    for text in ptr_names.first(limits.DNS_PTR_NAMES_MAX):
         service, namespace = text.split(b".")[-2:]
-        view = catalogue.find(namespace, service)
+        view = catalog.find(namespace, service)
         ttl = view.ttl_cap(ttl) if view is not None else ttl
-        data.append(rdata(name.to_wire(catalog.ptr_target(text, origin))))
+        data.append(rdata(name.to_wire(ptr_target(text, origin))))
     return RRSet(codes.PTR, ttl, data)
 
 
 def _resolve_out_of_zone(origin: Origin, labels: Labels) -> Response:
-    """Names that are nobody's here.
+    """Return the response for a name outside all local zones: REFUSED, or NXDOMAIN for a single label.
 
-    A single label does not exist: every unknown short name ends in one, and REFUSED there costs musl 5 s and turns
-    "not found" into "temporary failure" elsewhere. Not so the parents of our zones: they exist, or our zones would
-    not (RFC 8020), but what they hold is not ours to say.
+    The search for an unknown short name ends with a single label. REFUSED for it delays musl by 5 s and makes other
+    resolvers report a temporary failure instead of "not found". Ancestors of the local zones are refused all the same,
+    because NXDOMAIN would deny everything below them (RFC 8020).
     """
     absent = len(labels) == 1 and labels not in origin.ancestors
     rcode = codes.NXDOMAIN if absent else codes.REFUSED

@@ -1,11 +1,12 @@
-"""Browsing: DNS-based service discovery (RFC 6763) over what is registered.
+"""DNS-Based Service Discovery (DNS-SD, RFC 6763) for the registered services. No I/O.
 
-Pure. A namespace is a domain to browse: ``_services._dns-sd._udp.<namespace>.svc`` lists the types of services in it,
-``_http._tcp.<namespace>.svc`` the instances of one type, each as ``web-0._http._tcp.web.<namespace>.svc``: there are
-its SRV, and ``meta`` as TXT. So every service is a domain of its own, where two instances never share a label.
+Each namespace is a browsing domain. ``_services._dns-sd._udp.<namespace>.svc`` lists its service types, and
+``_http._tcp.<namespace>.svc`` lists the instances of one type. An instance is named
+``web-0._http._tcp.web.<namespace>.svc`` and has an SRV record and a TXT record with its ``meta``. Each service is thus
+a domain of its own, so instances of different services cannot collide.
 
-These names have two labels more than those of instances. None may be said that is too long (RFC 1035: 255 octets): a
-client could not read the whole message, nor another server the zone.
+These names have two more labels than instance hostnames. A name longer than 255 octets (RFC 1035) must never be sent,
+because it would make the entire message or zone transfer unreadable.
 """
 
 from __future__ import annotations
@@ -13,122 +14,132 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from discovery.dns.lookup.records import NXDOMAIN, NODATA, LookupResult, additional_addresses
+from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult, additional_addresses
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import ParsedName
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.instance import HostGroup, PublishedInstance, rdata, srv_rdata
-from discovery.dns.zone.service import VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, ServiceView, ServiceType
+from discovery.dns.zone.service import VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, ServiceType, ServiceView
 
 TYPES_LABEL: Final = b"_services"
-DOMAIN_LABELS: Final = frozenset({b"b", b"lb"})  # section 11: domains to browse
-ADDITIONAL_MAX: Final = 8  # instances whose records come along; all of them would not fit a datagram
+DOMAIN_LABELS: Final = frozenset({b"b", b"lb"})  # section 11: domain enumeration
+ADDITIONAL_MAX: Final = 8  # instances with records in the additional section; more would not fit in a datagram
 TXT_BYTES_MAX: Final = 1300  # section 6.2
 _PAIR_BYTES_MAX: Final = 255  # of a character string (RFC 1035 section 3.3)
 
 
-def find_protocol(catalogue: Catalog, place: ParsedName, rtype: int) -> LookupResult:
-    """``_tcp.<namespace>.svc``: there as long as anything is below it."""
-    if place.protocol == b"udp" and catalogue.has_namespace(place.namespace):
+def find_protocol(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
+    """Look up ``_tcp.<namespace>.svc``, an empty non-terminal that exists while any name below it does."""
+    if parsed.protocol == b"udp" and catalog.has_namespace(parsed.namespace):
         return NODATA
-    found = any(own == place.protocol for own, _ in catalogue.types(place.namespace))
-    return NODATA if found else NXDOMAIN
+    exists = any(type_protocol == parsed.protocol for type_protocol, _ in catalog.types(parsed.namespace))
+    return NODATA if exists else NXDOMAIN
 
 
-def find_type(catalogue: Catalog, place: ParsedName, rtype: int) -> LookupResult:
-    """``_http._tcp.<namespace>.svc``: its instances, of all services."""
-    key = (place.protocol, place.port)
+def find_type(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
+    """Look up ``_http._tcp.<namespace>.svc``, which lists the instances of that type in all services."""
+    key = (parsed.protocol, parsed.port)
     if key == (b"udp", b"dns-sd"):
-        return NODATA if catalogue.has_namespace(place.namespace) else NXDOMAIN
-    services = catalogue.services_of_type(place.namespace, key, catalogue.origin.settings.max_answers)
+        return NODATA if catalog.has_namespace(parsed.namespace) else NXDOMAIN
+    services = catalog.services_of_type(parsed.namespace, key, catalog.origin.settings.max_answers)
     if not services:
         return NXDOMAIN
-    return list_instances(catalogue, services, key) if rtype == codes.PTR else NODATA
+    return list_instances(catalog, services, key) if rtype == codes.PTR else NODATA
 
 
-def find_meta(catalogue: Catalog, place: ParsedName, rtype: int) -> LookupResult:
-    """``_services._dns-sd._udp.<namespace>.svc``: the types (section 9); ``b`` and ``lb``: the domain itself."""
-    if not catalogue.has_namespace(place.namespace) or place.host not in (TYPES_LABEL, *DOMAIN_LABELS):
+def find_meta(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
+    """Look up a name below ``_dns-sd._udp.<namespace>.svc``.
+
+    ``_services`` lists the service types (section 9). ``b`` and ``lb`` point to the domain itself.
+    """
+    if not catalog.has_namespace(parsed.namespace) or parsed.host not in (TYPES_LABEL, *DOMAIN_LABELS):
         return NXDOMAIN
     if rtype != codes.PTR:
         return NODATA
-    settings = catalogue.origin.settings
-    domain = name.to_wire((place.namespace, b"svc"))[:-1] + catalogue.origin.wire
-    if place.host in DOMAIN_LABELS:
+    settings = catalog.origin.settings
+    domain = name.to_wire((parsed.namespace, b"svc"))[:-1] + catalog.origin.wire
+    if parsed.host in DOMAIN_LABELS:
         return LookupResult(rrset=RRSet(codes.PTR, settings.ttl, [rdata(domain)]))
-    types = list(catalogue.types(place.namespace))[: settings.max_answers]
+    types = list(catalog.types(parsed.namespace))[: settings.max_answers]
     return LookupResult(rrset=RRSet(codes.PTR, settings.ttl, [rdata(_type_labels(key) + domain) for key in types]))
 
 
-def list_instances(catalogue: Catalog, services: Sequence[ServiceView], key: ServiceType) -> LookupResult:
-    """The instances of a type in these services, one after the other as long as they fit an answer.
+def list_instances(catalog: Catalog, services: Sequence[ServiceView], key: ServiceType) -> LookupResult:
+    """Return PTR records for the instances of a type in ``services``, up to ``max_answers``.
 
-    Whoever asks of one service alone sets ``view``: only then the answer is made of nothing else.
+    The result has no ``view``, so it is not cached. A caller that looks up a single service may set it.
     """
-    settings = catalogue.origin.settings
+    settings = catalog.origin.settings
     rrset = RRSet(codes.PTR, settings.ttl, [])
-    found = LookupResult(rrset=rrset)
+    result = LookupResult(rrset=rrset)
     for view in services:
         ttl = view.ttl_cap(settings.ttl)
-        left = settings.max_answers - len(rrset.data)
-        members = _select_instances(view, key, left)
-        if members:
+        remaining = settings.max_answers - len(rrset.data)
+        instances = _select_instances(view, key, remaining)
+        if instances:
             ttl = view.ports[key[0]][key[1]].ttls.minimum(ttl)
-        owners = [listed_name(view, key, member) for member in members] if members else virtual_names(view, key)
+        owners = [listed_name(view, key, instance) for instance in instances] if instances else virtual_names(view, key)
         rrset.ttl = min(rrset.ttl, ttl)
         rrset.data += map(rdata, owners)
-        for member, owner in zip(members, owners, strict=False):
-            if len(found.additional) < ADDITIONAL_MAX * 4:
-                found.additional += instance_records(view, member, key, owner, ttl)
+        for instance, owner in zip(instances, owners, strict=False):
+            if len(result.additional) < ADDITIONAL_MAX * 4:
+                result.additional += instance_records(view, instance, key, owner, ttl)
         if len(rrset.data) >= settings.max_answers:
             break
-    return found
+    return result
 
 
-def find_instance(catalogue: Catalog, place: ParsedName, rtype: int) -> LookupResult:
-    """``web-0._http._tcp.web.<namespace>.svc``: SRV and TXT of one instance, or of a virtual service."""
-    view = catalogue.find(place.namespace, place.service)
-    key = (place.protocol, place.port)
+def find_instance(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
+    """Look up ``web-0._http._tcp.web.<namespace>.svc``: the SRV and TXT of an instance or a virtual service."""
+    view = catalog.find(parsed.namespace, parsed.service)
+    key = (parsed.protocol, parsed.port)
     if view is None or key not in view.types():
         return NXDOMAIN
-    ttl = view.ttl_cap(catalogue.origin.settings.ttl)
+    ttl = view.ttl_cap(catalog.origin.settings.ttl)
     if view.is_virtual():
-        return _virtual(view, key, rtype, ttl) if place.host == view.name else NXDOMAIN
-    there = view.hosts.get(place.host)
-    members = list(there.instances) if isinstance(there, HostGroup) else [] if there is None else [there]
-    members = sorted((one for one in members if any(one.port_numbers(*key))), key=lambda one: one.spec.id)
-    if not members:
+        return _virtual(view, key, rtype, ttl) if parsed.host == view.name else NXDOMAIN
+    host = view.hosts.get(parsed.host)
+    instances = list(host.instances) if isinstance(host, HostGroup) else [] if host is None else [host]
+    instances = sorted(
+        (candidate for candidate in instances if any(candidate.port_numbers(*key))),
+        key=lambda candidate: candidate.spec.id,
+    )
+    if not instances:
         return NXDOMAIN
-    found = LookupResult(view=view)
-    for member in members:
-        for rrset in instance_records(view, member, key, None, ttl):
+    result = LookupResult(view=view)
+    for instance in instances:
+        for rrset in instance_records(view, instance, key, None, ttl):
             if rrset.owner is not None:
-                found.additional.append(rrset)
-            elif rrset.rtype == rtype and found.rrset is None:
-                found.rrset = rrset
-            elif rrset.rtype == rtype == codes.SRV and found.rrset is not None:
-                found.rrset.data += rrset.data
-                found.rrset.ttl = min(found.rrset.ttl, rrset.ttl)
+                result.additional.append(rrset)
+            elif rrset.rtype == rtype and result.rrset is None:
+                result.rrset = rrset
+            elif rrset.rtype == rtype == codes.SRV and result.rrset is not None:
+                result.rrset.data += rrset.data
+                result.rrset.ttl = min(result.rrset.ttl, rrset.ttl)
     if rtype != codes.SRV:
-        found.additional = []
-    return found
+        result.additional = []
+    return result
 
 
-def instance_records(view: ServiceView, member: PublishedInstance, key: ServiceType, owner: bytes | None, ttl_cap: int) -> list[RRSet]:
-    """SRV and TXT of an instance under ``owner``, and its addresses."""
-    spec = member.spec
+def instance_records(
+    view: ServiceView, instance: PublishedInstance, key: ServiceType, owner: bytes | None, ttl_cap: int
+) -> list[RRSet]:
+    """Return the SRV and TXT records of an instance at ``owner``, followed by its address records."""
+    spec = instance.spec
     ttl = ttl_cap if spec.dns_ttl is None else min(spec.dns_ttl, ttl_cap)
-    label = view.target(member)
+    label = view.target(instance)
     target = bytes((len(label),)) + label + view.wire
-    data = [srv_rdata(spec.priority, spec.weight, number, target) for number in dict.fromkeys(member.port_numbers(*key))]
+    data = [
+        srv_rdata(spec.priority, spec.weight, number, target) for number in dict.fromkeys(instance.port_numbers(*key))
+    ]
     text = RRSet(codes.TXT, ttl, [rdata(txt_rdata(spec.meta))], owner)
-    return [RRSet(codes.SRV, ttl, data, owner), text, *additional_addresses(member, ttl_cap, target)]
+    return [RRSet(codes.SRV, ttl, data, owner), text, *additional_addresses(instance, ttl_cap, target)]
 
 
 def _virtual(view: ServiceView, key: ServiceType, rtype: int, ttl: int) -> LookupResult:
     ports = view.settings.ports if view.settings is not None else ()
-    numbers = [own.port for own in ports if own.name and (own.protocol.encode(), own.name.encode()) == key]
+    numbers = [port.port for port in ports if port.name and (port.protocol.encode(), port.name.encode()) == key]
     if rtype == codes.TXT:
         return LookupResult(rrset=RRSet(codes.TXT, ttl, [rdata(txt_rdata(()))]), view=view)
     if rtype != codes.SRV:
@@ -138,8 +149,8 @@ def _virtual(view: ServiceView, key: ServiceType, rtype: int, ttl: int) -> Looku
 
 
 def _select_instances(view: ServiceView, key: ServiceType, count_max: int) -> list[PublishedInstance]:
-    rotor = None if view.is_virtual() else view.ports.get(key[0], {}).get(key[1])
-    return rotor.select_by_priority(count_max) if rotor is not None else []
+    rotation = None if view.is_virtual() else view.ports.get(key[0], {}).get(key[1])
+    return rotation.select_by_priority(count_max) if rotation is not None else []
 
 
 def _type_labels(key: ServiceType) -> bytes:
@@ -148,30 +159,31 @@ def _type_labels(key: ServiceType) -> bytes:
 
 
 def instance_name(view: ServiceView, key: ServiceType, label: bytes) -> bytes:
-    """The name of an instance of a type of service."""
+    """Return the wire form of a service instance name (section 4.1)."""
     return bytes((len(label),)) + label + _type_labels(key) + view.wire
 
 
-def listed_name(view: ServiceView, key: ServiceType, member: PublishedInstance) -> bytes:
-    """The name that lists have of an instance: with its unique label, which is short, where another is too long."""
-    owner = instance_name(view, key, view.target(member))
-    return owner if is_valid_length(owner) else instance_name(view, key, member.unique_label)
+def listed_name(view: ServiceView, key: ServiceType, instance: PublishedInstance) -> bytes:
+    """Return the name under which an instance is listed. Use its short unique label if the hostname is too long."""
+    owner = instance_name(view, key, view.target(instance))
+    return owner if is_valid_length(owner) else instance_name(view, key, instance.unique_label)
 
 
 def virtual_names(view: ServiceView, key: ServiceType) -> list[bytes]:
-    """A virtual service is an instance of itself, unless its name is too long for that."""
+    """Return the name of a virtual service as its own only instance, or nothing if that name is too long."""
     return list(filter(is_valid_length, [instance_name(view, key, view.name)]))
 
 
 def is_valid_length(wire: bytes) -> bool:
-    """Whether a name is no longer than names may be."""
+    """Return whether a wire name has at most 255 octets."""
     return len(wire) <= name.NAME_BYTES_MAX
 
 
 def txt_rdata(pairs: Iterable[tuple[str, str]]) -> bytes:
-    """TXT record data of ``meta``: ``key=value`` each (section 6.3), as many as fit; none: one empty string (6.1).
+    """Encode ``meta`` as TXT RDATA, with one ``key=value`` string per pair (section 6.3), as many as fit.
 
-    A key must be printable ASCII without ``=`` (section 6.4); pairs with another key, or too long, are left out.
+    Pairs that are too long, or whose key is not printable ASCII without ``=`` (section 6.4), are skipped. If no pair
+    remains, the RDATA is one empty string (section 6.1).
     """
     data = b""
     for key, value in pairs:

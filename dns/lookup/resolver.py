@@ -1,7 +1,8 @@
-"""``GET /api/v1/resolve``: the DNS answer code over the node's own store, without a second copy of the catalogue.
+"""The resolver behind ``GET /api/v1/resolve``. No I/O.
 
-Pure. A view of one service is made when a question touches it; a reverse question looks through all instances (about
-10 ms for 100,000). Nothing is kept, so that nothing can be stale here.
+It runs the DNS lookup code directly on the node's store, without a second copy of the catalog. Each query builds views
+of the services that it needs, and a reverse query scans all instances (about 10 ms for 100,000). Nothing is cached, so
+nothing can become stale.
 """
 
 from __future__ import annotations
@@ -11,18 +12,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 from discovery.core import consul_names
-from discovery.dns.lookup import answer as answers
-from discovery.dns.protocol import codes
-from discovery.dns.protocol import name as names
-from discovery.dns.protocol import presentation as texts
-from discovery.dns.protocol.name import Labels
+from discovery.dns.lookup.answer import resolve
+from discovery.dns.protocol import codes, presentation
+from discovery.dns.protocol.name import BadName, Labels, from_text, from_wire, to_text
 from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone import catalog as zone
-from discovery.dns.zone.catalog import Origin
+from discovery.dns.zone.catalog import Origin, relative_name
 from discovery.dns.zone.instance import PublishedInstance, packed
 from discovery.dns.zone.networks import Networks
-from discovery.dns.zone.reverse import PtrNames, Prefix
-from discovery.dns.zone.service import ServiceView, ServiceType
+from discovery.dns.zone.reverse import Prefix, PtrNames
+from discovery.dns.zone.service import ServiceType, ServiceView
 from discovery.dns.zone.settings import Settings
 from discovery.errors import FieldError, InvalidInput
 from discovery.model import Instance, InstanceRecord, KeyRecord, Service, ServiceRecord
@@ -31,36 +29,36 @@ _UNSUPPORTED_TYPES: Final = frozenset({codes.OPT, codes.TSIG, codes.IXFR, codes.
 
 
 class Source(Protocol):
-    """What the resolver reads; ``discovery.store.Store`` is one."""
+    """The data that the resolver reads. ``discovery.store.Store`` implements it."""
 
     @property
     def serial(self) -> int:
-        """Of the zone's SOA."""
+        """The zone's SOA serial."""
 
     def instances(self, namespace: str, service: str) -> Mapping[str, InstanceRecord]:
-        """The service's instances by id."""
+        """Return the service's instances by ID."""
 
     def service(self, namespace: str, service: str) -> ServiceRecord | None:
-        """The service's settings."""
+        """Return the service's settings."""
 
     def services(self, namespace: str) -> Sequence[str]:
-        """The namespace's services."""
+        """Return the names of the namespace's services."""
 
     def keys(self, prefix: str) -> Sequence[tuple[str, KeyRecord]]:
-        """Public keys that begin with ``prefix``."""
+        """Return the public keys that start with ``prefix``."""
 
     def all_instances(self) -> Iterator[InstanceRecord]:
-        """Every instance."""
+        """Iterate over all instances."""
 
     def all_services(self) -> Iterator[ServiceRecord]:
-        """The settings of every service that has some."""
+        """Iterate over the settings of all services that have any."""
 
 
 class StoreCatalog:
-    """A :class:`discovery.dns.zone.catalog.Catalog` over a source, for one question."""
+    """A :class:`discovery.dns.zone.catalog.Catalog` that reads from a source. It is valid for one query."""
 
     def __init__(self, origin: Origin, source: Source, network: str | None = None) -> None:
-        """``network``: of who asks; ``None``: none that we know."""
+        """Create the catalog for a client on ``network``, or on no known network if that is ``None``."""
         self.origin = origin
         self._network = network
         self._source = source
@@ -68,11 +66,11 @@ class StoreCatalog:
 
     @property
     def serial(self) -> int:
-        """Of the SOA."""
+        """The SOA serial."""
         return self._source.serial
 
     def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
-        """The service, when its name exists in DNS."""
+        """Return the service if its name exists in DNS."""
         view = self._views.get((namespace, service))
         if view is None:
             view = self._views[namespace, service] = self._build_view(_decode_label(namespace), _decode_label(service))
@@ -83,47 +81,47 @@ class StoreCatalog:
         settings = self._source.service(namespace, service)
         if settings is not None:
             view.configure(settings.spec)
-        for prefix, place in consul_names.DNS_LOCATIONS.items():
-            if place == (namespace, service):
-                shown = (consul_names.dns_instance(key, record.value) for key, record in self._source.keys(prefix))
-                for one in filter(None, shown):
-                    view.put(one)
+        for prefix, location in consul_names.DNS_LOCATIONS.items():
+            if location == (namespace, service):
+                specs = (consul_names.dns_instance(key, record.value) for key, record in self._source.keys(prefix))
+                for spec in filter(None, specs):
+                    view.put(spec)
         instances = self._source.instances(namespace, service)
         for instance_id in sorted(instances):
             view.put(instances[instance_id].spec)
         return view
 
     def has_namespace(self, namespace: bytes) -> bool:
-        """Whether any name exists below ``<namespace>.svc``."""
+        """Return whether any name exists below ``<namespace>.svc``."""
         names = self._source.services(_decode_label(namespace))
         return any(self.find(namespace, service.encode()) for service in names)
 
     def types(self, namespace: bytes) -> Iterable[ServiceType]:
-        """The types of services in a namespace."""
+        """Return the DNS-SD service types in a namespace."""
         return sorted({key for view in self._services(namespace) for key in view.types()})
 
     def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceView]:
-        """Services of a type, at most ``count_max``."""
+        """Return up to ``count_max`` services that offer a type."""
         return [view for view in self._services(namespace) if key in view.types()][:count_max]
 
     def _services(self, namespace: bytes) -> Iterator[ServiceView]:
-        found = (self.find(namespace, service.encode()) for service in self._source.services(_decode_label(namespace)))
-        return (view for view in found if view is not None)
+        views = (self.find(namespace, service.encode()) for service in self._source.services(_decode_label(namespace)))
+        return (view for view in views if view is not None)
 
     def ptr_names(self, address: bytes) -> PtrNames | None:
-        """The names of an address."""
-        wanted = str(ipaddress.ip_address(address))  # records hold the canonical text
-        found = PtrNames()
+        """Return the PTR targets of an address."""
+        canonical = str(ipaddress.ip_address(address))  # the store holds addresses in canonical form
+        ptr_names = PtrNames()
         for spec in self._published():
-            if wanted in spec.addresses:
-                found.add(zone.relative_name(PublishedInstance(spec)), spec.dns_ttl)
+            if canonical in spec.addresses:
+                ptr_names.add(relative_name(PublishedInstance(spec)), spec.dns_ttl)
         for service in self._virtual_services():
-            if wanted in service.virtual_ips:
-                found.add(f"{service.name}.{service.namespace}".encode(), service.dns_ttl)
-        return found if found else None
+            if canonical in service.virtual_ips:
+                ptr_names.add(f"{service.name}.{service.namespace}".encode(), service.dns_ttl)
+        return ptr_names if ptr_names else None
 
     def has_address_below(self, prefix: Prefix) -> bool:
-        """Whether any address below ``prefix`` has a name."""
+        """Return whether any address within ``prefix`` has a PTR record."""
         is_below = _prefix_matcher(prefix)
         return any(is_below(address) for spec in self._published() for address in spec.addresses) or any(
             is_below(address) for service in self._virtual_services() for address in service.virtual_ips
@@ -132,7 +130,9 @@ class StoreCatalog:
     def _published(self) -> Iterator[Instance]:
         for record in self._source.all_instances():
             spec = record.spec
-            if spec.status == "ready" or (spec.status == "not_ready" and self._publishes_not_ready(spec.namespace, spec.service)):
+            if spec.status == "ready" or (
+                spec.status == "not_ready" and self._publishes_not_ready(spec.namespace, spec.service)
+            ):
                 yield spec
 
     def _publishes_not_ready(self, namespace: str, service: str) -> bool:
@@ -144,7 +144,7 @@ class StoreCatalog:
 
 
 def _prefix_matcher(prefix: Prefix) -> Callable[[str], bool]:
-    """Whether an address in canonical text lies below ``prefix``; IPv4 without parsing."""
+    """Return a function that tests whether a canonical address is within ``prefix``. IPv4 needs no parsing."""
     shift = prefix.address_bits - prefix.bits
     if prefix.address_bits == 128:
         return lambda text: ":" in text and int.from_bytes(packed(text), "big") >> shift == prefix.value
@@ -154,18 +154,19 @@ def _prefix_matcher(prefix: Prefix) -> Callable[[str], bool]:
 
 
 def _decode_label(label: bytes) -> str:
-    """A label as a name of the catalogue; one that is no ASCII is nobody's."""
+    """Decode a label. A non-ASCII label becomes a string that matches no registered name."""
     return label.decode("ascii", "replace")
 
 
 class Resolver:
-    """Answers in words.
+    """Resolves queries and returns the records in presentation format.
 
     Args:
-        zone: in text, ``cluster.local``.
-        settings: of the DNS server.
-        source: the state to answer from, asked for at each question (a node may swap it); ``None``: none yet.
-        stale: whether that state may be old.
+        zone: the zone name, such as ``cluster.local``.
+        settings: the DNS server's settings.
+        source: returns the current state, or ``None`` if there is none yet. It is called for each query, because the
+            node may replace its store.
+        stale: returns whether that state may be out of date.
     """
 
     def __init__(
@@ -177,42 +178,42 @@ class Resolver:
         self.set_settings(settings)
 
     def set_settings(self, settings: Settings) -> None:
-        """Answer by other settings from now on."""
+        """Use new settings for later queries."""
         self._origin = Origin(self._zone, settings)
         self._networks = Networks(settings.networks)
 
     def query(self, name: str, type: str, client: str = "") -> dict[str, Any]:
-        """What DNS answers: ``{"rcode", "answers": [{"name", "type", "ttl", "data"}], "stale"}``.
+        """Return the DNS response as ``{"rcode", "answers": [{"name", "type", "ttl", "data"}], "stale"}``.
 
         Args:
-            name: a domain name, with a final dot or without; no search list is applied.
-            type: a record type in letters, or ``TYPE<n>`` (RFC 3597).
-            client: the address that the question is thought to come from; ``""``: on no network.
+            name: a domain name, with or without the final dot. No search list is applied.
+            type: a type mnemonic, or ``TYPE<n>`` (RFC 3597).
+            client: the source address to assume. An empty string means a client on no known network.
 
         Raises:
-            InvalidInput: for a name or type that no question can carry.
+            InvalidInput: if the name or the type is invalid.
         """
         labels, rtype = _parse_name(name), _parse_type(type)
         network = self._networks.match(ipaddress.ip_address(client).packed) if client else None
         source = self._source()
         if source is None:
             return {"rcode": codes.RCODE_TEXT[codes.SERVFAIL], "answers": [], "stale": True}
-        answer = answers.resolve(StoreCatalog(self._origin, source, network), labels, rtype)
-        records = [record for rrset in answer.answer for record in _format_records(rrset, labels)]
-        return {"rcode": codes.RCODE_TEXT[answer.rcode], "answers": records, "stale": self._stale()}
+        response = resolve(StoreCatalog(self._origin, source, network), labels, rtype)
+        records = [record for rrset in response.answer for record in _format_records(rrset, labels)]
+        return {"rcode": codes.RCODE_TEXT[response.rcode], "answers": records, "stale": self._stale()}
 
 
-def _format_records(rrset: RRSet, asked: Labels) -> Iterator[dict[str, Any]]:
-    owner = names.to_text(asked if rrset.owner is None else names.from_wire(rrset.owner))
+def _format_records(rrset: RRSet, qname: Labels) -> Iterator[dict[str, Any]]:
+    owner = to_text(qname if rrset.owner is None else from_wire(rrset.owner))
     for data in rrset.data:
-        text = texts.rdata(rrset.rtype, data[2:])
-        yield {"name": owner, "type": texts.rtype(rrset.rtype), "ttl": rrset.ttl, "data": text}
+        text = presentation.rdata(rrset.rtype, data[2:])
+        yield {"name": owner, "type": presentation.rtype(rrset.rtype), "ttl": rrset.ttl, "data": text}
 
 
 def _parse_name(text: str) -> Labels:
     try:
-        return names.from_text(text)
-    except names.BadName as error:
+        return from_text(text)
+    except BadName as error:
         raise _invalid("name", f"must be a domain name: {error}", text) from None
 
 

@@ -1,9 +1,12 @@
-"""Service bindings: SVCB and HTTPS records from ports and meta (RFC 9460).
+"""SVCB and HTTPS records (RFC 9460), built from ports and ``meta``. No I/O.
 
-Pure. A record an instance and port, as with SRV: ``SvcPriority`` is 1 + the instance's priority, ``TargetName`` is the
-name that only this instance has (for a virtual service ``.``, its own), then ``alpn``, ``port`` and the address hints.
-What the port speaks is told by ``meta``: ``alpn.<port name>``, else ``alpn``, as ``h2,http/1.1``. A service has HTTPS
-records only for a port named ``https``: they tell a browser never to speak plain HTTP to this name (section 9.5).
+As with SRV, there is one record per instance and port. ``SvcPriority`` is 1 + the instance's priority. ``TargetName``
+is a name that only this instance has, or ``.`` for a virtual service. The parameters are ``alpn``, ``port`` and the
+address hints. The ALPN list, such as ``h2,http/1.1``, comes from the ``meta`` key ``alpn.<port name>``, or else
+``alpn``.
+
+Only a port named ``https`` produces HTTPS records, because they stop browsers from using plain HTTP with the name
+(section 9.5).
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from typing import Final
 from discovery.dns.lookup.records import LookupResult, additional_addresses
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone import catalog
+from discovery.dns.zone.catalog import ADDRESS_SIZES, ADDRESS_TYPES
 from discovery.dns.zone.instance import PublishedInstance, rdata
 from discovery.dns.zone.service import ServiceView
 from discovery.model import Port
@@ -34,49 +37,51 @@ _OWN_NAME: Final = b"\0"
 
 
 def find(view: ServiceView, rtype: int, key: tuple[bytes, bytes] | None, ttl_cap: int, count_max: int) -> LookupResult:
-    """The bindings of a service.
+    """Return the SVCB or HTTPS records of a service.
 
     Args:
         rtype: SVCB or HTTPS.
-        key: protocol and name of a port; ``None``: all named ports, for HTTPS the one that is for it.
-        ttl_cap: seconds.
-        count_max: most records.
+        key: protocol and name of one port, or ``None`` for all named ports. Ignored for HTTPS.
+        ttl_cap: the maximum TTL in seconds.
+        count_max: the maximum number of records.
     """
     if rtype == codes.HTTPS:
         key = HTTPS_PORT
     if view.is_virtual():
         return _virtual(view, rtype, key, ttl_cap, count_max)
-    rotor = view.with_named_ports if key is None else view.ports.get(key[0], {}).get(key[1])
-    if not rotor:
+    rotation = view.with_named_ports if key is None else view.ports.get(key[0], {}).get(key[1])
+    if not rotation:
         return LookupResult(view=view)
     data: list[bytes] = []
-    found = LookupResult(rrset=RRSet(rtype, rotor.ttls.minimum(ttl_cap), data), view=view)
-    for member in rotor.select_by_priority(count_max):
-        target = view.target(member)
+    result = LookupResult(rrset=RRSet(rtype, rotation.ttls.minimum(ttl_cap), data), view=view)
+    for instance in rotation.select_by_priority(count_max):
+        target = view.target(instance)
         owner = bytes((len(target),)) + target + view.wire
-        data += dict.fromkeys(instance_rdata(member, key, owner))
-        found.additional += additional_addresses(member, ttl_cap, owner)
+        data += dict.fromkeys(instance_rdata(instance, key, owner))
+        result.additional += additional_addresses(instance, ttl_cap, owner)
         if len(data) >= count_max:
             break
     del data[count_max:]
-    return found
+    return result
 
 
-def instance_rdata(member: PublishedInstance, key: tuple[bytes, bytes] | None, owner: bytes) -> Iterable[bytes]:
-    """Record data for the named ports of an instance, all or the one; ``owner``: the name that it alone has."""
-    meta = dict(member.spec.meta)
-    priority = min(1 + member.spec.priority, _PRIORITY_MAX)
-    for protocol, port, number in member.ports:
+def instance_rdata(instance: PublishedInstance, key: tuple[bytes, bytes] | None, owner: bytes) -> Iterable[bytes]:
+    """Yield the RDATA for the port ``key``, or for all named ports. ``owner`` is the instance's target name."""
+    meta = dict(instance.spec.meta)
+    priority = min(1 + instance.spec.priority, _PRIORITY_MAX)
+    for protocol, port, number in instance.ports:
         if key is None or key == (protocol, port):
             alpn = meta.get(f"{META_ALPN}.{port.decode()}", meta.get(META_ALPN, ""))
-            yield encode(priority, owner, _parse_alpn(alpn), number, member.addresses)
+            yield encode(priority, owner, _parse_alpn(alpn), number, instance.addresses)
 
 
-def _virtual(view: ServiceView, rtype: int, key: tuple[bytes, bytes] | None, ttl_cap: int, count_max: int) -> LookupResult:
-    """The target is the service itself; what its ports speak nobody has said."""
+def _virtual(
+    view: ServiceView, rtype: int, key: tuple[bytes, bytes] | None, ttl_cap: int, count_max: int
+) -> LookupResult:
+    """Return the records of a virtual service. It is its own target and has no ``meta``, so there is no ``alpn``."""
     ports: tuple[Port, ...] = view.settings.ports if view.settings is not None else ()
-    sets = [view.virtual.of_type(rtype) for rtype in catalog.ADDRESS_TYPES]
-    addresses = [data for rotor in sets if rotor for data in rotor]
+    sets = [view.virtual.of_type(rtype) for rtype in ADDRESS_TYPES]
+    addresses = [data for rotation in sets if rotation for data in rotation]
     numbers = dict.fromkeys(
         port.port for port in ports if port.name and key in (None, (port.protocol.encode(), port.name.encode()))
     )
@@ -85,25 +90,25 @@ def _virtual(view: ServiceView, rtype: int, key: tuple[bytes, bytes] | None, ttl
 
 
 def _parse_alpn(text: str) -> tuple[bytes, ...]:
-    """Protocols of a list in text; what cannot be one is left out."""
+    """Parse a comma-separated ALPN list, skipping invalid protocol IDs."""
     parts = [part.strip() for part in text.split(",")]
     encoded = dict.fromkeys(part.encode() for part in parts if part.isascii() and part.isprintable())
     return tuple(part for part in encoded if 1 <= len(part) <= _ALPN_BYTES_MAX)
 
 
 def encode(priority: int, target: bytes, alpn: Iterable[bytes], port: int, addresses: Iterable[bytes]) -> bytes:
-    """Record data in ServiceMode, with its length in front.
+    """Return length-prefixed RDATA in ServiceMode.
 
     Args:
-        target: uncompressed wire name.
-        addresses: record data of A and AAAA, with lengths in front.
+        target: an uncompressed wire name.
+        addresses: length-prefixed A and AAAA RDATA.
     """
-    found = list(addresses)
+    hints = list(addresses)
     values = (
-        (_ALPN, b"".join([bytes((len(one),)) + one for one in alpn])),
+        (_ALPN, b"".join([bytes((len(protocol),)) + protocol for protocol in alpn])),
         (_PORT, port.to_bytes(2, "big")),
-        (_IPV4_HINT, b"".join([data[2:] for data in found if len(data) == catalog.ADDRESS_SIZES[codes.A]])),
-        (_IPV6_HINT, b"".join([data[2:] for data in found if len(data) == catalog.ADDRESS_SIZES[codes.AAAA]])),
+        (_IPV4_HINT, b"".join([data[2:] for data in hints if len(data) == ADDRESS_SIZES[codes.A]])),
+        (_IPV6_HINT, b"".join([data[2:] for data in hints if len(data) == ADDRESS_SIZES[codes.AAAA]])),
     )
     params = [_PARAM.pack(key, len(value)) + value for key, value in values if value]
     return rdata(b"".join((priority.to_bytes(2, "big"), target, *params)))

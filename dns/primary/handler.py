@@ -1,8 +1,8 @@
-"""Messages with a signature in a worker: who has a key gets signed answers, and the zone as a whole.
+"""Handles TSIG-signed messages in a worker: signed queries, zone transfers and dynamic updates.
 
-No sockets of its own. The responder refuses every message that its fast ways do not know; where keys are configured the
-refusal comes here first. A transfer is sent over the connection that asked for it, in slices of about a millisecond
-between which everybody else is answered.
+The responder rejects all signed messages and all opcodes other than QUERY. If keys are configured, it passes the
+rejected messages to this handler first. A transfer is sent on the connection that requested it, in time slices of about
+a millisecond, so that other queries are served in between.
 """
 
 from __future__ import annotations
@@ -14,16 +14,15 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final, Protocol
 
 from discovery import limits
-from discovery.dns.forward import handler
+from discovery.dns.forward.handler import handle_stream_message
 from discovery.dns.primary import records, transfer
-from discovery.dns.primary.journal import JournalOverrun, JournaledZone
+from discovery.dns.primary.journal import JournaledZone, JournalOverrun
 from discovery.dns.protocol import codes, edns, name, tsig
-from discovery.dns.protocol import message as wire
-from discovery.dns.protocol.message import Query
+from discovery.dns.protocol.message import HEADER_BYTES, Query, QueryRejected, error_response, find_opt, parse_query
 from discovery.dns.protocol.sections import Response
 from discovery.dns.protocol.tsig import Signer
 from discovery.dns.server.responder import Responder
-from discovery.dns.transport.tcp import ReplyChannel, Connection
+from discovery.dns.transport.tcp import Connection, ReplyChannel
 from discovery.dns.zone.catalog import Origin, Zone
 from discovery.security.tsig_keyfile import Key
 
@@ -32,22 +31,22 @@ log: Final = logging.getLogger(__name__)
 SLICE_S: Final = 0.001
 _STEPS_PER_CLOCK_CHECK: Final = 8
 _TRANSFER_TYPES: Final = frozenset({codes.AXFR, codes.IXFR})
-_QR_OPCODE_MASK: Final = 0xF8  # of the third byte: QR and opcode
+_QR_OPCODE_MASK: Final = 0xF8  # in the third byte of the header
 _UPDATE: Final = 5 << 3
 Send = Callable[[bytes], None]
 UpdateCallback = Callable[[bytes, bytes, str, Callable[[int], None]], None]
-"""Takes a message without its signature, the signature's MAC, the key's name, and who is told the response code."""
+"""Takes the message without its TSIG record, the MAC, the key name, and a callback for the RCODE."""
 
 
 class FallbackHandler(Protocol):
-    """Who else answers what the responder does not, see :class:`discovery.dns.forward.handler.ForwardHandler`."""
+    """The next handler for messages without a response, see :class:`discovery.dns.forward.handler.ForwardHandler`."""
 
     def handle(self, packet: bytes, host: str, send: Send, idle_s: float | None) -> bytes | None:
-        """The reply to a message; ``b""``: it comes by ``send``; ``None``: there is none."""
+        """Return the response, ``b""`` if it will be passed to ``send``, or ``None`` if there is none."""
 
 
 class ActiveTransfer:
-    """A transfer under way."""
+    """A zone transfer in progress."""
 
     def __init__(self, messages: Iterator[bytes | None], signer: Signer) -> None:
         self.messages = messages
@@ -56,27 +55,27 @@ class ActiveTransfer:
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether nobody waits for it any more."""
+        """Whether the client's connection has closed."""
         return self.connection is None or self.connection.sock.fileno() < 0
 
 
 class TsigHandler:
-    """Answers signed messages for a responder.
+    """Verifies and handles signed messages on behalf of a responder.
 
     Args:
-        responder: whose refusals come here from now on.
-        keys: of those who may ask.
-        name: of the zone, in text.
-        zone: is there once it is known, for whatever network the client is on.
-        clock: monotonic seconds.
-        wall_clock: Unix seconds.
-        others: take other messages that the responder leaves unanswered.
-        update: takes dynamic updates.
-        writers: names of the keys whose holders may send these; none: nobody may, and they are not known here.
+        responder: its rejected messages are redirected to this handler.
+        keys: the TSIG keys by name.
+        name: the zone name.
+        zone: returns the zone without per-network filtering, or ``None`` before the first sync.
+        clock: returns monotonic seconds.
+        wall_clock: returns Unix seconds.
+        fallback: handles the other messages to which the responder returns no response.
+        update: applies a dynamic update.
+        writers: names of the keys that may sign updates. If empty, UPDATE is not implemented.
 
     Attributes:
-        refused: signatures that did not hold.
-        transfers: that were begun.
+        refused: messages that failed TSIG verification.
+        transfers: zone transfers started.
     """
 
     def __init__(
@@ -107,17 +106,17 @@ class TsigHandler:
         responder.on_rejected, responder.tsig_enabled = self.handle_rejected, True
 
     def set_keys(self, keys: Mapping[str, Key]) -> None:
-        """Let these be the keys from now on."""
+        """Replace the TSIG keys."""
         self._keys = tsig.Keys(keys)
 
     def handle_rejected(self, packet: bytes, rcode: int, idle_s: float | None) -> bytes | None:
-        """Answer what the responder would refuse with ``rcode``.
+        """Handle a message that the responder would reject with ``rcode``.
 
         Args:
-            idle_s: of a TCP connection; ``None``: a datagram.
+            idle_s: the idle timeout of the TCP connection, or ``None`` for UDP.
 
         Returns:
-            ``None`` when there is no answer, or it comes by :meth:`handle_stream`.
+            The response, or ``None`` if there is none or it is deferred to :meth:`handle` or :meth:`handle_stream`.
         """
         now_s = int(self._wall_clock())
         try:
@@ -128,10 +127,10 @@ class TsigHandler:
             signer = self._keys.verify(record, now_s)
         except tsig.MalformedTsig:
             return self.responder.error_response(packet, codes.FORMERR if rcode == codes.NOTAUTH else rcode, idle_s)
-        except tsig.VerificationFailed as refused:
+        except tsig.VerificationFailed as failure:
             self.refused += 1
-            refusal = self._error_with_question(refused.signer.request.message, codes.NOTAUTH, idle_s)
-            return refused.signer.sign(refusal, now_s, refused.error)
+            error_reply = self._error_with_question(failure.signer.request.message, codes.NOTAUTH, idle_s)
+            return failure.signer.sign(error_reply, now_s, failure.error)
         if self._update is not None and _is_update(packet):
             if self._may_write(signer):
                 return None
@@ -140,11 +139,11 @@ class TsigHandler:
         return None if reply is None else signer.sign(reply, now_s)
 
     def _handle_verified(self, message: bytes, signer: Signer, idle_s: float | None) -> bytes | None:
-        """The answer to a message whose signature holds, to be signed."""
+        """Return the unsigned response to a message whose signature is valid."""
         try:
-            query = wire.read(message)
-        except wire.QueryRejected as refused:
-            return self.responder.error_response(message, refused.rcode, idle_s)
+            query = parse_query(message)
+        except QueryRejected as rejection:
+            return self.responder.error_response(message, rejection.rcode, idle_s)
         if query is None:
             return None
         if query.rtype in _TRANSFER_TYPES and query.rclass == codes.IN:
@@ -152,10 +151,10 @@ class TsigHandler:
         return self.responder.respond_locally(query, idle_s, signer.size)
 
     def _error_with_question(self, message: bytes, rcode: int, idle_s: float | None) -> bytes:
-        """A refusal that repeats the question, as far as it is legible."""
+        """Return an error response that repeats the question, if the question can be parsed."""
         try:
-            query = wire.read(message)
-        except wire.QueryRejected:
+            query = parse_query(message)
+        except QueryRejected:
             query = None
         if query is None:
             return self.responder.error_response(message, rcode, idle_s)
@@ -164,7 +163,11 @@ class TsigHandler:
     # Dynamic updates
 
     def handle(self, packet: bytes, host: str, send: Send, idle_s: float | None) -> bytes | None:
-        """The reply to a message that the responder left unanswered; ``b""``: it comes by ``send``; ``None``: none."""
+        """Handle a message that is still without a response: submit a signed update, or call the fallback.
+
+        Returns:
+            The response, ``b""`` if it will be passed to ``send``, or ``None`` if there is none.
+        """
         if self._update is None or not _is_update(packet):
             return None if self._fallback is None else self._fallback.handle(packet, host, send, idle_s)
         now_s = int(self._wall_clock())
@@ -173,39 +176,44 @@ class TsigHandler:
             if record is None:
                 return None
             signer = self._keys.verify(record, now_s)
-        except (tsig.MalformedTsig, tsig.VerificationFailed):  # it was good a moment ago
+        # the signature was valid in handle_rejected, a moment ago
+        except (tsig.MalformedTsig, tsig.VerificationFailed):
             return None
         if not self._may_write(signer):
             return None
         message, key = record.message, signer.key
-        at_once: list[bytes] = []
-        deliver = at_once.append
+        immediate: list[bytes] = []
+        deliver = immediate.append
 
-        def told(rcode: int) -> None:
+        def on_result(rcode: int) -> None:
             deliver(packet[:2] + signer.sign(self._update_response(message, rcode), now_s)[2:])
 
-        self._update(message, record.mac, key.name if key is not None else "", told)
+        self._update(message, record.mac, key.name if key is not None else "", on_result)
         deliver = send
-        return at_once[0] if at_once else b""
+        return immediate[0] if immediate else b""
 
     def _may_write(self, signer: Signer) -> bool:
         return signer.key is not None and signer.key.name in self._writers
 
     def _update_response(self, message: bytes, rcode: int) -> bytes:
-        """A header with the response code, and an OPT record for who sent one."""
+        """Return a header-only response with ``rcode``, and an OPT record if the request had one."""
         self.responder.responses[rcode] += 1
-        asked = wire.find_opt(message)
-        opt = b"" if asked is None else edns.write(self.responder.settings.udp_max, rcode, asked.dnssec_ok, None)
-        return wire.error_response(message, rcode, opt)
+        request_edns = find_opt(message)
+        opt = (
+            b""
+            if request_edns is None
+            else edns.write(self.responder.settings.udp_max, rcode, request_edns.dnssec_ok, None)
+        )
+        return error_response(message, rcode, opt)
 
     # Transfers
 
     def _start_transfer(self, query: Query, message: bytes, signer: Signer, idle_s: float | None) -> bytes | None:
-        """Begin a transfer.
+        """Start a zone transfer and return ``None``, or return a response that ends the request.
 
-        1. of our zone only (RFC 5936 section 2.2.1);
-        2. by TCP only; IXFR by UDP gets our SOA, by which the client sees whether to come again (RFC 1995 section 2);
-        3. so many at once.
+        1. Only the main zone can be transferred (RFC 5936 section 2.2.1).
+        2. Transfers need TCP. IXFR over UDP gets the SOA, which tells the client whether to retry (RFC 1995 section 2).
+        3. At most ``DNS_TRANSFERS_MAX`` transfers run at once.
         """
         query.idle_s = idle_s
         zone = self._zone()
@@ -216,8 +224,8 @@ class TsigHandler:
         serial = _ixfr_serial(message, len(query.question)) if query.rtype == codes.IXFR else None
         if query.rtype == codes.IXFR and serial is None:
             return self._error(query, codes.FORMERR)
-        same = serial is not None and transfer.full_serial(zone, serial) == zone.serial
-        if same or (idle_s is None and serial is not None):  # 2
+        up_to_date = serial is not None and transfer.full_serial(zone, serial) == zone.serial
+        if up_to_date or (idle_s is None and serial is not None):  # 2
             return self.responder.encode(query, Response(answer=[transfer.soa(self._origin, zone.serial)]))
         if idle_s is None:
             return self._error(query, codes.REFUSED)
@@ -231,55 +239,57 @@ class TsigHandler:
     def _error(self, query: Query, rcode: int) -> bytes:
         return self.responder.encode(query, Response(rcode=rcode, authoritative=False))
 
-    def handle_stream(self, message: bytes, asker: ReplyChannel) -> bool:
-        """Whether the answer to a message, which the responder left unanswered just now, will come."""
-        begun, self._starting = self._starting, None
-        if begun is None or not isinstance(asker, Connection):  # nobody else can be sent several messages
-            return handler.handle_stream_message(self, message, asker)
+    def handle_stream(self, message: bytes, channel: ReplyChannel) -> bool:
+        """Handle a message from a connection that just got no response. Return whether one will follow."""
+        starting, self._starting = self._starting, None
+        if starting is None or not isinstance(channel, Connection):  # DoH allows only one response per request
+            return handle_stream_message(self, message, channel)
         self.responder.dropped -= 1
-        begun.connection = asker
-        self._active.append(begun)
+        starting.connection = channel
+        self._active.append(starting)
         self.transfers += 1
         return True
 
     @property
     def pending(self) -> bool:
-        """Whether a transfer can go on at once."""
-        return any(one.is_abandoned or (one.connection and one.connection.has_capacity()) for one in self._active)
+        """Whether a transfer can make progress without waiting."""
+        return any(
+            active.is_abandoned or (active.connection and active.connection.has_capacity()) for active in self._active
+        )
 
     def work(self, slice_s: float = SLICE_S) -> None:
-        """Go on with one transfer for about ``slice_s`` seconds; the next time it is another's turn."""
+        """Continue one transfer for about ``slice_s`` seconds. Successive calls take the transfers in turn."""
         end = self._clock() + slice_s
         for _ in range(len(self._active)):
-            running = self._active.popleft()
-            connection = running.connection
-            if connection is None or running.is_abandoned:
+            active = self._active.popleft()
+            connection = active.connection
+            if connection is None or active.is_abandoned:
                 continue
             if not connection.has_capacity():
-                self._active.append(running)
+                self._active.append(active)
                 continue
-            if self._continue_transfer(running, connection, end):
-                self._active.append(running)
+            if self._continue_transfer(active, connection, end):
+                self._active.append(active)
             return
 
-    def _continue_transfer(self, running: ActiveTransfer, connection: Connection, end: float) -> bool:
-        """Send messages until the time is up or the client has enough of them; whether any are left."""
+    def _continue_transfer(self, active: ActiveTransfer, connection: Connection, end: float) -> bool:
+        """Send messages until time ``end`` or until the output buffer is full. Return whether any remain."""
         steps = 0
         try:
-            for message in running.messages:
+            for message in active.messages:
                 if message is not None:
-                    connection.push(running.signer.sign(message, int(self._wall_clock())))
+                    connection.push(active.signer.sign(message, int(self._wall_clock())))
                 steps += 1
                 if message is None and steps % _STEPS_PER_CLOCK_CHECK:
                     continue
-                if running.is_abandoned or not connection.has_capacity() or self._clock() >= end:
+                if active.is_abandoned or not connection.has_capacity() or self._clock() >= end:
                     return True
         except JournalOverrun:
-            log.warning("a zone transfer was given up: the zone changes faster than it can be taken")
+            log.warning("zone transfer aborted: the zone changed too fast to take a snapshot")
             connection.close()
             return False
         except Exception:
-            log.exception("a zone transfer failed: a defect, report it")
+            log.exception("internal error during a zone transfer")
             connection.close()
             return False
         connection.end_push()
@@ -287,17 +297,17 @@ class TsigHandler:
 
 
 def _is_update(packet: bytes) -> bool:
-    """Whether it is a request to update, whole enough to be looked at; nobody is answered for an answer."""
-    return len(packet) >= wire.HEADER_BYTES and packet[2] & _QR_OPCODE_MASK == _UPDATE
+    """Return whether ``packet`` has a complete header with opcode UPDATE and is not a response."""
+    return len(packet) >= HEADER_BYTES and packet[2] & _QR_OPCODE_MASK == _UPDATE
 
 
 def _ixfr_serial(message: bytes, question_bytes: int) -> int | None:
-    """The serial that the client of an IXFR has, from the SOA in its authority section (RFC 1995 section 3)."""
+    """Return the client's serial from the SOA in the authority section of an IXFR query (RFC 1995 section 3)."""
     try:
-        at = name.skip(message, wire.HEADER_BYTES + question_bytes)
-        rtype, _, _, _ = struct.unpack_from("!HHIH", message, at)
-        at = name.skip(message, name.skip(message, at + 10))
-        (serial,) = struct.unpack_from("!I", message, at)
+        offset = name.skip(message, HEADER_BYTES + question_bytes)
+        rtype, _, _, _ = struct.unpack_from("!HHIH", message, offset)
+        offset = name.skip(message, name.skip(message, offset + 10))
+        (serial,) = struct.unpack_from("!I", message, offset)
     except (name.BadName, struct.error):
         return None
     return int(serial) if rtype == codes.SOA else None

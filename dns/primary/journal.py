@@ -1,8 +1,8 @@
-"""What has changed in the zone lately, so that a transfer holds one state while the zone moves on, or has an older one.
+"""An undo log of recent zone changes, for consistent AXFR and for IXFR. No I/O.
 
-Pure. :class:`JournaledZone` notes of every change what was there before, by reference: instances ready for the wire never
-change themselves. So a state is held by a list of references (:func:`snapshot`), taken a few services at a time, and any
-state back to ``floor`` can be had again.
+For each change, :class:`JournaledZone` stores a reference to the previous value. Published instances are immutable, so
+a snapshot is only a collection of references (:func:`snapshot`) and can be taken a few services at a time. Any state
+back to ``oldest_serial`` can be reconstructed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import msgspec
 from discovery import limits
 from discovery.dns.zone.catalog import Origin, Zone
 from discovery.dns.zone.instance import PublishedInstance
-from discovery.dns.zone.service import ServiceView, ServiceType
+from discovery.dns.zone.service import ServiceType, ServiceView
 from discovery.model import Instance, Service
 
 ServiceKey = tuple[str, str]
@@ -24,13 +24,13 @@ ServiceKey = tuple[str, str]
 
 
 class ServiceState(msgspec.Struct, gc=False):
-    """A service at one moment: its settings and published instances by id."""
+    """A snapshot of one service: its settings and its published instances by ID."""
 
     settings: Service | None
     published: dict[str, PublishedInstance]
 
     def build_view(self, origin: Origin, key: ServiceKey) -> Generator[None, None, ServiceView]:
-        """A view of its own that nobody changes, built a few instances at a time; the same whoever builds it."""
+        """Build a private view in a deterministic order, yielding after every 32 instances."""
         view = ServiceView(*key, origin.wire)
         view.configure(self.settings)
         for number, id in enumerate(sorted(self.published)):
@@ -44,7 +44,10 @@ EMPTY_STATE: Final = ServiceState(None, {})
 
 
 class UndoEntry(msgspec.Struct, frozen=True, gc=False):
-    """What a change took the place of: an instance (``None``: there was none) or, without ``id``, settings."""
+    """The value that a change replaced.
+
+    ``previous`` is the instance ``id``, or the service's settings if ``id`` is empty. It is ``None`` if there was none.
+    """
 
     serial: int
     key: ServiceKey
@@ -57,7 +60,7 @@ Row = tuple[bytes, int, int, bytes]
 
 
 class Delta(msgspec.Struct, frozen=True):
-    """Records that went and came between two serials, each in order."""
+    """The records deleted and added between two serials, in a deterministic order."""
 
     span: tuple[int, int]
     deleted: list[Row]
@@ -65,12 +68,12 @@ class Delta(msgspec.Struct, frozen=True):
 
 
 class JournaledZone(Zone):
-    """A zone that remembers. Its serial moves when all of a revision has been applied.
+    """A zone with an undo log. Its serial advances only after a revision has been applied completely.
 
     Attributes:
-        floor: the earliest serial whose state can be had again.
-        count: changes noted since the start.
-        difference: that was sent last.
+        oldest_serial: the earliest serial whose state can be reconstructed.
+        change_count: changes logged since the journal started.
+        last_delta: the most recent IXFR result, cached for the next secondary.
     """
 
     def __init__(self, origin: Origin) -> None:
@@ -81,71 +84,73 @@ class JournaledZone(Zone):
         self._journal: deque[UndoEntry] | None = None
 
     def start_journal(self) -> None:
-        """The zone is whole: note what changes from now on."""
+        """Start logging changes. Called when the full sync is complete."""
         self.oldest_serial = self.serial
         self._journal = deque()
 
     def keys(self) -> list[ServiceKey]:
-        """Every service that has names in this zone, not what is held for that in Consul's form (namespace ``""``)."""
+        """Return all services of the main zone. The namespace ``""`` holds data for the Consul zone and is skipped."""
         return [key for key in self._services if key[0]]
 
     def state(self, key: ServiceKey) -> ServiceState:
-        """A service as it is now."""
+        """Return a snapshot of one service."""
         view = self._services.get(key)
         return EMPTY_STATE if view is None else ServiceState(view.settings, dict(view.published))
 
     def changes_since(self, serial: int) -> list[UndoEntry]:
-        """What was changed since the zone had that serial, the latest first."""
-        found = []
-        for before in reversed(self._journal or ()):
-            if before.serial < serial:
+        """Return the changes made since the zone had ``serial``, newest first."""
+        entries = []
+        for previous in reversed(self._journal or ()):
+            if previous.serial < serial:
                 break
-            found.append(before)
-        return found
+            entries.append(previous)
+        return entries
 
     def latest_changes(self, count: int) -> list[UndoEntry]:
-        """The last ``count`` changes, or as many as are remembered."""
-        past = self._journal or deque()
-        return [past[-at] for at in range(1, min(count, len(past)) + 1)]
+        """Return the last ``count`` changes, or as many as the journal holds, newest first."""
+        entries = self._journal or deque()
+        return [entries[-index] for index in range(1, min(count, len(entries)) + 1)]
 
     def other_services(self, namespace: str, keys: Container[ServiceKey]) -> tuple[bool, set[ServiceType]]:
-        """Whether a namespace has services but these, and which types of service those offer."""
-        own = namespace.encode()
-        names, types = self._names.get(own, {}), self._types.get(own, {})
-        others = any((namespace, one.decode()) not in keys for one in names)
+        """Return whether a namespace has services other than ``keys``, and the service types that those offer."""
+        label = namespace.encode()
+        names, types = self._names.get(label, {}), self._types.get(label, {})
+        exists = any((namespace, service.decode()) not in keys for service in names)
         offered = {
-            key for key, views in types.items() if any((namespace, one.name.decode()) not in keys for one in views)
+            key
+            for key, views in types.items()
+            if any((namespace, service.name.decode()) not in keys for service in views)
         }
-        return others, offered
+        return exists, offered
 
-    # What a zone is told
+    # Changes from the feed
 
     def put_instance(self, spec: Instance) -> None:
-        """An instance was registered or changed."""
+        """Add or replace an instance, and log the change."""
         key = (spec.namespace, spec.service)
-        before = self._published(key, spec.id)
+        previous = self._published(key, spec.id)
         super().put_instance(spec)
-        self._append(key, spec.id, before)
+        self._append(key, spec.id, previous)
 
     def drop_instance(self, namespace: str, service: str, instance_id: str) -> None:
-        """An instance went."""
+        """Remove an instance, and log the change."""
         key = (namespace, service)
-        before = self._published(key, instance_id)
+        previous = self._published(key, instance_id)
         super().drop_instance(namespace, service, instance_id)
-        self._append(key, instance_id, before)
+        self._append(key, instance_id, previous)
 
     def put_service(self, spec: Service) -> None:
-        """Settings of a service were put."""
+        """Set a service's settings, and log the change."""
         key = (spec.namespace, spec.name)
-        before = self._state_before(key)
+        previous = self._state_before(key)
         super().put_service(spec)
-        self._append_settings(key, before)
+        self._append_settings(key, previous)
 
     def drop_service(self, namespace: str, service: str) -> None:
-        """Settings of a service went."""
-        before = self._state_before((namespace, service))
+        """Remove a service's settings, and log the change."""
+        previous = self._state_before((namespace, service))
         super().drop_service(namespace, service)
-        self._append_settings((namespace, service), before)
+        self._append_settings((namespace, service), previous)
 
     def _published(self, key: ServiceKey, id: str) -> PublishedInstance | None:
         view = self._services.get(key) if self._journal is not None else None
@@ -154,62 +159,63 @@ class JournaledZone(Zone):
     def _state_before(self, key: ServiceKey) -> ServiceState:
         return EMPTY_STATE if self._journal is None else self.state(key)
 
-    def _append_settings(self, key: ServiceKey, before: ServiceState) -> None:
-        """Settings may publish instances, or hide them."""
+    def _append_settings(self, key: ServiceKey, previous: ServiceState) -> None:
+        """Log a change of settings, and every instance that it published or unpublished."""
         if self._journal is None:
             return
-        self._append(key, "", before.settings)
-        for id in before.published.keys() ^ self.state(key).published.keys():
-            self._append(key, id, before.published.get(id))
+        self._append(key, "", previous.settings)
+        for id in previous.published.keys() ^ self.state(key).published.keys():
+            self._append(key, id, previous.published.get(id))
 
-    def _append(self, key: ServiceKey, id: str, what: PublishedInstance | Service | None) -> None:
-        past = self._journal
-        if past is None or not key[0]:
+    def _append(self, key: ServiceKey, id: str, previous: PublishedInstance | Service | None) -> None:
+        entries = self._journal
+        if entries is None or not key[0]:
             return
-        past.append(UndoEntry(self.serial, key, id, what))
+        entries.append(UndoEntry(self.serial, key, id, previous))
         self.change_count += 1
-        if len(past) > limits.DNS_JOURNAL_CHANGES_MAX:
-            self.oldest_serial = past.popleft().serial + 1
+        if len(entries) > limits.DNS_JOURNAL_CHANGES_MAX:
+            self.oldest_serial = entries.popleft().serial + 1
 
 
 def undo(state: ServiceState, changes: Iterable[UndoEntry]) -> ServiceState:
-    """The state of a service before these changes of it, the latest first."""
+    """Return the state of a service before ``changes``, which are ordered newest first."""
     published = dict(state.published)
     settings = state.settings
-    for before in changes:
-        if not before.id:
-            settings = before.previous if isinstance(before.previous, Service) else None
-        elif isinstance(before.previous, PublishedInstance):
-            published[before.id] = before.previous
+    for entry in changes:
+        if not entry.id:
+            settings = entry.previous if isinstance(entry.previous, Service) else None
+        elif isinstance(entry.previous, PublishedInstance):
+            published[entry.id] = entry.previous
         else:
-            published.pop(before.id, None)
+            published.pop(entry.id, None)
     return ServiceState(settings, published)
 
 
 def snapshot(zone: JournaledZone, keys: Iterable[ServiceKey]) -> Generator[None, None, dict[ServiceKey, ServiceState]]:
-    """These services as they all are at the serial that the zone has when this returns, taken one by one.
+    """Take a consistent snapshot of the services ``keys``, yielding after each one.
 
-    What changed since the first was taken is taken again at the end, in one go. Of a revision that is half applied
-    nothing counts: the rest may be long in coming, when the node process dies in the middle of it.
+    The snapshot matches the serial that the zone has when the generator returns: services that changed in the meantime
+    are read again in the last step. A partly applied revision is undone rather than awaited, because the node process
+    may have died before sending the rest.
 
     Raises:
-        Overrun: more has changed meanwhile, or in that revision, than is remembered.
+        JournalOverrun: if more changed in the meantime, or in that revision, than the journal holds.
     """
-    begun = zone.change_count
-    held: dict[ServiceKey, ServiceState] = {}
+    initial_count = zone.change_count
+    states: dict[ServiceKey, ServiceState] = {}
     for key in keys:
-        held[key] = zone.state(key)
+        states[key] = zone.state(key)
         yield
-    changed = zone.change_count - begun
-    if changed > limits.DNS_JOURNAL_CHANGES_MAX or zone.oldest_serial > zone.serial:
+    change_count = zone.change_count - initial_count
+    if change_count > limits.DNS_JOURNAL_CHANGES_MAX or zone.oldest_serial > zone.serial:
         raise JournalOverrun
-    undone: dict[ServiceKey, list[UndoEntry]] = {before.key: [] for before in zone.latest_changes(changed)}
-    for before in zone.changes_since(zone.serial):
-        undone.setdefault(before.key, []).append(before)
-    for key, changes in undone.items():
-        held[key] = undo(zone.state(key), changes)
-    return held
+    to_undo: dict[ServiceKey, list[UndoEntry]] = {entry.key: [] for entry in zone.latest_changes(change_count)}
+    for entry in zone.changes_since(zone.serial):
+        to_undo.setdefault(entry.key, []).append(entry)
+    for key, changes in to_undo.items():
+        states[key] = undo(zone.state(key), changes)
+    return states
 
 
 class JournalOverrun(Exception):
-    """The zone changes faster than it can be taken."""
+    """The zone changed too fast to take a snapshot."""

@@ -1,4 +1,4 @@
-"""The TSIG keys of a worker: read from their files, and again when these change."""
+"""Loads a worker's TSIG keys and reloads them when their files change."""
 
 from __future__ import annotations
 
@@ -8,19 +8,20 @@ import os
 from collections.abc import Mapping
 from typing import Final
 
-from discovery.security.tsig_keyfile import Key, InvalidKeyFile, load
+from discovery.security.tsig_keyfile import InvalidKeyFile, Key, load
 
 log: Final = logging.getLogger(__name__)
 
 
 class KeyFiles:
-    """Keys by name, in lower case without a final dot.
+    """TSIG keys loaded from files.
 
     Args:
-        files: path by name.
+        files: paths by key name.
 
     Attributes:
-        keys: those that could be read. A file that does not fit any more is named in the log, its key stays as it was.
+        keys: the loaded keys by lower-case name without the final dot. If a file becomes invalid, the error is logged
+            and the previous key stays in use.
     """
 
     def __init__(self, files: Mapping[str, str]) -> None:
@@ -30,7 +31,7 @@ class KeyFiles:
         self.reload()
 
     def reload(self) -> bool:
-        """Read files that have changed; whether a key is another now."""
+        """Reload the files that have changed. Return whether any key changed."""
         before = dict(self.keys)
         for name, path in self._files.items():
             version = _version(path)
@@ -42,12 +43,12 @@ class KeyFiles:
     def _read(self, name: str, path: str) -> None:
         try:
             self.keys[name] = load(name, path)
-        except InvalidKeyFile as problem:
-            log.error("the file of a TSIG key does not fit", extra={"key": name, "path": path, "why": str(problem)})
+        except InvalidKeyFile as error:
+            log.error("cannot load TSIG key file", extra={"key": name, "path": path, "error": str(error)})
 
 
 def _version(path: str) -> tuple[int, int, int]:
-    """What changes when the file does."""
+    """Return the file's inode, modification time and size, to detect changes."""
     with contextlib.suppress(OSError):
         stat = os.stat(path)
         return stat.st_ino, stat.st_mtime_ns, stat.st_size

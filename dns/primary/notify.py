@@ -1,8 +1,8 @@
-"""Telling secondaries that the zone has changed (NOTIFY, RFC 1996), so that they fetch it within a second.
+"""Sends NOTIFY (RFC 1996) to secondaries, so that they transfer a change within a second.
 
-:class:`NotifySchedule` decides when, without a clock or socket of its own. Many changes are one message: the first is told after
-``DELAY_S``, when the other workers have it too, and later ones ``INTERVAL_S`` apart. Who does not answer is told again,
-less and less often but for ever: a secondary that was away hears of it within a minute of coming back.
+:class:`NotifySchedule` decides when to send and does no I/O. Changes are coalesced. The first is announced after
+``DELAY_S``, when the other workers have it too, and later ones at least ``INTERVAL_S`` apart. An unacknowledged NOTIFY
+is retried forever with exponential backoff, so a secondary that was down is notified within a minute of its return.
 """
 
 from __future__ import annotations
@@ -17,8 +17,7 @@ from typing import Final
 from discovery.config import upstreams
 from discovery.dns.primary import transfer
 from discovery.dns.protocol import codes, tsig
-from discovery.dns.protocol import message as wire
-from discovery.dns.protocol.message import Query
+from discovery.dns.protocol.message import AA, HEADER_BYTES, TCP_BYTES_MAX, Query, encode_response
 from discovery.dns.protocol.sections import Response
 from discovery.dns.transport.loop import READ, Loop
 from discovery.dns.zone.catalog import Origin
@@ -26,7 +25,7 @@ from discovery.security.tsig_keyfile import Key
 
 DELAY_S: Final = 0.1
 INTERVAL_S: Final = 0.3
-RETRY_S: Final = 1.0  # then twice as long each time
+RETRY_S: Final = 1.0  # doubles with each retry
 RETRY_S_MAX: Final = 60.0
 _DOUBLINGS_MAX: Final = 10
 OPCODE: Final = 4 << 11
@@ -34,7 +33,7 @@ _REPLY_BYTES_MAX: Final = 4096
 
 
 class NotifySchedule:
-    """What one secondary has been told, and when it is due to hear more. Times are monotonic seconds."""
+    """The NOTIFY state of one secondary. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._acknowledged: int | None = None
@@ -44,7 +43,7 @@ class NotifySchedule:
         self._changed_at: float | None = None
 
     def seconds_until_due(self, serial: int, now: float) -> float:
-        """In how many seconds the secondary is to be told of ``serial``, which the zone has now; 0: at once."""
+        """Return the seconds until a NOTIFY for the current ``serial`` is due. 0 means now."""
         if serial == self._acknowledged:
             return math.inf
         if serial == self._sent:
@@ -55,26 +54,26 @@ class NotifySchedule:
         return max(0.0, max(self._changed_at + DELAY_S, self._sent_at + INTERVAL_S) - now)
 
     def record_sent(self, serial: int, now: float) -> None:
-        """The secondary was told of ``serial``."""
+        """Record that a NOTIFY for ``serial`` was sent."""
         self._tries = self._tries + 1 if serial == self._sent else 1
         self._sent, self._sent_at, self._changed_at = serial, now, None
 
     def record_response(self) -> None:
-        """The secondary has heard what it was told last."""
+        """Record that the secondary acknowledged the last NOTIFY."""
         self._acknowledged = self._sent
 
 
 class Notifier:
-    """Tells all secondaries of one zone.
+    """Notifies all secondaries of one zone.
 
     Args:
-        loop: to be registered with.
-        origin: of the zone.
-        secondaries: ``ADDRESS``, ``ADDRESS:PORT``, with ``KEY=`` in front when it wants that signed.
-        keys: by name, as they are when a message is sent.
-        clock: monotonic seconds.
-        wall_clock: Unix seconds.
-        random: a number of so many bits that nobody can guess.
+        loop: the worker's event loop.
+        origin: the zone.
+        secondaries: entries of the form ``[KEY=]ADDRESS[:PORT]``. With a key, the NOTIFY is signed.
+        keys: the TSIG keys by name, read each time a message is sent.
+        clock: returns monotonic seconds.
+        wall_clock: returns Unix seconds.
+        random: ``getrandbits`` of a cryptographically secure generator.
     """
 
     def __init__(
@@ -95,33 +94,33 @@ class Notifier:
         self._secondaries = [_Secondary(loop, target, keys) for target in targets]
 
     def tick(self, serial: int) -> float:
-        """Tell whoever is due of the zone's serial; seconds until somebody is due again."""
+        """Send the NOTIFY messages that are due. Return the seconds until the next one."""
         now = self._clock()
         wait_s = math.inf
-        for line in self._secondaries:
-            due_s = line.schedule.seconds_until_due(serial, now)
+        for secondary in self._secondaries:
+            due_s = secondary.schedule.seconds_until_due(serial, now)
             if not due_s:
-                line.send(self._message(serial), int(self._wall_clock()))
-                line.schedule.record_sent(serial, now)
-                due_s = line.schedule.seconds_until_due(serial, now)
+                secondary.send(self._message(serial), int(self._wall_clock()))
+                secondary.schedule.record_sent(serial, now)
+                due_s = secondary.schedule.seconds_until_due(serial, now)
             wait_s = min(wait_s, due_s)
         return wait_s
 
     def _message(self, serial: int) -> bytes:
-        """A NOTIFY with the new SOA as a hint (section 3.7)."""
+        """Build a NOTIFY with the new SOA as a hint (section 3.7)."""
         question = self._origin.wire + struct.pack("!HH", codes.SOA, codes.IN)
         query = Query(self._random(16), 0, self._origin.labels, codes.SOA, codes.IN, question)
-        message = wire.encode(query, Response(answer=[transfer.soa(self._origin, serial)]), wire.TCP_BYTES_MAX)
-        return message[:2] + struct.pack("!H", OPCODE | wire.AA) + message[4:]
+        message = encode_response(query, Response(answer=[transfer.soa(self._origin, serial)]), TCP_BYTES_MAX)
+        return message[:2] + struct.pack("!H", OPCODE | AA) + message[4:]
 
     def close(self) -> None:
         """Close all sockets."""
-        for line in self._secondaries:
-            line.close()
+        for secondary in self._secondaries:
+            secondary.close()
 
 
 class _Secondary:
-    """The way to one secondary. Without a route there is none for now: it is tried again like one that is silent."""
+    """The socket and schedule of one secondary. An unreachable secondary is retried like a silent one."""
 
     def __init__(self, loop: Loop, target: upstreams.Target, keys: Mapping[str, Key]) -> None:
         self.schedule = NotifySchedule()
@@ -133,7 +132,7 @@ class _Secondary:
         self._ident = b""
 
     def send(self, message: bytes, now_s: int) -> None:
-        """Send a message from a port of its own: an answer comes only from whom it was sent to."""
+        """Send a message from a new connected socket, which accepts responses only from the secondary."""
         self.close()
         self._ident = message[:2]
         family = socket.AF_INET6 if ":" in self._address[0] else socket.AF_INET
@@ -149,17 +148,17 @@ class _Secondary:
         self._loop.add(sock.fileno(), READ, self._on_event)
 
     def _on_event(self, events: int) -> None:
-        """Any answer with our id says that it has heard, a refusal too: to tell it again would change nothing."""
+        """Treat any response with the right ID as an acknowledgment. After an error, a retry would fail again."""
         reply = b""
         if self._sock is not None:
-            with contextlib.suppress(OSError):  # nobody is at that port
+            with contextlib.suppress(OSError):  # ICMP port unreachable
                 reply = self._sock.recv(_REPLY_BYTES_MAX)
-        if reply[:2] == self._ident and len(reply) >= wire.HEADER_BYTES and reply[2] & 0x80:
+        if reply[:2] == self._ident and len(reply) >= HEADER_BYTES and reply[2] & 0x80:
             self.schedule.record_response()
         self.close()
 
     def close(self) -> None:
-        """Wait for no answer any more."""
+        """Stop waiting for a response."""
         if self._sock is not None:
             self._loop.remove(self._sock.fileno())
             self._sock.close()

@@ -1,7 +1,7 @@
-"""Zone transfers: the whole zone (AXFR, RFC 5936) or what has changed since a serial (IXFR, RFC 1995), as messages.
+"""Zone transfers: AXFR (RFC 5936) and IXFR (RFC 1995). No I/O.
 
-Pure. Everything here is a generator that stops often, with a message or with ``None``, so that whoever drives it can
-answer others in between. A transfer holds one state of the zone, however long it takes and whatever changes meanwhile.
+The functions are generators that yield often, with ``None`` if they have nothing to send yet, so that the worker can
+serve queries in between. A transfer always contains one consistent state of the zone, whatever changes while it runs.
 """
 
 from __future__ import annotations
@@ -13,140 +13,146 @@ from operator import itemgetter
 from typing import Final
 
 from discovery.dns.primary import journal, records
-from discovery.dns.primary.journal import UndoEntry, Delta, ServiceKey, JournaledZone, Row, ServiceState
+from discovery.dns.primary.journal import Delta, JournaledZone, Row, ServiceKey, ServiceState, UndoEntry
 from discovery.dns.protocol import codes, message
 from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.zone.catalog import Origin
 from discovery.dns.zone.service import ServiceType
 
-MESSAGE_BYTES: Final = 16 * 1024  # about: beyond, names could not be pointed to (RFC 1035 section 4.1.4)
+MESSAGE_BYTES: Final = 16 * 1024  # approximate; compression pointers cannot reach further (RFC 1035 section 4.1.4)
 _SORT_CHUNK: Final = 1024
 _SERIALS: Final = 2**32
-_CACHED_DELTA_ROWS_MAX: Final = 4_096  # of a difference that is kept for the next secondary: below a megabyte
+_CACHED_DELTA_ROWS_MAX: Final = 4_096  # keeps the cached delta below a megabyte
 
 
 def messages(query: Query, sets: Iterable[RRSet | None]) -> Iterator[bytes | None]:
-    """These records as answers to ``query``, many a message."""
-    waiting: list[RRSet] = []
+    """Pack ``sets`` into response messages of about ``MESSAGE_BYTES``, yielding ``None`` between them."""
+    batch: list[RRSet] = []
     size = 0
     for rrset in sets:
         if rrset is None:
             yield None
             continue
-        more = len(rrset.owner or b"") + sum(map(len, rrset.data)) + 12 * len(rrset.data)
-        if waiting and size + more > MESSAGE_BYTES:
-            yield _message(query, waiting)
-            waiting, size = [], 0
-        waiting.append(rrset)
-        size += more
+        rrset_size = len(rrset.owner or b"") + sum(map(len, rrset.data)) + 12 * len(rrset.data)
+        if batch and size + rrset_size > MESSAGE_BYTES:
+            yield _message(query, batch)
+            batch, size = [], 0
+        batch.append(rrset)
+        size += rrset_size
         yield None
-    yield _message(query, waiting)
+    yield _message(query, batch)
 
 
 def _message(query: Query, sets: list[RRSet]) -> bytes:
-    return message.encode(query, Response(answer=sets), message.TCP_BYTES_MAX)
+    return message.encode_response(query, Response(answer=sets), message.TCP_BYTES_MAX)
 
 
 def soa(origin: Origin, serial: int) -> RRSet:
-    """The record that a transfer begins and ends with."""
+    """Return the SOA record that starts and ends a transfer."""
     return RRSet(codes.SOA, origin.settings.ttl, [origin.soa(serial)], origin.wire)
 
 
 def axfr(zone: JournaledZone, origin: Origin) -> Iterator[RRSet | None]:
-    """The zone as it is at one moment soon after the beginning. Raises :class:`~discovery.dns.primary.journal.JournalOverrun`.
+    """Yield the entire zone, from a snapshot taken shortly after the first step.
 
     Args:
-        origin: of :func:`discovery.dns.primary.records.transfer_origin`.
+        origin: the result of :func:`discovery.dns.primary.records.transfer_origin`.
+
+    Raises:
+        JournalOverrun: if the zone changes too fast to take the snapshot.
     """
-    held = yield from journal.snapshot(zone, zone.keys())
-    ends = soa(origin, zone.serial)
-    yield ends
+    states = yield from journal.snapshot(zone, zone.keys())
+    current_soa = soa(origin, zone.serial)
+    yield current_soa
     yield from records.apex_records(origin)
-    ordered = yield from _sort_in_chunks(list(held))
+    ordered = yield from _sort_in_chunks(list(states))
     for namespace, keys in groupby(ordered, itemgetter(0)):
         exists, types = False, set[ServiceType]()
         for key in keys:
-            view = yield from held.pop(key).build_view(origin, key)
+            view = yield from states.pop(key).build_view(origin, key)
             exists = exists or view.exists()
             types |= view.types()
             yield from records.service_records(origin, view)
         if exists:
             yield from records.namespace_records(origin, namespace.encode(), types)
-    yield ends
+    yield current_soa
 
 
 def _sort_in_chunks(keys: list[ServiceKey]) -> Generator[None, None, Iterator[ServiceKey]]:
-    """The same, sorted a part at a time: all at once would take 10 ms for 20,000."""
+    """Sort ``keys`` in chunks, yielding after each. Sorting 20,000 at once would block for 10 ms."""
     parts = []
-    for at in range(0, len(keys), _SORT_CHUNK):
-        parts.append(sorted(keys[at : at + _SORT_CHUNK]))
+    for start in range(0, len(keys), _SORT_CHUNK):
+        parts.append(sorted(keys[start : start + _SORT_CHUNK]))
         yield
     return merge(*parts)
 
 
 def full_serial(zone: JournaledZone, serial: int) -> int | None:
-    """The whole serial behind one of 32 bits that a client has; ``None``: its state is not remembered."""
+    """Expand a client's 32-bit serial to the full one. Return ``None`` if the journal no longer covers it."""
     behind = (zone.serial - serial) % _SERIALS
-    if behind >= _SERIALS // 2:  # it has a newer one than we (RFC 1982)
+    if behind >= _SERIALS // 2:  # the client's serial is newer (RFC 1982)
         return zone.serial
     return zone.serial - behind if zone.serial - behind >= zone.oldest_serial else None
 
 
 def ixfr(zone: JournaledZone, origin: Origin, serial: int) -> Iterator[RRSet | None]:
-    """What takes the zone from the state it had at ``serial`` to that of now, in one step (RFC 1995 section 4).
+    """Yield the difference between ``serial`` and the current state as one step (RFC 1995 section 4).
 
-    Should that state be forgotten before the first record is due, the whole zone follows instead. The last difference
-    is kept: secondaries hear of a change together, and come for the same.
+    If the journal no longer covers ``serial`` when the first record is due, yield the entire zone instead. The last
+    delta is cached, because secondaries are notified together and request the same one.
     """
     if zone.last_delta.span != (serial, zone.serial):
-        held = yield from journal.snapshot(zone, {before.key for before in zone.changes_since(serial)})
+        states = yield from journal.snapshot(zone, {entry.key for entry in zone.changes_since(serial)})
         if zone.oldest_serial > serial:
             yield from axfr(zone, origin)
             return
-        past: dict[ServiceKey, list[UndoEntry]] = {}
-        for before in zone.changes_since(serial):
-            past.setdefault(before.key, []).append(before)
+        changes: dict[ServiceKey, list[UndoEntry]] = {}
+        for entry in zone.changes_since(serial):
+            changes.setdefault(entry.key, []).append(entry)
         span = (serial, zone.serial)
-        spaces = {namespace: zone.other_services(namespace, past) for namespace, _ in past}
-        gone, come = yield from _compute_delta(origin, held, past, spaces)
-        found = Delta(span, gone, come)
-        if len(gone) + len(come) <= _CACHED_DELTA_ROWS_MAX:
-            zone.last_delta = found
+        namespaces = {namespace: zone.other_services(namespace, changes) for namespace, _ in changes}
+        deleted, added = yield from _compute_delta(origin, states, changes, namespaces)
+        delta = Delta(span, deleted, added)
+        if len(deleted) + len(added) <= _CACHED_DELTA_ROWS_MAX:
+            zone.last_delta = delta
     else:
-        found = zone.last_delta
-    ends = soa(origin, found.span[1])
-    yield ends
+        delta = zone.last_delta
+    current_soa = soa(origin, delta.span[1])
+    yield current_soa
     yield soa(origin, serial)
-    yield from _rrsets(found.deleted)
-    yield ends
-    yield from _rrsets(found.added)
-    yield ends
+    yield from _rrsets(delta.deleted)
+    yield current_soa
+    yield from _rrsets(delta.added)
+    yield current_soa
 
 
 def _compute_delta(
     origin: Origin,
-    held: dict[ServiceKey, ServiceState],
-    past: dict[ServiceKey, list[UndoEntry]],
-    spaces: dict[str, tuple[bool, set[ServiceType]]],
+    states: dict[ServiceKey, ServiceState],
+    changes: dict[ServiceKey, list[UndoEntry]],
+    namespaces: dict[str, tuple[bool, set[ServiceType]]],
 ) -> Generator[None, None, tuple[list[Row], list[Row]]]:
-    """Records that went and came, each in order."""
-    gone: list[Row] = []
-    come: list[Row] = []
-    for namespace, keys in groupby(sorted(past), itemgetter(0)):
-        now, then = _NamespaceRecords(origin, namespace, *spaces[namespace]), _NamespaceRecords(origin, namespace, *spaces[namespace])
+    """Return the deleted and the added records, in a deterministic order."""
+    deleted: list[Row] = []
+    added: list[Row] = []
+    for namespace, keys in groupby(sorted(changes), itemgetter(0)):
+        current, previous = (
+            _NamespaceRecords(origin, namespace, *namespaces[namespace]),
+            _NamespaceRecords(origin, namespace, *namespaces[namespace]),
+        )
         for key in keys:
-            new = yield from now.rows(held[key], key)
-            old = yield from then.rows(journal.undo(held.pop(key), past[key]), key)
-            gone += sorted(old - new)
-            come += sorted(new - old)
-        gone += sorted(then.browse_rows() - now.browse_rows())
-        come += sorted(now.browse_rows() - then.browse_rows())
-    return gone, come
+            new = yield from current.rows(states[key], key)
+            old = yield from previous.rows(journal.undo(states.pop(key), changes[key]), key)
+            deleted += sorted(old - new)
+            added += sorted(new - old)
+        deleted += sorted(previous.browse_rows() - current.browse_rows())
+        added += sorted(current.browse_rows() - previous.browse_rows())
+    return deleted, added
 
 
 class _NamespaceRecords:
-    """A namespace at one moment: what its services add up to."""
+    """Collects the records of one namespace at one serial, service by service."""
 
     def __init__(self, origin: Origin, namespace: str, exists: bool, types: set[ServiceType]) -> None:
         self._origin = origin
@@ -155,7 +161,7 @@ class _NamespaceRecords:
         self._types = set(types)
 
     def rows(self, state: ServiceState, key: ServiceKey) -> Generator[None, None, set[Row]]:
-        """Every record of a service."""
+        """Return all records of a service, and remember its types for :meth:`browse_rows`."""
         view = yield from state.build_view(self._origin, key)
         self._exists = self._exists or view.exists()
         self._types |= view.types()
@@ -166,7 +172,7 @@ class _NamespaceRecords:
         return rows
 
     def browse_rows(self) -> set[Row]:
-        """What browsing begins with."""
+        """Return the namespace's DNS-SD enumeration records."""
         sets = records.namespace_records(self._origin, self._namespace, self._types) if self._exists else ()
         return {row for rrset in sets for row in _rows(rrset)}
 
@@ -176,7 +182,7 @@ def _rows(rrset: RRSet) -> set[Row]:
 
 
 def _rrsets(rows: list[Row]) -> Iterator[RRSet]:
-    for (owner, rtype, ttl), same in groupby(rows, itemgetter(0, 1, 2)):
-        data = [row[3] for row in same]
-        for at in range(0, len(data), records.CHUNK_RECORDS):
-            yield RRSet(rtype, ttl, data[at : at + records.CHUNK_RECORDS], owner)
+    for (owner, rtype, ttl), group in groupby(rows, itemgetter(0, 1, 2)):
+        data = [row[3] for row in group]
+        for start in range(0, len(data), records.CHUNK_RECORDS):
+            yield RRSet(rtype, ttl, data[start : start + records.CHUNK_RECORDS], owner)

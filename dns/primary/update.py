@@ -1,14 +1,13 @@
-"""Dynamic update (RFC 2136): what a message of a DNS client means for the registry.
+"""Translates a dynamic update (RFC 2136) into a registry command. No I/O.
 
-Pure. One message is about one instance, that of the name it changes:
+A message changes exactly one instance, which the owner names determine:
 
-- ``web-0.web.default.svc`` A, AAAA: the addresses of the instance ``web-0``;
-- ``web.default.svc`` A, AAAA: those of the instance :data:`SERVICE_INSTANCE_ID`, which DNS clients have at the service's name;
-- ``_http._tcp.web.default.svc`` SRV, pointing to one of these names: a port of that instance.
+- ``web-0.web.default.svc`` A, AAAA: the addresses of the instance ``web-0``.
+- ``web.default.svc`` A, AAAA: the addresses of the instance :data:`SERVICE_INSTANCE_ID`.
+- ``_http._tcp.web.default.svc`` SRV, with one of these names as its target: a port of that instance.
 
-Such instances are permanent, and gone with their last address. Lists to browse (PTR), reverse names, TXT and the rest
-follow from them and cannot be written. Who heartbeats, or has an instance checked, holds it: others' messages do not
-change it.
+Such an instance is permanent, and is deregistered with its last address. Derived records (DNS-SD lists, PTR, TXT and so
+on) cannot be written. An instance that has a lease or health checks cannot be changed by an update.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.command import Deregister, Register
-from discovery.dns.lookup import answer
+from discovery.dns.lookup.answer import resolve
 from discovery.dns.lookup.resolver import Source, StoreCatalog
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Kind, Labels, ParsedName
@@ -35,21 +34,21 @@ from discovery.model import OWN_SERVICE, Instance, InstanceRecord, Port, Protoco
 
 SERVICE_INSTANCE_ID: Final = "dns"
 _ADDRESS_SIZES: Final = {codes.A: 4, codes.AAAA: 16}
-_CLASS_NONE: Final = 254  # classes with a meaning of their own here (section 2.4 and 2.5)
+_CLASS_NONE: Final = 254  # these classes have a special meaning in updates (sections 2.4 and 2.5)
 _CLASS_ANY: Final = 255
 _OLDEST_MAX: Final = 64
 _DYNAMIC_KINDS: Final = frozenset(
     (Kind.SERVICE, Kind.HOST, Kind.PORT, Kind.BROWSE_TYPE, Kind.BROWSE_META, Kind.BROWSE_INSTANCE)
 )
-"""Names whose records come from registrations; others have always the same, or none."""
-_META_TYPES: Final = range(128, 256)  # no data of a zone (RFC 6895 section 3.1)
+"""Names whose records depend on registrations. All other names have constant records or none."""
+_META_TYPES: Final = range(128, 256)  # not zone data (RFC 6895 section 3.1)
 _RR_HEADER: Final = struct.Struct("!HHIH")
 _ZONE: Final = struct.Struct("!HH")
 _SRV: Final = struct.Struct("!HHH")
 
 
 class UpdateRejected(Exception):
-    """The message changes nothing; ``rcode`` says why."""
+    """The update was not applied. ``rcode`` gives the reason."""
 
     def __init__(self, rcode: int) -> None:
         super().__init__(codes.RCODE_TEXT[rcode])
@@ -57,7 +56,7 @@ class UpdateRejected(Exception):
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """A record of a message. ``data``: whole, with names in it as they came, which only :attr:`target` reads."""
+    """A record of an update. ``data`` is the raw RDATA, and ``target`` is the decompressed target of an SRV record."""
 
     labels: Labels
     rtype: int
@@ -68,314 +67,343 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
 
 class Request(msgspec.Struct, frozen=True):
-    """An update: what must hold, what is to be done."""
+    """The prerequisite and update sections of a message."""
 
     prerequisites: tuple[Record, ...]
     updates: tuple[Record, ...]
 
 
 def read(message: bytes, zone: Labels) -> Request:
-    """Read a message without its signature.
+    """Parse an update whose TSIG record has been verified and removed.
 
     Raises:
-        Refused: FORMERR, NOTAUTH (another zone), NOTZONE, or REFUSED: it has too many records.
+        UpdateRejected: with FORMERR, NOTAUTH (wrong zone), NOTZONE, or REFUSED (too many records).
     """
     try:
-        _, _, zones, conditions, changes, _ = struct.unpack_from("!HHHHHH", message)
-        labels, at = _read_name(message, 12)
-        rtype, rclass = _ZONE.unpack_from(message, at)
-        at += _ZONE.size
+        _, _, zones, prerequisites, updates, _ = struct.unpack_from("!HHHHHH", message)
+        labels, offset = _read_name(message, 12)
+        rtype, rclass = _ZONE.unpack_from(message, offset)
+        offset += _ZONE.size
         if zones != 1 or rtype != codes.SOA:
             raise UpdateRejected(codes.FORMERR)
         if labels != zone or rclass != codes.IN:
             raise UpdateRejected(codes.NOTAUTH)
-        if conditions + changes > limits.DNS_UPDATE_RECORDS_MAX:
+        if prerequisites + updates > limits.DNS_UPDATE_RECORDS_MAX:
             raise UpdateRejected(codes.REFUSED)
-        found = []
-        for _ in range(conditions + changes):
-            record, at = _read_record(message, at)
-            found.append(record)
+        records = []
+        for _ in range(prerequisites + updates):
+            record, offset = _read_record(message, offset)
+            records.append(record)
     except (struct.error, IndexError, name.BadName):
         raise UpdateRejected(codes.FORMERR) from None
-    if any(record.labels[-len(zone) :] != zone for record in found):
+    if any(record.labels[-len(zone) :] != zone for record in records):
         raise UpdateRejected(codes.NOTZONE)
-    return Request(tuple(found[:conditions]), tuple(found[conditions:]))
+    return Request(tuple(records[:prerequisites]), tuple(records[prerequisites:]))
 
 
-def _read_record(message: bytes, at: int) -> tuple[Record, int]:
-    labels, at = _read_name(message, at)
-    rtype, rclass, ttl, length = _RR_HEADER.unpack_from(message, at)
-    at += _RR_HEADER.size
-    data = message[at : at + length]
+def _read_record(message: bytes, offset: int) -> tuple[Record, int]:
+    labels, offset = _read_name(message, offset)
+    rtype, rclass, ttl, length = _RR_HEADER.unpack_from(message, offset)
+    offset += _RR_HEADER.size
+    data = message[offset : offset + length]
     if len(data) != length:
         raise UpdateRejected(codes.FORMERR)
     target: Labels = ()
     if rtype == codes.SRV and data:
-        target, end = _read_name(message, at + _SRV.size)
-        if end != at + length:
+        target, end = _read_name(message, offset + _SRV.size)
+        if end != offset + length:
             raise UpdateRejected(codes.FORMERR)
-    return Record(labels, rtype, rclass, ttl, data, target), at + length
+    return Record(labels, rtype, rclass, ttl, data, target), offset + length
 
 
-def _read_name(message: bytes, at: int) -> tuple[Labels, int]:
-    """A name that may end in a pointer, and the offset behind it; pointers lead further back, so there is an end."""
+def _read_name(message: bytes, offset: int) -> tuple[Labels, int]:
+    """Return a decompressed name and the offset after it.
+
+    Each pointer must point further back, so no loop is possible.
+    """
     labels: list[bytes] = []
-    after, lowest = 0, at
-    while length := message[at]:
+    after, lowest = 0, offset
+    while length := message[offset]:
         if length >= 0xC0:
-            after = after or at + 2
-            at = (length & 0x3F) << 8 | message[at + 1]
-            if at >= lowest:
-                raise name.BadName("a pointer that leads forward")
-            lowest = at
+            after = after or offset + 2
+            offset = (length & 0x3F) << 8 | message[offset + 1]
+            if offset >= lowest:
+                raise name.BadName("compression pointer does not point backward")
+            lowest = offset
             continue
-        label = message[at + 1 : at + 1 + length]
+        label = message[offset + 1 : offset + 1 + length]
         if length > name.LABEL_BYTES_MAX or len(label) != length:
-            raise name.BadName("no label")
+            raise name.BadName("invalid or truncated label")
         labels.append(label.lower())
-        at += 1 + length
+        offset += 1 + length
     if sum(map(len, labels)) + len(labels) + 1 > name.NAME_BYTES_MAX:
         raise name.BadName("longer than 255 octets")
-    return tuple(labels), after or at + 1
+    return tuple(labels), after or offset + 1
 
 
 Command = Register | Deregister
 
 
 def plan(request: Request, origin: Origin, source: Source) -> Command:
-    """The command that an update comes to, in a state; it holds only as long as the instance stays as it is there.
+    """Return the command that applies an update to ``source``. It is conditional on the instance's revision.
 
     Raises:
-        Refused: a condition does not hold (section 3.2), the form is wrong (3.4.1), or it is not for us to do so.
+        UpdateRejected: if a prerequisite fails (section 3.2), the update is malformed (section 3.4.1), or the change is
+            not allowed.
     """
-    catalogue = StoreCatalog(origin, source)
-    for condition in request.prerequisites:
-        _check_prerequisite(condition, request.prerequisites, catalogue)
-    for change in request.updates:
-        _prescan(change)
+    catalog = StoreCatalog(origin, source)
+    for prerequisite in request.prerequisites:
+        _check_prerequisite(prerequisite, request.prerequisites, catalog)
+    for update in request.updates:
+        _prescan(update)
     return _command(_target_instance(request.updates, origin), request.updates, source)
 
 
 def dependencies(request: Request, origin: Origin, source: Source) -> tuple[_InstanceKey, ...]:
-    """What the conditions of a message that has a plan rest on, besides the instance that it changes.
+    """Return what the prerequisites of a planned update depend on, other than the instance that it changes.
 
-    (Namespace, service, instance id), empty from where on it is all of them. The name of a host stands for the instance
-    that messages change by it: what others do that chose the same name might as well have come after. That something
-    exists rests on one instance that gives it, the one that was left alone for longest: others may come and go.
+    Each entry is (namespace, service, instance ID), where an empty part means "all". A hostname stands for the instance
+    that updates address by it; changes to other instances with that hostname can be ordered after the update. An
+    "exists" prerequisite depends on a single instance that satisfies it, the one unchanged for longest, so that changes
+    to other instances do not conflict.
     """
     oldest = functools.cache(functools.partial(_oldest_instances, source))
-    places = {_dependency(one, origin, oldest) for one in request.prerequisites if not _is_static(one, origin)}
-    return tuple(sorted(places - {_target_instance(request.updates, origin)}))
+    keys = {
+        _dependency(prerequisite, origin, oldest)
+        for prerequisite in request.prerequisites
+        if not _is_static(prerequisite, origin)
+    }
+    return tuple(sorted(keys - {_target_instance(request.updates, origin)}))
 
 
 _InstanceKey = tuple[str, str, str]
 
 
-def _is_static(condition: Record, origin: Origin) -> bool:
-    """Whether no registration can change what stands at a name; but each does change the zone's serial."""
-    kind = name.parse(condition.labels[: -origin.label_count]).kind
-    return kind not in _DYNAMIC_KINDS and (condition.rclass != codes.IN or condition.rtype != codes.SOA)
+def _is_static(prerequisite: Record, origin: Origin) -> bool:
+    """Return whether no registration can affect a prerequisite. Every registration changes the SOA serial."""
+    kind = name.parse(prerequisite.labels[: -origin.label_count]).kind
+    return kind not in _DYNAMIC_KINDS and (prerequisite.rclass != codes.IN or prerequisite.rtype != codes.SOA)
 
 
-def _dependency(condition: Record, origin: Origin, oldest: Callable[[str, str], list[Instance]]) -> _InstanceKey:
-    place = name.parse(condition.labels[: -origin.label_count])
-    namespace, service, host = (one.decode("latin-1") for one in (place.namespace, place.service, place.host))
-    if place.kind is Kind.HOST and not host.startswith(name.UNIQUE_PREFIX):
+def _dependency(prerequisite: Record, origin: Origin, oldest: Callable[[str, str], list[Instance]]) -> _InstanceKey:
+    parsed = name.parse(prerequisite.labels[: -origin.label_count])
+    namespace, service, host = (item.decode("latin-1") for item in (parsed.namespace, parsed.service, parsed.host))
+    if parsed.kind is Kind.HOST and not host.startswith(name.UNIQUE_PREFIX):
         return namespace, service, host
-    if condition.rclass == _CLASS_ANY and service:
-        giving = (one.id for one in oldest(namespace, service) if _provides(one, place, condition.rtype))
-        return namespace, service, next(giving, "")
+    if prerequisite.rclass == _CLASS_ANY and service:
+        providers = (item.id for item in oldest(namespace, service) if _provides(item, parsed, prerequisite.rtype))
+        return namespace, service, next(providers, "")
     return namespace, service, ""
 
 
 def _oldest_instances(source: Source, namespace: str, service: str) -> list[Instance]:
-    """Some instances that are in the answers of a service, those that changed last at the end."""
+    """Return up to ``_OLDEST_MAX`` ready instances of a service, least recently changed first."""
     ready = (record for record in source.instances(namespace, service).values() if record.spec.status == "ready")
-    found = [record.spec for record in heapq.nsmallest(_OLDEST_MAX, ready, key=lambda record: record.mod_revision)]
+    specs = [record.spec for record in heapq.nsmallest(_OLDEST_MAX, ready, key=lambda record: record.mod_revision)]
     settings = source.service(namespace, service)
     if settings is None or settings.spec.type == "headless":
-        return found
-    # Its own addresses and ports answer: what is said of an instance holds for them while the settings stay.
-    return [replace(one, addresses=settings.spec.virtual_ips, ports=settings.spec.ports) for one in found]
+        return specs
+    # A virtual service answers with its own addresses and ports, so evaluate prerequisites against those.
+    return [replace(spec, addresses=settings.spec.virtual_ips, ports=settings.spec.ports) for spec in specs]
 
 
-def _provides(spec: Instance, place: ParsedName, rtype: int) -> bool:
-    """Whether an instance alone makes it true that there is such a record."""
-    if place.kind is Kind.PORT:
+def _provides(spec: Instance, parsed: ParsedName, rtype: int) -> bool:
+    """Return whether this instance alone guarantees that the name has a record of type ``rtype``."""
+    if parsed.kind is Kind.PORT:
         named = {(port.protocol.encode(), port.name.encode()) for port in spec.ports if port.name}
-        return rtype in (codes.SRV, codes.ANY) and (place.protocol, place.port) in named
-    if place.kind is not Kind.SERVICE:
+        return rtype in (codes.SRV, codes.ANY) and (parsed.protocol, parsed.port) in named
+    if parsed.kind is not Kind.SERVICE:
         return False
-    return rtype == codes.ANY or any(_ADDRESS_SIZES.get(rtype) == len(packed(one)) for one in spec.addresses)
+    return rtype == codes.ANY or any(_ADDRESS_SIZES.get(rtype) == len(packed(address)) for address in spec.addresses)
 
 
-def _command(key: _InstanceKey, changes: tuple[Record, ...], source: Source) -> Command:
+def _command(key: _InstanceKey, updates: tuple[Record, ...], source: Source) -> Command:
     record = source.instances(key[0], key[1]).get(key[2])
     if record is not None and (record.lease or record.spec.checks is not None):
         raise UpdateRejected(codes.REFUSED)
-    _check_conflicts(key, changes, source)
+    _check_conflicts(key, updates, source)
     if record is not None and not _has_name(record.spec, key[2]):
-        if any(change.rclass == codes.IN for change in changes):
+        if any(update.rclass == codes.IN for update in updates):
             raise UpdateRejected(codes.REFUSED)
-        changes = ()  # the name has no records, and to remove what is not there is no error (section 3.4.2)
-    spec = _apply_updates(record, key, changes)
+        updates = ()  # the name has no records, and deleting absent records is not an error (section 3.4.2)
+    spec = _apply_updates(record, key, updates)
     guard = 0 if record is None else record.mod_revision
     if not spec.addresses:
-        _check_no_orphan_port(spec, changes)
+        _check_no_orphan_port(spec, updates)
         return Deregister(*key, if_revision=guard)
     return Register(spec, True, None, True, 0, 0, 0, guard)
 
 
 def _has_name(spec: Instance, id: str) -> bool:
-    """Whether it is the instance that DNS clients mean by ``id``: one of that id with another hostname is not."""
+    """Return whether the label ``id`` refers to this instance. It does not if the instance has another hostname."""
     return spec.id == id and name.hostname(spec) == id
 
 
-def _check_prerequisite(condition: Record, all_of_them: Iterable[Record], catalogue: StoreCatalog) -> None:
-    """One prerequisite (section 3.2.5)."""
-    if condition.ttl or (condition.rclass in (_CLASS_ANY, _CLASS_NONE) and condition.data):
+def _check_prerequisite(prerequisite: Record, prerequisites: Iterable[Record], catalog: StoreCatalog) -> None:
+    """Check one prerequisite (section 3.2.5)."""
+    if prerequisite.ttl or (prerequisite.rclass in (_CLASS_ANY, _CLASS_NONE) and prerequisite.data):
         raise UpdateRejected(codes.FORMERR)
-    found = answer.resolve(catalogue, condition.labels, condition.rtype).answer[:1]
-    held = [rrset for rrset in found if condition.rtype in (codes.ANY, rrset.rtype)]
-    if condition.rclass == _CLASS_ANY and not held:
-        raise UpdateRejected(codes.NXDOMAIN if condition.rtype == codes.ANY else codes.NXRRSET)
-    if condition.rclass == _CLASS_NONE and held:
-        raise UpdateRejected(codes.YXDOMAIN if condition.rtype == codes.ANY else codes.YXRRSET)
-    if condition.rclass == codes.IN:
-        same = [one for one in all_of_them if (one.labels, one.rtype) == (condition.labels, condition.rtype)]
-        wanted = {_canonical(one) for one in same if one.rclass == codes.IN}
-        if wanted != {data[2:] for rrset in held for data in rrset.data}:
+    first = resolve(catalog, prerequisite.labels, prerequisite.rtype).answer[:1]
+    rrsets = [rrset for rrset in first if prerequisite.rtype in (codes.ANY, rrset.rtype)]
+    if prerequisite.rclass == _CLASS_ANY and not rrsets:
+        raise UpdateRejected(codes.NXDOMAIN if prerequisite.rtype == codes.ANY else codes.NXRRSET)
+    if prerequisite.rclass == _CLASS_NONE and rrsets:
+        raise UpdateRejected(codes.YXDOMAIN if prerequisite.rtype == codes.ANY else codes.YXRRSET)
+    if prerequisite.rclass == codes.IN:
+        siblings = [
+            other for other in prerequisites if (other.labels, other.rtype) == (prerequisite.labels, prerequisite.rtype)
+        ]
+        expected = {_canonical(other) for other in siblings if other.rclass == codes.IN}
+        if expected != {data[2:] for rrset in rrsets for data in rrset.data}:
             raise UpdateRejected(codes.NXRRSET)
-    elif condition.rclass not in (_CLASS_ANY, _CLASS_NONE):
+    elif prerequisite.rclass not in (_CLASS_ANY, _CLASS_NONE):
         raise UpdateRejected(codes.FORMERR)
 
 
 def _canonical(record: Record) -> bytes:
-    """Record data with its names whole."""
+    """Return the RDATA with its target name decompressed."""
     return record.data[: _SRV.size] + name.to_wire(record.target) if record.target else record.data
 
 
-def _prescan(change: Record) -> None:
-    """The form of one change (section 3.4.1.2)."""
+def _prescan(update: Record) -> None:
+    """Validate the form of one update record (section 3.4.1.2)."""
     bad = {
-        codes.IN: change.rtype in _META_TYPES,
-        _CLASS_ANY: change.ttl or change.data or (change.rtype in _META_TYPES and change.rtype != codes.ANY),
-        _CLASS_NONE: change.ttl or change.rtype in _META_TYPES,
-    }.get(change.rclass, True)
-    size = _ADDRESS_SIZES.get(change.rtype)
-    if bad or (size is not None and change.rclass != _CLASS_ANY and len(change.data) != size):
+        codes.IN: update.rtype in _META_TYPES,
+        _CLASS_ANY: update.ttl or update.data or (update.rtype in _META_TYPES and update.rtype != codes.ANY),
+        _CLASS_NONE: update.ttl or update.rtype in _META_TYPES,
+    }.get(update.rclass, True)
+    size = _ADDRESS_SIZES.get(update.rtype)
+    if bad or (size is not None and update.rclass != _CLASS_ANY and len(update.data) != size):
         raise UpdateRejected(codes.FORMERR)
-    if change.rtype == codes.SRV and change.rclass != _CLASS_ANY and not change.target:
+    if update.rtype == codes.SRV and update.rclass != _CLASS_ANY and not update.target:
         raise UpdateRejected(codes.FORMERR)
 
 
-def _target_instance(changes: tuple[Record, ...], origin: Origin) -> _InstanceKey:
-    """The one instance that the changes are about. Raises :class:`UpdateRejected`."""
-    names = {_instance_of(change, origin) for change in changes}
-    names = {one for one in names if one is not None} or names
-    places = (name.parse(change.labels[: -origin.label_count]) for change in changes)
-    if len(names) != 1 or None in names or len({(place.namespace, place.service) for place in places}) != 1:
+def _target_instance(updates: tuple[Record, ...], origin: Origin) -> _InstanceKey:
+    """Return the single instance that the updates refer to. Raise :class:`UpdateRejected` if there is none."""
+    keys = {_instance_of(update, origin) for update in updates}
+    keys = {key for key in keys if key is not None} or keys
+    owners = (name.parse(update.labels[: -origin.label_count]) for update in updates)
+    if len(keys) != 1 or None in keys or len({(parsed.namespace, parsed.service) for parsed in owners}) != 1:
         raise UpdateRejected(codes.REFUSED)
-    return cast("set[_InstanceKey]", names).pop()
+    return cast("set[_InstanceKey]", keys).pop()
 
 
-def _instance_of(change: Record, origin: Origin) -> _InstanceKey | None:
-    """Whose record it is; ``None``: that is told by the other records. Raises :class:`UpdateRejected`."""
-    place = name.parse(change.labels[: -origin.label_count])
-    if (place.kind is Kind.PORT) != (change.rtype == codes.SRV):
+def _instance_of(update: Record, origin: Origin) -> _InstanceKey | None:
+    """Return the instance that a record refers to, or ``None`` if the other records determine it.
+
+    Raises:
+        UpdateRejected: if the record cannot be written.
+    """
+    parsed = name.parse(update.labels[: -origin.label_count])
+    if (parsed.kind is Kind.PORT) != (update.rtype == codes.SRV):
         raise UpdateRejected(codes.REFUSED)
-    if place.kind is Kind.PORT:
-        if not change.target:
+    if parsed.kind is Kind.PORT:
+        if not update.target:
             return None
-        target = name.parse(change.target[: -origin.label_count])
-        is_near = change.target[-origin.label_count :] == origin.labels
-        if is_near and (target.namespace, target.service) == (place.namespace, place.service):
-            place = target
-    if place.kind not in (Kind.HOST, Kind.SERVICE) or change.rtype not in (*_ADDRESS_SIZES, codes.ANY, codes.SRV):
+        target = name.parse(update.target[: -origin.label_count])
+        in_zone = update.target[-origin.label_count :] == origin.labels
+        if in_zone and (target.namespace, target.service) == (parsed.namespace, parsed.service):
+            parsed = target
+    if parsed.kind not in (Kind.HOST, Kind.SERVICE) or update.rtype not in (*_ADDRESS_SIZES, codes.ANY, codes.SRV):
         raise UpdateRejected(codes.REFUSED)
-    id = place.host if place.kind is Kind.HOST else SERVICE_INSTANCE_ID.encode()
-    return place.namespace.decode("latin-1"), place.service.decode("latin-1"), id.decode("latin-1")
+    id = parsed.host if parsed.kind is Kind.HOST else SERVICE_INSTANCE_ID.encode()
+    return parsed.namespace.decode("latin-1"), parsed.service.decode("latin-1"), id.decode("latin-1")
 
 
-def _apply_updates(record: InstanceRecord | None, key: _InstanceKey, changes: Iterable[Record]) -> Instance:
-    """The instance after all changes, in their order (section 3.4.2)."""
+def _apply_updates(record: InstanceRecord | None, key: _InstanceKey, updates: Iterable[Record]) -> Instance:
+    """Return the instance after applying all updates in order (section 3.4.2)."""
     spec = Instance(*key, ()) if record is None else record.spec
-    for change in changes:
-        spec = _SRV_OPERATIONS[change.rclass](spec, change) if change.rtype == codes.SRV else _apply_address(spec, change)
+    for update in updates:
+        spec = (
+            _SRV_OPERATIONS[update.rclass](spec, update) if update.rtype == codes.SRV else _apply_address(spec, update)
+        )
     return spec
 
 
-def _apply_address(spec: Instance, change: Record) -> Instance:
-    if change.rclass == _CLASS_ANY:
-        size = _ADDRESS_SIZES.get(change.rtype)
-        kept = [one for one in spec.addresses if size is not None and len(ipaddress.ip_address(one).packed) != size]
-        return replace(spec, addresses=tuple(kept), networks=())
-    address = str(ipaddress.ip_address(change.data))
-    others = tuple(one for one in spec.addresses if one != address)
-    if change.rclass == _CLASS_NONE:
+def _apply_address(spec: Instance, update: Record) -> Instance:
+    if update.rclass == _CLASS_ANY:
+        size = _ADDRESS_SIZES.get(update.rtype)
+        remaining = [
+            existing
+            for existing in spec.addresses
+            if size is not None and len(ipaddress.ip_address(existing).packed) != size
+        ]
+        return replace(spec, addresses=tuple(remaining), networks=())
+    address = str(ipaddress.ip_address(update.data))
+    others = tuple(existing for existing in spec.addresses if existing != address)
+    if update.rclass == _CLASS_NONE:
         return replace(spec, addresses=others, networks=())
     added = spec.addresses if address in spec.addresses else (*spec.addresses, address)
-    return replace(spec, addresses=added, networks=(), dns_ttl=min(change.ttl, limits.DNS_TTL_S_MAX))
+    return replace(spec, addresses=added, networks=(), dns_ttl=min(update.ttl, limits.DNS_TTL_S_MAX))
 
 
-def _port(change: Record) -> tuple[str, Protocol]:
-    """Name and protocol of a port."""
-    port, protocol = (label[1:].decode("latin-1") for label in change.labels[:2])
+def _port(update: Record) -> tuple[str, Protocol]:
+    """Return the port name and protocol from the owner of an SRV record."""
+    port, protocol = (label[1:].decode("latin-1") for label in update.labels[:2])
     if protocol not in get_args(Protocol):
         raise UpdateRejected(codes.REFUSED)
     return port, cast(Protocol, protocol)
 
 
-def _delete_srv_rrset(spec: Instance, change: Record) -> Instance:
-    kept = [one for one in spec.ports if (one.name, one.protocol) != _port(change)]
-    return replace(spec, ports=tuple(kept))
+def _delete_srv_rrset(spec: Instance, update: Record) -> Instance:
+    remaining = [existing for existing in spec.ports if (existing.name, existing.protocol) != _port(update)]
+    return replace(spec, ports=tuple(remaining))
 
 
-def _delete_srv_record(spec: Instance, change: Record) -> Instance:
-    port, protocol = _port(change)
-    number = _SRV.unpack_from(change.data)[2]
-    kept = [one for one in spec.ports if one != Port(port, number, protocol)]
-    return replace(spec, ports=tuple(kept))
+def _delete_srv_record(spec: Instance, update: Record) -> Instance:
+    port, protocol = _port(update)
+    number = _SRV.unpack_from(update.data)[2]
+    remaining = [existing for existing in spec.ports if existing != Port(port, number, protocol)]
+    return replace(spec, ports=tuple(remaining))
 
 
-def _add_srv_record(spec: Instance, change: Record) -> Instance:
-    """One port has one number, so a record takes the place of that before it."""
-    priority, weight, number = _SRV.unpack_from(change.data)
-    port, protocol = _port(change)
-    ports = (*_delete_srv_rrset(spec, change).ports, Port(port, number, protocol))
+def _add_srv_record(spec: Instance, update: Record) -> Instance:
+    """Set a port. A named port has one number, so the record replaces any previous one."""
+    priority, weight, number = _SRV.unpack_from(update.data)
+    port, protocol = _port(update)
+    ports = (*_delete_srv_rrset(spec, update).ports, Port(port, number, protocol))
     return replace(spec, ports=ports, priority=priority, weight=weight)
 
 
 _SRV_OPERATIONS: Final = {codes.IN: _add_srv_record, _CLASS_ANY: _delete_srv_rrset, _CLASS_NONE: _delete_srv_record}
 
 
-def _check_no_orphan_port(spec: Instance, changes: Iterable[Record]) -> None:
-    """Refuse a port for an instance without an address: there is no such instance, so the port would be forgotten."""
-    added = {_port(change) for change in changes if change.rtype == codes.SRV and change.rclass == codes.IN}
+def _check_no_orphan_port(spec: Instance, updates: Iterable[Record]) -> None:
+    """Reject adding a port to an instance without addresses. No such instance can exist, so the port would be lost."""
+    added = {_port(update) for update in updates if update.rtype == codes.SRV and update.rclass == codes.IN}
     if any((port.name, port.protocol) in added for port in spec.ports):
         raise UpdateRejected(codes.REFUSED)
 
 
-def _check_conflicts(key: _InstanceKey, changes: Iterable[Record], source: Source) -> None:
-    """Refuse what would not come true: records that another instance gives, names of a virtual service."""
+def _check_conflicts(key: _InstanceKey, updates: Iterable[Record], source: Source) -> None:
+    """Reject an update that could not take effect.
+
+    Examples are deleting another instance's records, or writing to the name of a virtual service.
+    """
     namespace, service, id = key
     settings = source.service(namespace, service)
-    others = [one.spec for one in source.instances(namespace, service).values() if not _has_name(one.spec, id)]
+    others = [other.spec for other in source.instances(namespace, service).values() if not _has_name(other.spec, id)]
     is_unique = id.startswith(name.UNIQUE_PREFIX) and any(name.unique_label(spec.id) == id.encode() for spec in others)
     if (namespace, service) == OWN_SERVICE or is_unique:
         raise UpdateRejected(codes.REFUSED)
     if id == SERVICE_INSTANCE_ID and settings is not None and settings.spec.type != "headless":
         raise UpdateRejected(codes.REFUSED)
-    removals = [change for change in changes if change.rclass != codes.IN and change.rtype != codes.SRV]
+    removals = [update for update in updates if update.rclass != codes.IN and update.rtype != codes.SRV]
     if removals:
-        held = {one for spec in others if id == SERVICE_INSTANCE_ID or name.hostname(spec) == id for one in spec.addresses}
-        types = {codes.AAAA if ":" in address else codes.A for address in held}
-        if any(_removes(change, held, types) for change in removals):
+        addresses = {
+            other
+            for spec in others
+            if id == SERVICE_INSTANCE_ID or name.hostname(spec) == id
+            for other in spec.addresses
+        }
+        types = {codes.AAAA if ":" in address else codes.A for address in addresses}
+        if any(_removes(update, addresses, types) for update in removals):
             raise UpdateRejected(codes.REFUSED)
 
 
-def _removes(change: Record, held: set[str], types: set[int]) -> bool:
-    """Whether an address that others have at the name would have to go."""
-    if change.rclass == _CLASS_NONE:
-        return str(ipaddress.ip_address(change.data)) in held
-    return change.rtype in types or (change.rtype == codes.ANY and bool(held))
+def _removes(update: Record, addresses: set[str], types: set[int]) -> bool:
+    """Return whether an update would delete an address that another instance has at the same name."""
+    if update.rclass == _CLASS_NONE:
+        return str(ipaddress.ip_address(update.data)) in addresses
+    return update.rtype in types or (update.rtype == codes.ANY and bool(addresses))

@@ -1,4 +1,4 @@
-"""Numbers of the protocol, by the names that RFCs and zone files use."""
+"""DNS protocol constants, named as in the RFCs and in zone files."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ SERVFAIL: Final = 2
 NXDOMAIN: Final = 3
 NOTIMP: Final = 4
 REFUSED: Final = 5
-YXDOMAIN: Final = 6  # of dynamic updates (RFC 2136 section 2.2)
+YXDOMAIN: Final = 6  # dynamic updates (RFC 2136 section 2.2)
 YXRRSET: Final = 7
 NXRRSET: Final = 8
 NOTAUTH: Final = 9

@@ -1,7 +1,7 @@
-"""EDNS: the OPT record of a question and of its answer (RFC 6891), and the options that mean something here.
+"""The EDNS OPT record (RFC 6891) and its options. No I/O.
 
-Pure. NSID (RFC 5001), cookies (RFC 7873), the time that a TCP connection may be idle (RFC 7828), extended errors
-(RFC 8914). Other options are ignored (RFC 6891 section 6.1.2), but must be well-formed.
+The supported options are NSID (RFC 5001), cookies (RFC 7873), TCP keepalive (RFC 7828), padding (RFC 7830) and extended
+errors (RFC 8914). Other options are ignored (RFC 6891 section 6.1.2) but must be well-formed.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import msgspec
 
 from discovery.dns.protocol import codes, cookies
 
-SIZE_MIN: Final = 512  # RFC 6891 section 6.2.3: smaller values mean this
+SIZE_MIN: Final = 512  # RFC 6891 section 6.2.3: smaller values are treated as 512
 COMMON_SIZES: Final = frozenset({512, 1220, 1232, 1280, 1400, 1410, 1432, 1452, 1472, 4096, 8192})
 NSID: Final = 3  # option codes
 COOKIE: Final = 10
@@ -27,14 +27,15 @@ _EDE_OPTION: Final = struct.Struct("!HHH")
 
 
 class Edns(msgspec.Struct, frozen=True, gc=False):
-    """The OPT record of a question: UDP payload size, version, DNSSEC OK, and whether it held options.
+    """The OPT record of a query.
 
     Args:
-        odd: whether bits were set that a question has no use for (RFC 6891 section 6.1.3: to be ignored).
-        nsid: whether our name is asked for.
-        cookie: the client's, with the server's part when it has one; ``None``: no cookie.
-        keepalive: whether a TCP client wants to know how long it may be idle.
-        padded: whether the question was made longer than it is, so that its length says little (RFC 7830).
+        size: the client's UDP payload size.
+        has_unused_bits: whether any bit other than DO is set in the TTL field (RFC 6891 section 6.1.3).
+        nsid: whether the client requests the server's ID.
+        cookie: the client cookie, followed by the server cookie if the client has one.
+        keepalive: whether the client requests the TCP idle timeout.
+        padded: whether the query has a padding option (RFC 7830).
     """
 
     size: int
@@ -49,46 +50,59 @@ class Edns(msgspec.Struct, frozen=True, gc=False):
 
 
 class BadOptions(ValueError):
-    """The options of an OPT record run past its end, or one has a length that it cannot have."""
+    """An option extends past the end of the OPT record or has an invalid length."""
 
 
 def read(rclass: int, ttl: int, options: bytes) -> Edns:
-    """The OPT record with these fields. Raises :class:`BadOptions`."""
-    version, dnssec_ok, odd = ttl >> 16 & 0xFF, bool(ttl & _TTL_DO), bool(ttl & ~_TTL_DO)
+    """Parse the fields of an OPT record. Raise :class:`BadOptions` if its options are malformed."""
+    version, dnssec_ok, has_unused_bits = ttl >> 16 & 0xFF, bool(ttl & _TTL_DO), bool(ttl & ~_TTL_DO)
     if not options:
-        return Edns(rclass, version, dnssec_ok, has_options=False, has_unused_bits=odd)
-    found = _read_options(options)
-    cookie = found.get(COOKIE)
+        return Edns(rclass, version, dnssec_ok, has_options=False, has_unused_bits=has_unused_bits)
+    by_code = _read_options(options)
+    cookie = by_code.get(COOKIE)
     if cookie is not None and len(cookie) not in cookies.LENGTHS:
-        raise BadOptions("a cookie of a length that none has (RFC 7873 section 5.2.2)")
-    return Edns(rclass, version, dnssec_ok, True, odd, NSID in found, cookie, KEEPALIVE in found, PADDING in found)
+        raise BadOptions("invalid cookie length (RFC 7873 section 5.2.2)")
+    return Edns(
+        rclass,
+        version,
+        dnssec_ok,
+        True,
+        has_unused_bits,
+        NSID in by_code,
+        cookie,
+        KEEPALIVE in by_code,
+        PADDING in by_code,
+    )
 
 
 def _read_options(options: bytes) -> dict[int, bytes]:
-    """Options by code; of several with one code the first (RFC 7873 section 5.2)."""
-    found: dict[int, bytes] = {}
-    at = 0
-    while at < len(options):
-        if at + _OPTION.size > len(options):
-            raise BadOptions("an option is cut off")
-        code, length = _OPTION.unpack_from(options, at)
-        at += _OPTION.size + length
-        found.setdefault(code, options[at - length : at])
-    if at != len(options):
-        raise BadOptions("an option is longer than its record")
-    return found
+    """Return the options by code. If a code is repeated, the first one counts (RFC 7873 section 5.2)."""
+    by_code: dict[int, bytes] = {}
+    offset = 0
+    while offset < len(options):
+        if offset + _OPTION.size > len(options):
+            raise BadOptions("truncated option")
+        code, length = _OPTION.unpack_from(options, offset)
+        offset += _OPTION.size + length
+        by_code.setdefault(code, options[offset - length : offset])
+    if offset != len(options):
+        raise BadOptions("option extends past the end of the OPT record")
+    return by_code
 
 
 def option(code: int, data: bytes) -> bytes:
-    """One option of ours."""
+    """Encode one option."""
     return _OPTION.pack(code, len(data)) + data
 
 
 def write(size: int, rcode: int, dnssec_ok: bool, ede: int | None, options: bytes = b"") -> bytes:
-    """Our OPT record: the size that we take, the upper bits of the response code, DO as asked, an extended error.
+    """Encode an OPT record.
 
     Args:
-        options: more of them, see :func:`option`.
+        size: this server's UDP payload size.
+        rcode: the full RCODE, whose upper bits go into the record.
+        ede: an extended error code, or ``None``.
+        options: other options, see :func:`option`.
     """
     if ede is not None:
         options += _EDE_OPTION.pack(EDE, 2, ede)

@@ -1,7 +1,8 @@
-"""Messages as bytes: a question read with suspicion, an answer composed to fit (RFC 1035 section 4).
+"""The wire codec of the query path: parses queries and encodes responses (RFC 1035 section 4). No I/O.
 
-Pure. What is read here comes from anyone: every offset is checked, every loop ends with the packet. What is written
-holds whole records only; TC stands for missing ANSWER records and nothing else (RFC 2181 section 9).
+Input is untrusted, so every offset is checked and every loop is bounded by the packet length. A response contains only
+complete records. TC is set only if answer records are missing (RFC 2181 section 9). ``docs/decisions/035-dns-codec.md``
+explains why this path does not use dnslib.
 """
 
 from __future__ import annotations
@@ -31,14 +32,14 @@ RD: Final = 0x0100
 RA: Final = 0x0080
 AD: Final = 0x0020
 CD: Final = 0x0010
-ADDITIONAL_MAX: Final = 4  # OPT, TSIG and room for the odd
+ADDITIONAL_MAX: Final = 4  # OPT, TSIG and two spare
 _QUESTION_POINTER: Final = b"\xc0\x0c"
 _POINTERS_END: Final = 0x4000
 TCP_BYTES_MAX: Final = 65535
 
 
 class QueryRejected(Exception):
-    """A message that gets nothing but a response code."""
+    """The message gets only an error response with ``rcode``."""
 
     def __init__(self, rcode: int) -> None:
         super().__init__(rcode)
@@ -46,12 +47,14 @@ class QueryRejected(Exception):
 
 
 class Query(msgspec.Struct, gc=False):
-    """A question. ``question`` are its bytes as asked (draft-vixie-dnsext-dns0x20); ``b""``: only a cookie came.
+    """A parsed query.
 
     Args:
-        client: its address, 4 or 16 bytes, when an option makes it matter.
-        idle_s: how long the TCP connection may be idle; ``None``: it came over UDP.
-        offered: flag that every answer has: RA where we ask others.
+        question: the question section in its original letter case (draft-vixie-dnsext-dns0x20). Empty if the query only
+            requests a cookie.
+        client: the client's address, 4 or 16 bytes. Set only when it is needed.
+        idle_s: the idle timeout of the TCP connection, or ``None`` for UDP.
+        ra_flag: ``RA`` if forwarding is enabled, else 0.
     """
 
     ident: int
@@ -66,17 +69,17 @@ class Query(msgspec.Struct, gc=False):
     ra_flag: int = 0
 
 
-def read(packet: bytes) -> Query | None:
-    """Read a message from the network.
+def parse_query(packet: bytes) -> Query | None:
+    """Parse a message from the network.
 
-    1. less than a header, or a response: ``None``, no answer, lest two servers answer each other for ever;
-    2. another opcode than QUERY: NOTIMP;
-    3. exactly one question, no answer or authority records (but IXFR brings its SOA, RFC 1995 section 3), or none and
-       a cookie: who asks so wants ours (RFC 7873 section 5.4);
-    4. at most one OPT, of the root; nothing behind the last record.
+    1. Return ``None`` for an incomplete header or a response. Responding to a response could cause a loop.
+    2. An opcode other than QUERY gets NOTIMP.
+    3. There must be exactly one question and no answer or authority records. The exceptions are the SOA of an IXFR
+    query (RFC 1995 section 3) and a cookie request without a question (RFC 7873 section 5.4).
+    4. There may be one OPT record, owned by the root. Nothing may follow the last record.
 
     Raises:
-        Refused: with FORMERR, NOTIMP, or NOTAUTH for a TSIG (no key is known: RFC 8945 section 5.2.1).
+        QueryRejected: with FORMERR or NOTIMP, or with NOTAUTH for a TSIG record (RFC 8945 section 5.2.1).
     """
     if len(packet) < HEADER_BYTES:  # 1
         return None
@@ -90,17 +93,17 @@ def read(packet: bytes) -> Query | None:
     if questions != 1 or answers or additional > ADDITIONAL_MAX:
         raise QueryRejected(codes.FORMERR)
     try:
-        labels, at = name.read(packet, HEADER_BYTES)
-        rtype, rclass = _QUESTION.unpack_from(packet, at)
+        labels, offset = name.read(packet, HEADER_BYTES)
+        rtype, rclass = _QUESTION.unpack_from(packet, offset)
     except (name.BadName, struct.error):
         raise QueryRejected(codes.FORMERR) from None
-    at += _QUESTION.size
-    query = Query(ident, flags, labels, rtype, rclass, packet[HEADER_BYTES:at])
+    offset += _QUESTION.size
+    query = Query(ident, flags, labels, rtype, rclass, packet[HEADER_BYTES:offset])
     if authorities and not (authorities == 1 and rtype == codes.IXFR):
         raise QueryRejected(codes.FORMERR)
     if authorities or additional:
-        _read_records(packet, at, authorities, additional, query)
-    elif at != len(packet):  # 4
+        _read_records(packet, offset, authorities, additional, query)
+    elif offset != len(packet):  # 4
         raise QueryRejected(codes.FORMERR)
     return query
 
@@ -113,25 +116,25 @@ def _read_cookie(packet: bytes, ident: int, flags: int) -> Query:
     return query
 
 
-def _read_records(packet: bytes, at: int, authorities: int, additional: int, query: Query) -> None:
-    """Walk the records behind the question; the OPT goes into ``query``."""
+def _read_records(packet: bytes, offset: int, authorities: int, additional: int, query: Query) -> None:
+    """Validate the records after the question, and store the OPT record in ``query``."""
     signed = False
     for index in range(authorities + additional):
-        start = at
+        start = offset
         try:
-            at = name.skip(packet, at)
-            rtype, rclass, ttl, length = _RR_HEADER.unpack_from(packet, at)
+            offset = name.skip(packet, offset)
+            rtype, rclass, ttl, length = _RR_HEADER.unpack_from(packet, offset)
         except (name.BadName, struct.error):
             raise QueryRejected(codes.FORMERR) from None
-        at += _RR_HEADER.size + length
-        if at > len(packet):
+        offset += _RR_HEADER.size + length
+        if offset > len(packet):
             raise QueryRejected(codes.FORMERR)
         if rtype == codes.OPT:
             if index < authorities or query.edns is not None or packet[start]:
                 raise QueryRejected(codes.FORMERR)
-            query.edns = _read_opt(rclass, ttl, packet[at - length : at])
+            query.edns = _read_opt(rclass, ttl, packet[offset - length : offset])
         signed = signed or rtype == codes.TSIG
-    if at != len(packet):
+    if offset != len(packet):
         raise QueryRejected(codes.FORMERR)
     if signed:
         raise QueryRejected(codes.NOTAUTH)
@@ -145,58 +148,62 @@ def _read_opt(rclass: int, ttl: int, options: bytes) -> Edns:
 
 
 def error_response(packet: bytes, rcode: int, opt: bytes = b"") -> bytes:
-    """A bare header for a message of at least 12 bytes: its id, opcode, RD and CD, the response code, our OPT."""
+    """Return a response with only a header and ``opt``. It repeats the ID, opcode, RD and CD of ``packet``.
+
+    ``packet`` must have a complete header.
+    """
     ident, flags = struct.unpack_from("!HH", packet)
     return HEADER.pack(ident, QR | flags & (OPCODE | RD | CD) | rcode & 0xF, 0, 0, 0, 1 if opt else 0) + opt
 
 
 def find_opt(packet: bytes) -> Edns | None:
-    """The OPT of a message that is refused: who sends one gets one (RFC 6891 section 6.1.1). ``None``: none is legible.
+    """Return the OPT record of any message, or ``None`` if it has none that can be parsed.
 
-    The records of any opcode stand in the same form (RFC 2136 section 2 for the one with other names for them).
+    An error response needs an OPT record if the request had one (RFC 6891 section 6.1.1). Records have the same format
+    for all opcodes; UPDATE only renames the sections (RFC 2136 section 2).
     """
     _, _, questions, *others = HEADER.unpack_from(packet)
     if questions > 1 or sum(others) > ADDITIONAL_MAX:
         return None
-    at = HEADER_BYTES
+    offset = HEADER_BYTES
     try:
         for _ in range(questions):
-            at = name.skip(packet, at) + _QUESTION.size
+            offset = name.skip(packet, offset) + _QUESTION.size
         for _ in range(sum(others)):
-            start = at
-            at = name.skip(packet, at)
-            rtype, rclass, ttl, length = _RR_HEADER.unpack_from(packet, at)
-            at += _RR_HEADER.size + length
-            if rtype == codes.OPT and not packet[start] and at <= len(packet):
-                return edns.read(rclass, ttl, packet[at - length : at])
+            start = offset
+            offset = name.skip(packet, offset)
+            rtype, rclass, ttl, length = _RR_HEADER.unpack_from(packet, offset)
+            offset += _RR_HEADER.size + length
+            if rtype == codes.OPT and not packet[start] and offset <= len(packet):
+                return edns.read(rclass, ttl, packet[offset - length : offset])
     except (name.BadName, struct.error, edns.BadOptions):
         return None
     return None
 
 
 class _NameCompressor:
-    """Compression of owner names (RFC 1035 section 4.1.4): which suffix stands where in the message."""
+    """Compresses owner names (RFC 1035 section 4.1.4) by remembering the offset of each suffix."""
 
     def __init__(self, query: Query) -> None:
         self._offsets: dict[bytes, int] = {}
         self.write(query.question[: -_QUESTION.size].lower(), HEADER_BYTES)
 
-    def write(self, owner: bytes, at: int) -> bytes:
-        """``owner``, to be written at offset ``at``, as short as it can be; it is remembered for the next."""
+    def write(self, owner: bytes, offset: int) -> bytes:
+        """Return the compressed form of ``owner``, which will be written at ``offset``, and remember its suffixes."""
         start = 0
         while length := owner[start]:
             suffix = owner[start:]
-            place = self._offsets.get(suffix)
-            if place is not None:
-                return owner[:start] + _POINTER.pack(0xC000 | place)
-            if at + start < _POINTERS_END:
-                self._offsets[suffix] = at + start
+            target = self._offsets.get(suffix)
+            if target is not None:
+                return owner[:start] + _POINTER.pack(0xC000 | target)
+            if offset + start < _POINTERS_END:
+                self._offsets[suffix] = offset + start
             start += 1 + length
         return owner
 
 
 class _RecordWriter:
-    """The records of one answer, as far as they fit."""
+    """Encodes the records of one response, up to a size limit."""
 
     def __init__(self, query: Query, bytes_max: int) -> None:
         self._query = query
@@ -206,34 +213,34 @@ class _RecordWriter:
         self.parts: list[bytes] = []
 
     def add(self, rrset: RRSet, *, atomic: bool = False) -> tuple[int, bool]:
-        """Append the records that fit (``whole``: all or none); how many those are, and whether they are all."""
+        """Append the records that fit, or with ``atomic`` all or none. Return their count and whether all fit."""
         if not rrset.data:
             return 0, True
         owner = self._owner(rrset.owner)
         head = _TYPE_CLASS_TTL.pack(rrset.rtype, self._query.rclass, rrset.ttl)
-        first, again = owner + head, self._repeated_owner(owner) + head
-        size = len(first) + len(again) * (len(rrset.data) - 1) + sum(map(len, rrset.data))
+        first, repeated = owner + head, self._repeated_owner(owner) + head
+        size = len(first) + len(repeated) * (len(rrset.data) - 1) + sum(map(len, rrset.data))
         if self._offset + size <= self._end:
-            self._append(first, again, rrset.data)
+            self._append(first, repeated, rrset.data)
             return len(rrset.data), True
         if atomic:
             return 0, False
         data = rrset.by_priority(len(rrset.data)) if rrset.by_priority else rrset.data
-        return self._append_partial(first, again, data), False
+        return self._append_partial(first, repeated, data), False
 
-    def _append(self, first: bytes, again: bytes, data: list[bytes]) -> None:
-        written = first + again.join(data)
-        self.parts.append(written)
-        self._offset += len(written)
+    def _append(self, first: bytes, repeated: bytes, data: list[bytes]) -> None:
+        encoded = first + repeated.join(data)
+        self.parts.append(encoded)
+        self._offset += len(encoded)
 
-    def _append_partial(self, first: bytes, again: bytes, data: list[bytes]) -> int:
+    def _append_partial(self, first: bytes, repeated: bytes, data: list[bytes]) -> int:
         head = first
-        for count, one in enumerate(data):
-            if self._offset + len(head) + len(one) > self._end:
+        for count, item in enumerate(data):
+            if self._offset + len(head) + len(item) > self._end:
                 return count
-            self.parts.append(head + one)
-            self._offset += len(head) + len(one)
-            head = again
+            self.parts.append(head + item)
+            self._offset += len(head) + len(item)
+            head = repeated
         return len(data)
 
     def _owner(self, owner: bytes | None) -> bytes:
@@ -244,46 +251,48 @@ class _RecordWriter:
         return self._compressor.write(owner, self._offset)
 
     def _repeated_owner(self, first: bytes) -> bytes:
-        """The owner of later records of a set: a pointer to that of the first, as far as pointers reach."""
+        """Return the owner for the later records of an RRset: a pointer to the first, if a pointer can reach it."""
         return first if len(first) == 2 or self._offset >= _POINTERS_END else _POINTER.pack(0xC000 | self._offset)
 
 
-def encode(query: Query, answer: Response, bytes_max: int, opt: bytes = b"") -> bytes:
-    """The answer's bytes, at most ``bytes_max``.
+def encode_response(query: Query, response: Response, bytes_max: int, opt: bytes = b"") -> bytes:
+    """Encode a response in at most ``bytes_max`` bytes.
 
-    1. ANSWER first; when records of it are missing nothing but OPT follows, and TC is set unless our own
-       records fill a TCP message;
-    2. then AUTHORITY, whole;
-    3. then sets of ADDITIONAL as long as they fit, whole ones; what does not fit is left out without a word;
-    4. OPT last, for clients that sent one.
+    1. The answer section comes first. If records are missing from it, only OPT follows. TC is then set, unless
+    authoritative records fill an entire TCP message.
+    2. The authority section is written in complete RRsets.
+    3. Additional RRsets are written while they fit completely. The rest are omitted without setting TC.
+    4. The OPT record, if any, comes last.
     """
-    message = _RecordWriter(query, bytes_max - len(opt))
+    writer = _RecordWriter(query, bytes_max - len(opt))
     counts = [0, 0, 0]
-    complete = _add_answers(message, answer.answer, counts) and not answer.truncated  # 1
+    complete = _add_answers(writer, response.answer, counts) and not response.truncated  # 1
     if complete:
-        _add_authority_and_additional(message, answer, counts)  # 2, 3
-    elif query.idle_s is not None and answer.authoritative and counts[0] and not answer.truncated:
+        _add_authority_and_additional(writer, response, counts)  # 2, 3
+    elif query.idle_s is not None and response.authoritative and counts[0] and not response.truncated:
         complete = True  # no transport carries more, and resolvers treat TC over TCP as a failure
-    flags = QR | query.ra_flag | query.flags & (RD | CD) | (AA if answer.authoritative else 0) | (0 if complete else TC)
+    flags = (
+        QR | query.ra_flag | query.flags & (RD | CD) | (AA if response.authoritative else 0) | (0 if complete else TC)
+    )
     arcount = counts[2] + (1 if opt else 0)  # 4
     questions = 1 if query.question else 0
-    header = HEADER.pack(query.ident, flags | answer.rcode & 0xF, questions, counts[0], counts[1], arcount)
-    return b"".join((header, query.question, *message.parts, opt))
+    header = HEADER.pack(query.ident, flags | response.rcode & 0xF, questions, counts[0], counts[1], arcount)
+    return b"".join((header, query.question, *writer.parts, opt))
 
 
-def _add_answers(message: _RecordWriter, sets: list[RRSet], counts: list[int]) -> bool:
+def _add_answers(writer: _RecordWriter, sets: list[RRSet], counts: list[int]) -> bool:
     for rrset in sets:
-        count, fits = message.add(rrset)
+        count, fits = writer.add(rrset)
         counts[0] += count
         if not fits:
             return False
     return True
 
 
-def _add_authority_and_additional(message: _RecordWriter, answer: Response, counts: list[int]) -> None:
-    for section, sets in ((1, answer.authority), (2, answer.additional)):
+def _add_authority_and_additional(writer: _RecordWriter, response: Response, counts: list[int]) -> None:
+    for section, sets in ((1, response.authority), (2, response.additional)):
         for rrset in sets:
-            count, fits = message.add(rrset, atomic=True)
+            count, fits = writer.add(rrset, atomic=True)
             counts[section] += count
             if not fits:
                 return

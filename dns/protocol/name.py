@@ -1,8 +1,8 @@
-"""Names: their wire form (RFC 1035 section 3.1), the grammar below the zone, the names an instance has.
+"""Domain names: the wire format (RFC 1035 section 3.1), the grammar of the zone, and instance labels. No I/O.
 
-Pure. Inside the server a name is a tuple of lower-case labels without the root, leftmost first, because the zone's
-suffix must be compared label by label: a label may hold any byte, a dot or a whole encoded name too, so that
-comparing the ends of encoded names can lie.
+Internally a name is a tuple of lower-case labels, leftmost first, without the root. The zone suffix must be compared
+label by label. A label may contain any byte, even a dot or an encoded name, so comparing the ends of encoded names can
+give false matches.
 """
 
 from __future__ import annotations
@@ -18,77 +18,77 @@ from discovery import model
 
 Labels = tuple[bytes, ...]
 
-NAME_BYTES_MAX: Final = 255  # RFC 1035 section 2.3.4, length bytes and root included
+NAME_BYTES_MAX: Final = 255  # RFC 1035 section 2.3.4; includes the length octets and the root
 LABEL_BYTES_MAX: Final = 63
 _UNESCAPED: Final = frozenset(range(0x21, 0x7F)) - frozenset(b'.\\"();@$')
 UNIQUE_PREFIX: Final = "i-"
 UNIQUE_HEX_CHARS: Final = 8
 
 NS_LABELS: Final = (b"ns", b"dns")
-CONSUL_NS_LABELS: Final = (b"ns",)  # in the zone with names in Consul's form
+CONSUL_NS_LABELS: Final = (b"ns",)  # in the Consul zone
 
 
 class BadName(ValueError):
-    """Not a domain name: a label that is empty or too long, a name of more than 255 octets, a pointer."""
+    """An invalid domain name: an empty or overlong label, more than 255 octets, or an unexpected pointer."""
 
 
-def read(packet: bytes, at: int) -> tuple[Labels, int]:
-    """Read an uncompressed name, in lower case, and the offset behind it. Raises :class:`BadName`.
+def read(packet: bytes, offset: int) -> tuple[Labels, int]:
+    """Return an uncompressed name in lower case, and the offset after it. Raise :class:`BadName` if it is invalid.
 
-    A question's name cannot be compressed: it is the first name of its message.
+    The name in the question section is the first name of its message, so it cannot be compressed.
     """
     labels: list[bytes] = []
-    start = at
+    start = offset
     try:
-        while length := packet[at]:
+        while length := packet[offset]:
             if length > LABEL_BYTES_MAX:
-                raise BadName("a compression pointer or unknown label type (RFC 1035 section 4.1.4)")
-            labels.append(packet[at + 1 : at + 1 + length].lower())
-            at += 1 + length
+                raise BadName("unexpected compression pointer or unknown label type (RFC 1035 section 4.1.4)")
+            labels.append(packet[offset + 1 : offset + 1 + length].lower())
+            offset += 1 + length
     except IndexError:
-        raise BadName("cut off inside a name") from None
-    at += 1
-    if at - start > NAME_BYTES_MAX:
+        raise BadName("truncated name") from None
+    offset += 1
+    if offset - start > NAME_BYTES_MAX:
         raise BadName("longer than 255 octets")
-    return tuple(labels), at
+    return tuple(labels), offset
 
 
-def skip(packet: bytes, at: int) -> int:
-    """The offset behind a name that may end in a pointer, which is not followed. Raises :class:`BadName`."""
-    start = at
+def skip(packet: bytes, offset: int) -> int:
+    """Return the offset after a name, without following a final pointer. Raise :class:`BadName` if it is invalid."""
+    start = offset
     try:
-        while length := packet[at]:
+        while length := packet[offset]:
             if length >= 0xC0:
-                packet[at + 1]
-                return at + 2
-            if length > LABEL_BYTES_MAX or at - start > NAME_BYTES_MAX:
-                raise BadName("an unknown label type, or longer than 255 octets")
-            at += 1 + length
+                packet[offset + 1]
+                return offset + 2
+            if length > LABEL_BYTES_MAX or offset - start > NAME_BYTES_MAX:
+                raise BadName("unknown label type, or name longer than 255 octets")
+            offset += 1 + length
     except IndexError:
-        raise BadName("cut off inside a name") from None
-    return at + 1
+        raise BadName("truncated name") from None
+    return offset + 1
 
 
 def to_wire(labels: Labels) -> bytes:
-    """The uncompressed wire form."""
+    """Return the uncompressed wire form of a name."""
     return b"".join([bytes((len(label),)) + label for label in labels]) + b"\0"
 
 
 def from_wire(name: bytes) -> Labels:
-    """The labels of an uncompressed wire name."""
+    """Return the labels of an uncompressed wire name."""
     return read(name, 0)[0]
 
 
 def from_text(text: str) -> Labels:
-    """Labels of a name in text, final dot or not; ``.`` is the root. Raises :class:`BadName`.
+    """Parse a name with or without its final dot; ``.`` is the root. Raise :class:`BadName` if it is invalid.
 
-    Escapes (RFC 1035 section 5.1) are not understood: no name of ours needs one.
+    Escapes (RFC 1035 section 5.1) are not supported, because no name in the zone needs them.
     """
     text = text.removesuffix(".")
     try:
         labels = tuple(text.lower().encode("ascii").split(b".")) if text else ()
     except UnicodeEncodeError:
-        raise BadName("not ASCII; write an internationalised name in its xn-- form") from None
+        raise BadName("not ASCII; write an internationalized name in its xn-- form") from None
     if any(not 1 <= len(label) <= LABEL_BYTES_MAX for label in labels):
         raise BadName("every label must have 1 to 63 characters")
     if sum(map(len, labels)) + len(labels) + 1 > NAME_BYTES_MAX:
@@ -97,7 +97,7 @@ def from_text(text: str) -> Labels:
 
 
 def to_text(labels: Labels) -> str:
-    """The name for people, with its final dot; bytes that are no plain text are escaped by number (RFC 4343)."""
+    """Return a name in presentation format, with its final dot. Special bytes get decimal escapes (RFC 4343)."""
     return ".".join(map(_escaped, labels)) + "."
 
 
@@ -106,26 +106,26 @@ def _escaped(label: bytes) -> str:
 
 
 class Kind(Enum):
-    """What a place below the zone is."""
+    """The kinds of name in the zone."""
 
     APEX = "apex"
     VERSION = "version"
     NAME_SERVER = "name server"
-    EMPTY_NON_TERMINAL = "an empty non-terminal that always exists"
+    EMPTY_NON_TERMINAL = "permanent empty non-terminal"
     NAMESPACE = "namespace"
     SERVICE = "service"
     HOST = "host"
     PROTOCOL = "protocol"
     PORT = "port"
-    BROWSE_PROTOCOL = "protocol of a namespace"
-    BROWSE_TYPE = "type of service in a namespace"
-    BROWSE_META = "what a namespace has to browse"
-    BROWSE_INSTANCE = "instance of a type of service"
-    NONEXISTENT = "nowhere"
+    BROWSE_PROTOCOL = "DNS-SD protocol"
+    BROWSE_TYPE = "DNS-SD service type"
+    BROWSE_META = "DNS-SD enumeration"
+    BROWSE_INSTANCE = "DNS-SD service instance"
+    NONEXISTENT = "nonexistent"
 
 
 class ParsedName(msgspec.Struct, frozen=True, gc=False):
-    """Where in the grammar a name stands. ``host``, ``protocol`` and ``port`` come without underscore."""
+    """A name split according to the zone's grammar. ``protocol`` and ``port`` have no leading underscore."""
 
     kind: Kind
     namespace: bytes = b""
@@ -142,25 +142,27 @@ _EMPTY_NON_TERMINAL: Final = ParsedName(Kind.EMPTY_NON_TERMINAL)
 NONEXISTENT: Final = ParsedName(Kind.NONEXISTENT)
 
 
-def parse(below: Labels) -> ParsedName:
-    """Place the labels that stand below the zone.
+def parse(relative: Labels) -> ParsedName:
+    """Classify a name, given its labels relative to the apex.
 
-    The grammar (Kubernetes DNS-Based Service Discovery 1.1.0, section 2):
+    The grammar follows Kubernetes DNS-Based Service Discovery 1.1.0, section 2:
 
-    1. nothing: the apex of the zone
+    1. no labels: the apex
     2. ``dns-version``: section 2.2
-    3. ``ns.dns``: our name server; ``dns`` above it and ``svc`` are empty non-terminals that always exist
+    3. ``ns.dns``: the name server; ``dns`` and ``svc`` are empty non-terminals that always exist
     4. ``<namespace>.svc``: an empty non-terminal
-    5. ``<service>.<namespace>.svc``: section 2.3.1, 2.4.1 and 2.5
+    5. ``<service>.<namespace>.svc``: sections 2.3.1, 2.4.1 and 2.5
     6. ``_<protocol>.<service>.<namespace>.svc``: an empty non-terminal
-    7. ``<host>.<service>.<namespace>.svc``: one instance, by hostname or unique label
-    8. ``_<port>._<protocol>.<service>.<namespace>.svc``: section 2.3.2 and 2.4.2, SRV
-    9. names to browse (RFC 6763): a protocol in the place of a service, and an instance below 8
-    10. anything else does not exist
+    7. ``<host>.<service>.<namespace>.svc``: an instance, by hostname or unique label
+    8. ``_<port>._<protocol>.<service>.<namespace>.svc``: SRV, sections 2.3.2 and 2.4.2
+    9. DNS-SD names (RFC 6763): a protocol in place of the service, or an instance label in front of form 8
+    10. any other name does not exist
     """
-    if len(below) >= 3 and (len(below) > 5 or below[-3].startswith(b"_")):  # 9; no service is named so
-        return _parse_dnssd(below)
-    match below:
+    if len(relative) >= 3 and (
+        len(relative) > 5 or relative[-3].startswith(b"_")
+    ):  # 9; a service name never starts with "_"
+        return _parse_dnssd(relative)
+    match relative:
         case (service, namespace, b"svc"):  # 5
             return ParsedName(Kind.SERVICE, namespace, service)
         case (first, service, namespace, b"svc"):
@@ -184,9 +186,9 @@ def parse(below: Labels) -> ParsedName:
     return NONEXISTENT  # 10
 
 
-def _parse_dnssd(below: Labels) -> ParsedName:
-    """Place a name that only DNS-based service discovery asks for (RFC 6763 section 4, 9 and 11)."""
-    match below:
+def _parse_dnssd(relative: Labels) -> ParsedName:
+    """Classify a name that only DNS-SD uses (RFC 6763 sections 4, 9 and 11)."""
+    match relative:
         case (protocol, namespace, b"svc"):
             return ParsedName(Kind.BROWSE_PROTOCOL, namespace, protocol=protocol[1:])
         case (port, protocol, namespace, b"svc") if port.startswith(b"_"):
@@ -200,19 +202,19 @@ def _parse_dnssd(below: Labels) -> ParsedName:
 
 
 def hostname(instance: model.Instance) -> str:
-    """The label of an instance: as given, else its id when that is a label, else the dashed first address.
+    """Return an instance's label: its hostname, else its ID if that is a valid label, else its first address.
 
-    An IPv6 address has 8 full groups (``fd00-0000-…-0001``).
+    An address is written with dashes. An IPv6 address has 8 full groups (``fd00-0000-…-0001``).
     """
     if instance.hostname:
         return instance.hostname
-    own = instance.id.lower()
-    if model.is_label(own):
-        return own
+    label = instance.id.lower()
+    if model.is_label(label):
+        return label
     address = instance.addresses[0]
     return ipaddress.IPv6Address(address).exploded.replace(":", "-") if ":" in address else address.replace(".", "-")
 
 
 def unique_label(instance_id: str) -> bytes:
-    """The label that only this instance has: ``i-`` and 8 hex digits of the SHA-256 of its id."""
+    """Return the label that is unique to an instance: ``i-`` and 8 hex digits of the SHA-256 of its ID."""
     return (UNIQUE_PREFIX + hashlib.sha256(instance_id.encode()).hexdigest()[:UNIQUE_HEX_CHARS]).encode()

@@ -1,6 +1,6 @@
-"""What encrypted transports read of messages before they leave: how long a reply holds, and room for padding.
+"""Helpers for the encrypted transports: EDNS padding, the HTTP cache lifetime, and transfer detection. No I/O.
 
-Pure. Replies are our own, or what we made of another server's: they are well-formed.
+The responses passed in were encoded by this server, so they are well-formed.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from discovery.dns.protocol import codes, edns, name
-from discovery.dns.protocol import message as wire
+from discovery.dns.protocol.message import HEADER, HEADER_BYTES, TC, TCP_BYTES_MAX
 
 BLOCK_BYTES: Final = 468  # RFC 8467 section 4.1
 _RR_HEADER: Final = struct.Struct("!HHIH")  # TYPE, CLASS, TTL, RDLENGTH
-_QUESTION_BYTES: Final = 4  # behind its name
-_OPTION_BYTES: Final = 4  # before its data
+_QUESTION_BYTES: Final = 4  # QTYPE and QCLASS
+_OPTION_BYTES: Final = 4  # option code and length
 _LENGTH_BYTES: Final = 2
 _TRANSFER_TYPES: Final = frozenset({codes.AXFR, codes.IXFR})
 _ANSWER: Final = 0
@@ -24,6 +24,8 @@ _AUTHORITY: Final = 1
 
 
 class _Record(NamedTuple):
+    """The position of one record in an encoded response."""
+
     section: int
     rtype: int
     ttl: int
@@ -32,29 +34,29 @@ class _Record(NamedTuple):
 
 
 def _records(reply: bytes) -> Iterator[_Record]:
-    _, _, questions, *counts = wire.HEADER.unpack_from(reply)
-    at = wire.HEADER_BYTES
+    _, _, questions, *counts = HEADER.unpack_from(reply)
+    offset = HEADER_BYTES
     for _ in range(questions):
-        at = name.skip(reply, at) + _QUESTION_BYTES
+        offset = name.skip(reply, offset) + _QUESTION_BYTES
     for section, count in enumerate(counts):
         for _ in range(count):
-            at = name.skip(reply, at)
-            rtype, _, ttl, length = _RR_HEADER.unpack_from(reply, at)
-            data_at = at + _RR_HEADER.size
-            at = data_at + length
-            yield _Record(section, rtype, ttl, data_at, at)
+            offset = name.skip(reply, offset)
+            rtype, _, ttl, length = _RR_HEADER.unpack_from(reply, offset)
+            data_at = offset + _RR_HEADER.size
+            offset = data_at + length
+            yield _Record(section, rtype, ttl, data_at, offset)
 
 
 def pad(reply: bytes) -> bytes:
-    """A reply made so long that its length says little (RFC 7830), by an option in the OPT record at its end.
+    """Pad a response to a multiple of ``BLOCK_BYTES`` with an option in its OPT record (RFC 7830).
 
-    One without such a record stays as it is, and so does a signed one: its signature is behind that.
+    The response is unchanged unless its last record is OPT. That excludes signed responses, which end with TSIG.
     """
     last = deque(_records(reply), maxlen=1)
     if not last or last[0].rtype != codes.OPT:
         return reply
-    whole = -(-(len(reply) + _OPTION_BYTES) // BLOCK_BYTES) * BLOCK_BYTES
-    size = min(whole, wire.TCP_BYTES_MAX) - len(reply) - _OPTION_BYTES
+    padded_size = -(-(len(reply) + _OPTION_BYTES) // BLOCK_BYTES) * BLOCK_BYTES
+    size = min(padded_size, TCP_BYTES_MAX) - len(reply) - _OPTION_BYTES
     if size < 0:
         return reply
     option = edns.option(edns.PADDING, bytes(size))
@@ -64,25 +66,25 @@ def pad(reply: bytes) -> bytes:
 
 
 def max_age_s(reply: bytes) -> int:
-    """For how many seconds a reply may be kept (RFC 8484 section 5.1).
+    """Return how many seconds an HTTP cache may keep a response (RFC 8484 section 5.1).
 
-    The least TTL among its answers; a denial, as long as its SOA says (RFC 2308 section 5); an error not at all.
+    That is the lowest TTL in the answer section, the negative TTL of the SOA (RFC 2308 section 5), or 0 for an error.
     """
-    if reply[3] & 0xF not in (codes.NOERROR, codes.NXDOMAIN) or reply[2] & wire.TC >> 8:
+    if reply[3] & 0xF not in (codes.NOERROR, codes.NXDOMAIN) or reply[2] & TC >> 8:
         return 0
-    answers, denials = [], []
+    answer_ttls, negative_ttls = [], []
     for record in _records(reply):
         if record.section == _ANSWER:
-            answers.append(record.ttl)
+            answer_ttls.append(record.ttl)
         elif record.section == _AUTHORITY and record.rtype == codes.SOA:
-            denials.append(min(record.ttl, int.from_bytes(reply[record.end - 4 : record.end], "big")))
-    return min(answers or denials, default=0)
+            negative_ttls.append(min(record.ttl, int.from_bytes(reply[record.end - 4 : record.end], "big")))
+    return min(answer_ttls or negative_ttls, default=0)
 
 
 def is_transfer(message: bytes) -> bool:
-    """Whether a question is for a zone transfer, whose answer may be many messages."""
+    """Return whether a query is for AXFR or IXFR, whose response may span many messages."""
     try:
-        at = name.skip(message, wire.HEADER_BYTES)
+        offset = name.skip(message, HEADER_BYTES)
     except name.BadName:
         return False
-    return int.from_bytes(message[at : at + 2], "big") in _TRANSFER_TYPES
+    return int.from_bytes(message[offset : offset + 2], "big") in _TRANSFER_TYPES

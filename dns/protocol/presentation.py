@@ -24,9 +24,9 @@ def _srv(data: bytes) -> str:
 
 
 def _soa(data: bytes) -> str:
-    mname, at = name.read(data, 0)
-    rname, at = name.read(data, at)
-    numbers = " ".join(map(str, struct.unpack_from("!IIIII", data, at)))
+    mname, offset = name.read(data, 0)
+    rname, offset = name.read(data, offset)
+    numbers = " ".join(map(str, struct.unpack_from("!IIIII", data, offset)))
     return f"{name.to_text(mname)} {name.to_text(rname)} {numbers}"
 
 
@@ -41,12 +41,12 @@ def _strings(data: bytes) -> str:
 
 def _binding(data: bytes) -> str:
     """SvcParams in the presentation form of RFC 9460 section 2.1 and 7."""
-    target, at = name.read(data, 2)
+    target, offset = name.read(data, 2)
     parts = [str(int.from_bytes(data[:2], "big")), name.to_text(target)]
-    while at < len(data):
-        key, length = struct.unpack_from("!HH", data, at)
-        parts.append(_param(key, data[at + 4 : at + 4 + length]))
-        at += 4 + length
+    while offset < len(data):
+        key, length = struct.unpack_from("!HH", data, offset)
+        parts.append(_param(key, data[offset + 4 : offset + 4 + length]))
+        offset += 4 + length
     return " ".join(parts)
 
 
@@ -56,7 +56,7 @@ def _param(key: int, value: bytes) -> str:
 
 
 def _hints(value: bytes, size: int) -> str:
-    return ",".join(_address(value[at : at + size]) for at in range(0, len(value), size))
+    return ",".join(_address(value[offset : offset + size]) for offset in range(0, len(value), size))
 
 
 def _protocols(value: bytes) -> str:

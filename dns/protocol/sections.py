@@ -1,7 +1,4 @@
-"""What an answer is made of: sets of records, sections, and what was found at one name.
-
-Pure.
-"""
+"""The sections of a response before it is encoded. No I/O."""
 
 from __future__ import annotations
 
@@ -17,8 +14,9 @@ if TYPE_CHECKING:
 
 
 class RRSet(msgspec.Struct, gc=False):
-    """Records of one name and type. ``data`` comes with lengths in front; ``owner`` ``None``: the question's name.
+    """The records of one name and type.
 
+    Each item of ``data`` is RDATA prefixed with its length. An ``owner`` of ``None`` means the query name.
     ``by_priority`` is set when ``data`` is not in priority order. It reorders the records if they do not all fit.
     """
 
@@ -30,13 +28,13 @@ class RRSet(msgspec.Struct, gc=False):
 
 
 class Response(msgspec.Struct):
-    """The sections of an answer.
+    """The RCODE and sections of a response.
 
     Args:
-        ede: extended DNS error (RFC 8914) for clients with EDNS, or ``None``.
-        view: the one service that the answer was made from, when it was one.
-        negative: whether the authority section holds a SOA, so that the answer ages with the zone's serial.
-        truncated: whether records are missing already: another server cut them off, or the client is to come by TCP.
+        ede: the extended DNS error (RFC 8914) for clients with EDNS, or ``None``.
+        view: the only service that the response depends on. Responses without one are not cached.
+        negative: whether the authority section holds the SOA, so that the response depends on the zone's serial.
+        truncated: whether to set TC regardless of size, because an upstream did or the client must retry over TCP.
     """
 
     rcode: int = codes.NOERROR

@@ -1,7 +1,7 @@
-"""SipHash-2-4 (Aumasson and Bernstein, 2012): the keyed hash of DNS cookies (RFC 9018 section 4.4). Pure.
+"""SipHash-2-4 (Aumasson and Bernstein, 2012), the keyed hash of DNS cookies (RFC 9018 section 4.4). No I/O.
 
-Python's own ``hash`` is SipHash-1-3 with a key that cannot be set. This one takes some 10 us for what a cookie needs,
-which is paid only by questions that carry one.
+Python's built-in ``hash`` is SipHash-1-3, and its key cannot be set. This implementation takes about 10 us per cookie.
+Queries without a cookie do not use it.
 """
 
 from __future__ import annotations
@@ -32,11 +32,7 @@ def _rounds(state: _State, count: int) -> _State:
 
 
 def siphash24(key: bytes, data: bytes) -> bytes:
-    """The 8 bytes of the hash, least significant first.
-
-    Args:
-        key: 16 bytes.
-    """
+    """Return the 8-byte hash of ``data`` in little-endian order. ``key`` has 16 bytes."""
     low, high = struct.unpack("<QQ", key)
     a, b, c, d = (start ^ half for start, half in zip(_INITIAL_STATE, (low, high, low, high), strict=True))
     padded = data + bytes(7 - len(data) % 8) + bytes((len(data) & 0xFF,))

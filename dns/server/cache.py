@@ -1,13 +1,14 @@
-"""Level 1: ready answers by the exact bytes of their questions; never one that no longer holds.
+"""The response cache: encoded responses, keyed by the exact bytes of the query. No I/O.
 
-Pure. A hit is one look-up and one call: behind a key stands a function that gives the next reply. Nothing is checked
-then, because what an answer was made from drops it: a service view tells at its next change
-(:attr:`ServiceView.on_change`), and the SOA of a negative answer takes its serial when it is used.
+A hit costs one dictionary lookup and one call, which returns the next rotation. It needs no validation, because a
+service view invalidates its entries as it changes (:attr:`ServiceView.on_change`), and a negative response gets the
+current SOA serial each time it is served.
 
-The key is everything behind the id, so that a hit repeats RD, CD and EDNS by construction; where clients see
-different addresses, a tag before it says as whom one asks (:mod:`discovery.dns.server.network_responder`). A flood must not be able to
-fill it: only names that exist are stored, in lower case, for known types and for common shapes of a question
-(:func:`is_cacheable`), and there is a bound.
+The key is the entire query after the ID, so a hit has the right RD, CD and EDNS fields by construction. If client
+networks are configured, the key starts with a network tag (:mod:`discovery.dns.server.network_responder`).
+
+To withstand floods, the cache is bounded and stores only common queries (:func:`is_cacheable`) for names that exist.
+See ``docs/internals/dns-fast-path.md``.
 """
 
 from __future__ import annotations
@@ -24,22 +25,26 @@ from discovery.dns.zone.rotation import SMALL_SET_MAX
 from discovery.dns.zone.service import ServiceView
 
 ROTATIONS_MAX: Final = SMALL_SET_MAX
-LARGE_SET_USES: Final = 64  # a set of more than 8 records is dealt anew after these, lest 8 instances get all the load
-_ENTRY_BYTES: Final = 600  # about what an entry costs besides its bytes
+# hits before an RRset of more than 8 records is rotated again, so that 8 instances do not get all load
+LARGE_SET_USES: Final = 64
+_ENTRY_BYTES: Final = 600  # approximate overhead of an entry
 _COMMON_FLAGS: Final = message.RD | message.AD | message.CD
-_SERIAL_FROM_END: Final = 20  # of a SOA record: serial, refresh, retry, expire, minimum (RFC 1035 section 3.3.13)
+_SERIAL_FROM_END: Final = 20  # an SOA ends with serial, refresh, retry, expire and minimum (RFC 1035 section 3.3.13)
 
 NextReply = Callable[[], bytes]
 
 
 def is_cacheable(query: Query) -> bool:
-    """Whether many clients ask just so: a well-known type and size, no EDNS options, lower case."""
-    asked = query.edns
+    """Return whether a query has a common form: lower case, a known type and EDNS size, and no EDNS options."""
+    query_edns = query.edns
     return (
         not query.flags & ~_COMMON_FLAGS
         and query.rtype in codes.TYPE_TEXT
         and query.rclass == codes.IN
-        and (asked is None or (asked.size in edns.COMMON_SIZES and not asked.has_options and not asked.has_unused_bits))
+        and (
+            query_edns is None
+            or (query_edns.size in edns.COMMON_SIZES and not query_edns.has_options and not query_edns.has_unused_bits)
+        )
         and query.question[:-4] == query.question[:-4].lower()
     )
 
@@ -50,20 +55,23 @@ def set_size(records: int, max_answers: int) -> int:
 
 
 class _Entry:
-    """The replies to one question, as far as they have been made: one for each rotation."""
+    """The cached responses to one query, one per rotation."""
 
-    __slots__ = ("dependency", "large", "replies", "size", "view", "rotations")
+    __slots__ = ("dependency", "large", "replies", "rotations", "size", "view")
 
-    def __init__(self, view: ServiceView, facet: Dependency, records: int) -> None:
+    def __init__(self, view: ServiceView, dependency: Dependency, records: int) -> None:
         self.view = view
-        self.dependency = facet
+        self.dependency = dependency
         self.replies: list[bytes] = []
         self.rotations = max(1, min(records, ROTATIONS_MAX))
         self.large = records > ROTATIONS_MAX
         self.size = _ENTRY_BYTES
 
     def supplier(self) -> NextReply:
-        """Gives the replies in turn; for a large set only :data:`LARGE_SET_USES` times, then ``StopIteration``."""
+        """Return a function that cycles through the responses.
+
+        For a large RRset, it raises ``StopIteration`` after :data:`LARGE_SET_USES` calls.
+        """
         if self.large:
             rounds = repeat(self.replies, LARGE_SET_USES // len(self.replies))
             return chain.from_iterable(rounds).__next__
@@ -71,12 +79,12 @@ class _Entry:
 
 
 class ResponseCache:
-    """Answers of UDP, bounded by ``limits.DNS_CACHE_BYTES_MAX``; full, it begins anew.
+    """A cache of UDP responses. It is cleared when it reaches ``limits.DNS_CACHE_BYTES_MAX``.
 
     Attributes:
-        ready: by a question's bytes behind its id, what gives the reply's bytes behind its id. ``StopIteration``
-            from it: tell :meth:`remove`, compose one, :meth:`put` it.
-        serial: of the zone, as it stands in a SOA; to be set before questions are answered.
+        ready: maps a query to a function that returns the next response, both without the ID. If the function raises
+            ``StopIteration``, the caller must :meth:`remove` the entry and build a new response.
+        serial: the zone's serial in wire format. It must be set before queries are served.
     """
 
     def __init__(self, bytes_max: int = limits.DNS_CACHE_BYTES_MAX) -> None:
@@ -91,7 +99,7 @@ class ResponseCache:
         return len(self._entries)
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Remove all entries."""
         for view in self._keys_by_view:
             view.on_change = None
         self._keys_by_view.clear()
@@ -99,60 +107,64 @@ class ResponseCache:
         self.ready.clear()
         self._bytes = 0
 
-    def put(self, key: bytes, view: ServiceView, records: int, reply: bytes, facet: Dependency = ENTIRE_SERVICE) -> None:
-        """Remember one rotation of a positive reply; after ``records`` of them (8 at most) it is ready.
+    def put(
+        self, key: bytes, view: ServiceView, records: int, reply: bytes, dependency: Dependency = ENTIRE_SERVICE
+    ) -> None:
+        """Store one rotation of a positive response. The entry is served once it has all rotations, at most 8.
 
         Args:
-            key: the question behind its id.
-            view: the one service that the answer was made from.
-            records: in the answer's set.
-            reply: behind its id.
-            facet: what of the view it was made from; a change of anything else leaves it alone.
+            key: the query without its ID.
+            view: the service that the response was built from.
+            records: the size of the RRset.
+            reply: the response without its ID.
+            dependency: the part of the view that the response depends on. Other changes do not invalidate it.
         """
-        entry = self._entry(key, view, facet, records)
+        entry = self._entry(key, view, dependency, records)
         entry.replies.append(reply)
         self._grow(entry, len(reply))
         if len(entry.replies) == entry.rotations:
             self.ready[key] = entry.supplier()
 
-    def put_all(self, key: bytes, view: ServiceView, replies: list[bytes], facet: Dependency = ENTIRE_SERVICE) -> None:
-        """Remember every rotation of a positive reply at once, at most :data:`ROTATIONS_MAX`; it is ready."""
+    def put_all(
+        self, key: bytes, view: ServiceView, replies: list[bytes], dependency: Dependency = ENTIRE_SERVICE
+    ) -> None:
+        """Store all rotations of a positive response, at most :data:`ROTATIONS_MAX`, and serve them at once."""
         self.remove(key)
-        entry = self._entry(key, view, facet, len(replies))
+        entry = self._entry(key, view, dependency, len(replies))
         entry.replies = replies
         self._grow(entry, len(replies) * len(replies[0]))
         self.ready[key] = entry.supplier()
 
     def put_negative(
-        self, key: bytes, view: ServiceView, reply: bytes, opt_bytes: int, facet: Dependency = ENTIRE_SERVICE
+        self, key: bytes, view: ServiceView, reply: bytes, opt_bytes: int, dependency: Dependency = ENTIRE_SERVICE
     ) -> None:
-        """Remember a reply whose last record, but for an OPT of ``opt_bytes``, is the zone's SOA."""
-        at = len(reply) - opt_bytes - _SERIAL_FROM_END
-        before, after = reply[:at], reply[at + 4 :]
-        self._grow(self._entry(key, view, facet, 1), len(reply))
+        """Store a NODATA response. It must end with the zone's SOA, followed by an OPT record of ``opt_bytes``."""
+        offset = len(reply) - opt_bytes - _SERIAL_FROM_END
+        before, after = reply[:offset], reply[offset + 4 :]
+        self._grow(self._entry(key, view, dependency, 1), len(reply))
         self.ready[key] = lambda: before + self.serial + after
 
     def remove(self, key: bytes) -> None:
-        """Drop an entry that has given every reply it has to give."""
+        """Remove an entry, if present."""
         entry = self._entries.pop(key, None)
         self.ready.pop(key, None)
         if entry is not None:
             self._bytes -= entry.size
 
-    def _entry(self, key: bytes, view: ServiceView, facet: Dependency, records: int) -> _Entry:
+    def _entry(self, key: bytes, view: ServiceView, dependency: Dependency, records: int) -> _Entry:
         entry = self._entries.get(key)
         if entry is not None:
             return entry
         if self._bytes >= self._bytes_max:
             self.clear()
-        entry = self._entries[key] = _Entry(view, facet, records)
-        facets = self._keys_by_view.get(view)
-        if facets is None:
-            facets = self._keys_by_view[view] = {}
+        entry = self._entries[key] = _Entry(view, dependency, records)
+        dependencies = self._keys_by_view.get(view)
+        if dependencies is None:
+            dependencies = self._keys_by_view[view] = {}
             view.on_change = self._invalidate
-        keys = facets.get(facet)
+        keys = dependencies.get(dependency)
         if keys is None:
-            facets[facet] = {key}
+            dependencies[dependency] = {key}
         else:
             keys.add(key)
         self._bytes += entry.size
@@ -163,12 +175,12 @@ class ResponseCache:
         entry.size += size
         self._bytes += size
 
-    def _invalidate(self, view: ServiceView, touched: frozenset[Dependency] | None) -> None:
-        """What was made from ``touched`` of the view no longer holds; ``None``: from any of it."""
-        facets = self._keys_by_view[view]
-        for facet in list(facets) if touched is None else touched & facets.keys():
-            for key in facets.pop(facet):
+    def _invalidate(self, view: ServiceView, changed: frozenset[Dependency] | None) -> None:
+        """Remove the entries that depend on the ``changed`` parts of a view, or on any part if that is ``None``."""
+        dependencies = self._keys_by_view[view]
+        for dependency in list(dependencies) if changed is None else changed & dependencies.keys():
+            for key in dependencies.pop(dependency):
                 self.remove(key)
-        if not facets:
+        if not dependencies:
             del self._keys_by_view[view]
             view.on_change = None

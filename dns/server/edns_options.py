@@ -1,4 +1,4 @@
-"""What is told in an OPT record only to who asks for it: our name, a cookie, how long TCP may idle."""
+"""EDNS options that a response includes only on request: NSID, cookie and TCP keepalive."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from discovery.dns.protocol.message import Query
 
 
 class EdnsOptions:
-    """Makes the options of our OPT records.
+    """Builds the options for the OPT record of a response.
 
     Args:
-        node: our name.
-        cookies: whose cookies clients get (RFC 7873); ``None``: none.
-        wall_clock: Unix seconds.
+        node: the node ID, for NSID.
+        cookies: issues DNS cookies (RFC 7873), or ``None`` to disable them.
+        wall_clock: returns Unix seconds.
     """
 
     def __init__(self, node: str, cookies: Cookies | None, wall_clock: Callable[[], float]) -> None:
@@ -26,30 +26,30 @@ class EdnsOptions:
         self._node = node.encode()
         self._wall_clock = wall_clock
 
-    def has_valid_cookie(self, asked: Edns, client: bytes) -> bool:
-        """Whether the client has shown, by a cookie of ours, that the address is his."""
-        if asked.cookie is None or self.cookies is None:
+    def has_valid_cookie(self, query_edns: Edns, client: bytes) -> bool:
+        """Return whether the query has a valid server cookie, which proves its source address."""
+        if query_edns.cookie is None or self.cookies is None:
             return False
-        return self.cookies.is_valid(asked.cookie, client, int(self._wall_clock()))
+        return self.cookies.is_valid(query_edns.cookie, client, int(self._wall_clock()))
 
-    def encode(self, query: Query, asked: Edns) -> bytes:
-        """Options in reply to those of a question."""
+    def encode(self, query: Query, query_edns: Edns) -> bytes:
+        """Return the encoded options that respond to those of the query."""
         options = b""
-        if asked.nsid and self._node:
+        if query_edns.nsid and self._node:
             options += edns.option(edns.NSID, self._node)
-        if asked.cookie is not None and self.cookies is not None and query.client:
-            whole = self.cookies.issue(asked.cookie, query.client, int(self._wall_clock()))
-            options += edns.option(edns.COOKIE, whole)
-        if asked.keepalive and query.idle_s is not None:  # over UDP it means nothing (RFC 7828 section 3.2.1)
+        if query_edns.cookie is not None and self.cookies is not None and query.client:
+            cookie = self.cookies.issue(query_edns.cookie, query.client, int(self._wall_clock()))
+            options += edns.option(edns.COOKIE, cookie)
+        if query_edns.keepalive and query.idle_s is not None:  # must be ignored over UDP (RFC 7828 section 3.2.1)
             options += edns.option(edns.KEEPALIVE, int(query.idle_s * 10).to_bytes(2, "big"))
         return options
 
 
 def packed_address(address: Any) -> bytes:
-    """The address in what sockets of Python call one: 4 or 16 bytes; ``b""`` for none.
+    """Return the 4 or 16 bytes of the host in a Python socket address, or ``b""`` if the host is empty.
 
     Args:
-        address: ``(host, port, …)``, or that behind a control message.
+        address: ``(host, port, ...)``, or a pair of control messages and such a tuple.
     """
     host = address[0] if isinstance(address[0], str) else address[1][0]
     if not host:

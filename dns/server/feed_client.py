@@ -1,8 +1,8 @@
-"""The worker's side of the feed: what the registry holds, as the node tells it over a Unix socket.
+"""The worker's feed client, which receives the registry's changes from the node over a Unix socket.
 
-Lives in the worker's own loop, without a thread: frames are applied in slices of about a millisecond, so that a big
-change never keeps questions waiting. When the node process dies the worker goes on answering from what it has,
-says that it is stale after ``limits.STALE_AFTER_S``, and connects again.
+It runs in the worker's event loop and applies frames in time slices of about a millisecond, so that a large change does
+not delay queries. If the node process dies, the worker keeps serving its last state, marks responses as stale after
+``limits.STALE_AFTER_S``, and reconnects.
 """
 
 from __future__ import annotations
@@ -27,29 +27,30 @@ log: Final = logging.getLogger(__name__)
 SLICE_S: Final = 0.001
 RECONNECT_S: Final = 0.05
 _READ_BYTES: Final = 64 * 1024  # from 128 KiB on, malloc would map and unmap memory for every frame
-_BACKLOG_FRAMES: Final = 64  # beyond, the socket is left to wait
-_STEPS_PER_CLOCK_CHECK: Final = 8  # changes applied between two looks at the clock
+_BACKLOG_FRAMES: Final = 64  # the socket is not read while this many frames are queued
+_STEPS_PER_CLOCK_CHECK: Final = 8
 _OUT_BYTES_MAX: Final = 1024 * 1024
 
 
 class FeedClient:
-    """Keeps a responder's zone in step with the node.
+    """Keeps a responder's zone in sync with the node.
 
     Args:
-        loop: to be registered with.
-        path: of the node's Unix socket.
-        index: of this worker.
-        origin: of the zone.
-        responder: whose catalogue this is.
-        clock: monotonic seconds.
-        zone: makes an empty one.
+        loop: the worker's event loop.
+        path: the node's Unix socket.
+        index: this worker's index.
+        origin: the zone's name and settings.
+        responder: serves the zone.
+        clock: returns monotonic seconds.
+        zone: creates an empty zone.
 
     Attributes:
-        history, revision: of what is answered now; ``""`` and 0 before the first sync.
-        bound: whether the worker is on its port, or will be before it acknowledges anything; told to every node.
-        counted: whether a node acknowledges no write without this worker: then it may join its port.
-        views: how many whole views were taken.
-        taken: called after each of them, before it is acknowledged.
+        history, revision: identify the state being served. They are ``""`` and 0 before the first sync.
+        bound: whether the worker is listening, or will be before it acknowledges anything. Sent on each connect.
+        awaited: whether the node waits for this worker before it acknowledges a write. Only then may a replacement
+            worker start listening.
+        full_syncs: the number of full syncs completed.
+        on_full_sync: called after each full sync, before it is acknowledged.
     """
 
     def __init__(
@@ -78,14 +79,14 @@ class FeedClient:
         self._zone: Zone | None = None
         self._sock: socket.socket | None = None
         self._connect_at = clock()
-        self._fresh_at = clock()  # when the node last knew a leader, as far as we know
+        self._fresh_at = clock()  # when the node was last known to have a leader
         self._has_leader = False
         self._last_update_id = 0
         self._update_callbacks: dict[int, Callable[[int], None]] = {}
         self._reset()
 
     def _reset(self) -> None:
-        """Forget what belongs to one connection."""
+        """Reset the per-connection state."""
         self._splitter = frames.Splitter()
         self._bodies: deque[bytes] = deque()
         self._work: Iterator[None] | None = None
@@ -96,30 +97,30 @@ class FeedClient:
 
     @property
     def zone(self) -> Zone | None:
-        """The zone that is answered from, as it is for everybody; ``None`` before the first sync."""
+        """The zone being served, without per-network filtering. ``None`` before the first sync."""
         return self._zone
 
     @property
     def synced(self) -> bool:
-        """Whether a whole view has come: from then on names that are missing do not exist."""
+        """Whether a full sync has completed. Only then does a missing name mean NXDOMAIN."""
         return self._zone is not None
 
     @property
     def connected(self) -> bool:
-        """Whether the node is there."""
+        """Whether the worker is connected to the node."""
         return self._sock is not None
 
     @property
     def pending(self) -> bool:
-        """Whether frames wait to be applied."""
+        """Whether frames are waiting to be applied."""
         return self._work is not None or bool(self._bodies)
 
     def stale(self) -> bool:
-        """Whether the node, if it is there at all, has known no leader for ``STALE_AFTER_S``."""
+        """Return whether the node has been unreachable or without a leader for ``STALE_AFTER_S``."""
         return self._clock() - self._fresh_at >= limits.STALE_AFTER_S
 
     def tick(self) -> float:
-        """Do what is due by the clock; seconds until it should be called again."""
+        """Reconnect if due and update the stale flag. Return the seconds until the next call is due."""
         now = self._clock()
         if self._sock is None and now >= self._connect_at:
             self._connect()
@@ -127,37 +128,38 @@ class FeedClient:
         return max(0.0, self._connect_at - now) if self._sock is None else 1.0
 
     def mark_bound(self) -> None:
-        """The worker is on its port."""
-        known, self.bound = self.bound, True
-        if self._sock is not None and not known:
+        """Report to the node that the worker is listening."""
+        was_bound, self.bound = self.bound, True
+        if self._sock is not None and not was_bound:
             self._send_frame(frames.Bound())
 
     def report(self, samples: tuple[frames.Sample, ...]) -> None:
-        """Send counters, when there is a node to take them."""
+        """Send metrics to the node, if connected."""
         if self._sock is not None:
             self._send_frame(frames.Stats(samples))
 
-    def update(self, message: bytes, mac: bytes, key: str, told: Callable[[int], None]) -> None:
-        """Have the node apply a dynamic update; ``told`` is called with its response code, maybe at once."""
+    def update(self, message: bytes, mac: bytes, key: str, callback: Callable[[int], None]) -> None:
+        """Send a dynamic update to the node. ``callback`` receives the RCODE, possibly before this method returns."""
         self._last_update_id += 1
-        self._update_callbacks[self._last_update_id] = told
-        is_jammed = len(self._out) + len(message) > _OUT_BYTES_MAX // 2  # the rest is for what keeps us in step
-        if self._sock is None or is_jammed or len(self._update_callbacks) > limits.DNS_UPDATES_MAX:
+        self._update_callbacks[self._last_update_id] = callback
+        # half of the buffer is reserved for acknowledgments and metrics
+        is_full = len(self._out) + len(message) > _OUT_BYTES_MAX // 2
+        if self._sock is None or is_full or len(self._update_callbacks) > limits.DNS_UPDATES_MAX:
             self._finish_update(frames.Updated(self._last_update_id, codes.SERVFAIL))
             return
         self._send_frame(frames.Update(self._last_update_id, message, mac, key))
 
     def _finish_update(self, frame: frames.Updated) -> None:
-        told = self._update_callbacks.pop(frame.id, None)
-        if told is None:
+        callback = self._update_callbacks.pop(frame.id, None)
+        if callback is None:
             return
         try:
-            told(frame.rcode)
-        except Exception:  # who cannot be told must not end the worker
-            log.exception("an answer could not be given: a defect, report it")
+            callback(frame.rcode)
+        except Exception:  # a failing callback must not stop the worker
+            log.exception("internal error while responding to a DNS update")
 
     def work(self, slice_s: float = SLICE_S) -> None:
-        """Apply frames for about ``slice_s`` seconds. Afterwards :attr:`pending` says whether some are left."""
+        """Apply frames for about ``slice_s`` seconds. Afterward, :attr:`pending` shows whether any remain."""
         end = self._clock() + slice_s
         try:
             while self._sock is not None and self.pending:
@@ -172,13 +174,13 @@ class FeedClient:
             self._disconnect(str(error))
 
     def _acknowledge(self) -> None:
-        """Say once what all groups of this slice came to: the node waits for revisions, not for messages."""
+        """Send one acknowledgment for the entire time slice. The node needs only the latest revision."""
         if self._ack_due:
             self._ack_due = False
             self._send_frame(frames.Ack(self.revision))
 
     def _advance(self, work: Iterator[None], end: float) -> bool:
-        """Take steps until the work is done (true) or the time is up."""
+        """Run ``work`` until it finishes or time ``end`` passes. Return whether it finished."""
         while len(list(islice(work, _STEPS_PER_CLOCK_CHECK))) == _STEPS_PER_CLOCK_CHECK:
             if self._clock() >= end:
                 return False
@@ -190,7 +192,7 @@ class FeedClient:
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         try:
             sock.connect(self._path)
-        except OSError:  # no node yet, or its backlog is full: it is on its way
+        except OSError:  # the node is not listening yet, or its backlog is full
             sock.close()
             self._connect_at = self._clock() + RECONNECT_S
             return
@@ -202,14 +204,17 @@ class FeedClient:
     def _disconnect(self, reason: str) -> None:
         if self._sock is None:
             return
-        log.info("lost the node; answering on from what is known", extra={"reason": reason, "revision": self.revision})
+        log.info(
+            "lost connection to the node process; serving the last known state",
+            extra={"reason": reason, "revision": self.revision},
+        )
         self._loop.remove(self._sock.fileno())
         self._sock.close()
         self._sock = None
         self._has_leader = False
         self._connect_at = self._clock() + RECONNECT_S
         self._reset()
-        for id in list(self._update_callbacks):  # what became of them nobody will say
+        for id in list(self._update_callbacks):  # their outcome is unknown
             self._finish_update(frames.Updated(id, codes.SERVFAIL))
 
     def _on_event(self, events: int) -> None:
@@ -238,7 +243,7 @@ class FeedClient:
         try:
             self._flush()
             if len(self._out) > _OUT_BYTES_MAX:
-                raise frames.FeedError("the node takes nothing from us")
+                raise frames.FeedError("the node is not reading from the feed socket")
         except (OSError, frames.FeedError) as error:
             self._disconnect(str(error))
 
@@ -253,7 +258,7 @@ class FeedClient:
         self._update_events()
 
     def _update_events(self) -> None:
-        """Wait for what can be used now: room for unsent bytes, frames while not too many are waiting."""
+        """Wait for writability while output is pending, and for readability while the frame queue is not full."""
         if self._sock is None:
             return
         reading = len(self._bodies) < _BACKLOG_FRAMES
@@ -262,7 +267,7 @@ class FeedClient:
             self._events = events
             self._loop.modify(self._sock.fileno(), events)
 
-    # Frames; each is a generator that yields after every change, so that it can be applied in slices
+    # Frame handlers. Generators yield after each change, so that a frame can be applied in time slices.
 
     def _apply(self, frame: frames.FromNode) -> Iterator[None]:
         match frame:
@@ -283,14 +288,14 @@ class FeedClient:
 
     def _on_begin(self, frame: frames.Begin) -> None:
         if frame.history == self.history and frame.revision < self.revision:
-            raise frames.FeedError(f"revision {frame.revision} is older than ours, {self.revision}")
+            raise frames.FeedError(f"revision {frame.revision} is older than the worker's revision {self.revision}")
         zone = self._zone_factory(self._origin)
         zone.serial = frame.serial
         self._building = (frame.history, frame.revision, zone)
 
     def _on_items(self, frame: frames.Items) -> Iterator[None]:
         if self._building is None:
-            raise frames.FeedError("items outside of a view")
+            raise frames.FeedError("received Items outside a full sync")
         zone = self._building[2]
         for service in frame.services:
             zone.put_service(service.spec)
@@ -301,26 +306,26 @@ class FeedClient:
 
     def _on_end(self, frame: frames.End) -> None:
         if self._building is None or self._building[1] != frame.revision:
-            raise frames.FeedError("the end of a view that was not begun")
+            raise frames.FeedError("received End without a matching Begin")
         self.history, self.revision, self._zone = self._building
         self._zone.start_journal()
         self._building = None
         self._responder.install(self._zone)
         self.full_syncs += 1
-        log.info("synced", extra={"history": self.history, "revision": self.revision})
+        log.info("full sync complete", extra={"history": self.history, "revision": self.revision})
         self._ack_due = True
         self.on_full_sync()
 
     def _on_resume(self, frame: frames.Resume) -> None:
         if self._zone is None or (frame.history, frame.revision) != (self.history, self.revision):
-            raise frames.FeedError("resumed from another state than ours")
-        self._building = None  # a view that was under way is not needed any more
+            raise frames.FeedError("received Resume for a state that the worker does not have")
+        self._building = None  # discard any incomplete full sync
         self._ack_due = True
 
     def _on_changes(self, frame: frames.Changes) -> Iterator[None]:
         zone = self._zone
         if zone is None or self._building is not None:
-            raise frames.FeedError("changes before the view that they belong to")
+            raise frames.FeedError("received Changes before the full sync was complete")
         if frame.revision > self.revision:
             for change in frame.changes:
                 _apply_change(zone, change)

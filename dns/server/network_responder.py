@@ -1,7 +1,7 @@
-"""A responder whose answers depend on the network of the client: what is ready is kept apart for each network.
+"""A responder whose responses depend on the client's network. No I/O.
 
-No sockets, no waiting. It is there only where networks are configured: a question costs some 0.1 us more than where all
-clients are answered alike.
+Cache entries are separate for each network. This adds about 0.1 us per query, so the class is used only if networks are
+configured.
 """
 
 from __future__ import annotations
@@ -16,41 +16,41 @@ from discovery.dns.protocol.sections import Response
 from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import SLOT_BYTES, Responder, Slots
 from discovery.dns.zone.catalog import Catalog, Zone
-from discovery.dns.zone.networks import Networks, NetworkCatalog
+from discovery.dns.zone.networks import NetworkCatalog, Networks
 from discovery.dns.zone.settings import Settings
 
 _V4_BYTES: Final = 4
-_NO_NETWORK: Final = b"\0"  # tag of clients on no network
+_NO_NETWORK: Final = b"\0"  # the tag of clients on no known network
 
 
 def make_responder(settings: Settings, version: str, cookies: Cookies | None = None) -> Responder:
-    """The responder that these settings ask for."""
+    """Create the responder that ``settings`` require."""
     return NetworkResponder(settings, version, cookies) if settings.networks else Responder(settings, version, cookies)
 
 
 class NetworkResponder(Responder):
-    """Turns to each client before it answers: ``catalogue`` is the zone as he sees it, ``_tag`` says so in keys.
+    """A responder that selects the catalog and the cache tag of the client's network before each query.
 
-    Every key has a tag, that of clients on no network too: a question cannot be made to look like another's key.
+    Every cache key has a tag, even for clients on no network, so no query can imitate another network's key.
     """
 
-    def __init__(self, settings: Settings, *rest: Any) -> None:
-        super().__init__(settings, *rest)
+    def __init__(self, settings: Settings, *args: Any) -> None:
+        super().__init__(settings, *args)
         self._networks = Networks(settings.networks)
-        self._tags: dict[int | bytes, bytes] = {}  # by the address of a client, or all that a number holds of it
-        self._by_network = {name: bytes((at,)) for at, name in enumerate(self._networks.names, 1)}
+        self._tags: dict[int | bytes, bytes] = {}  # keyed by client address; an IPv4 address may be an integer
+        self._by_network = {name: bytes((number,)) for number, name in enumerate(self._networks.names, 1)}
         self._by_tag: dict[bytes, Catalog] = {}
         self._tag = _NO_NETWORK
 
-    def install(self, catalogue: Catalog) -> None:
-        """Answer from another catalogue from now on."""
-        super().install(catalogue)
-        self._by_tag = {_NO_NETWORK: catalogue}
-        if isinstance(catalogue, Zone):
-            self._by_tag |= {tag: NetworkCatalog(catalogue, name) for name, tag in self._by_network.items()}
+    def install(self, catalog: Catalog) -> None:
+        """Serve from ``catalog``, with a filtered view of it for each network."""
+        super().install(catalog)
+        self._by_tag = {_NO_NETWORK: catalog}
+        if isinstance(catalog, Zone):
+            self._by_tag |= {tag: NetworkCatalog(catalog, name) for name, tag in self._by_network.items()}
 
     def _classify(self, client: bytes, key: int | bytes) -> bytes:
-        """The tag of a client, who is remembered."""
+        """Return the tag of a client's network, and cache it under ``key``."""
         if len(self._tags) >= limits.DNS_ASKERS_MAX:
             self._tags.clear()
         network = self._networks.match(client)
@@ -65,53 +65,53 @@ class NetworkResponder(Responder):
         self._select_network(self._tags.get(client) or self._classify(client, client))
 
     def serve_slots(self, slots: Slots, count: int) -> int:
-        """Write replies over the first ``count`` datagrams, behind their ids; how many got none. Never raises."""
+        """Like :meth:`Responder.serve_slots`, with the client's network tag in each cache key."""
         self._start_batch()
         self._address_of = slots.client
-        clients: Sequence[int | bytes] = slots.address_prefixes(count)  # of IPv4 whole, and much cheaper
+        clients: Sequence[int | bytes] = slots.address_prefixes(count)  # complete addresses for IPv4, and much cheaper
         if slots.address_bytes != _V4_BYTES:
             clients = [slots.client(slot) for slot in range(count)]
         memory, lengths = slots.memory, slots.lengths
-        get, tag_of, learn = self._cache.ready.get, self._tags.get, self._classify
-        missed = silent = 0
+        get, tag_of, classify = self._cache.ready.get, self._tags.get, self._classify
+        misses = dropped = 0
         for slot, start, size, client in zip(range(count), slots.starts, slots.sizes, clients, strict=False):
-            rest = memory[start : start + size - 2]
-            tag = tag_of(client) or learn(slots.client(slot), client)
+            body = memory[start : start + size - 2]
+            tag = tag_of(client) or classify(slots.client(slot), client)
             try:
-                turn = get(tag + rest)
-                if turn is None:
-                    missed += 1
+                next_reply = get(tag + body)
+                if next_reply is None:
+                    misses += 1
                     self._sender = slot
                     self._select_network(tag)
-                    reply = self._on_miss(rest) if size < SLOT_BYTES or not slots.is_truncated(slot) else b""
+                    reply = self._on_miss(body) if size < SLOT_BYTES or not slots.is_truncated(slot) else b""
                 else:
-                    reply = turn()
+                    reply = next_reply()
             except StopIteration:
-                missed += 1
+                misses += 1
                 self._select_network(tag)
-                reply = self._on_exhausted(rest)
+                reply = self._on_exhausted(body)
             if reply:
                 length = len(reply)
                 memory[start : start + length] = reply
                 lengths[slot] = length + 2
             else:
-                silent += 1
+                dropped += 1
                 lengths[slot] = 0
-        self.cache_hits += count - missed
-        self.dropped += silent
-        return silent
+        self.cache_hits += count - misses
+        self.dropped += dropped
+        return dropped
 
     def handle_datagram(self, packet: bytes) -> bytes | None:
-        """The answer to a datagram, or ``None``. Never raises."""
+        """Return the response to a datagram, or ``None``. Never raises."""
         self._select_client(self._address_of(self._sender))
         return super().handle_datagram(packet)
 
     def handle_message(self, packet: bytes, client: str = "", idle_s: float | None = 0.0) -> bytes | None:
-        """The answer to a message that came over TCP, or ``None``. Never raises."""
+        """Return the response to a message received over TCP, or ``None``. Never raises."""
         self._select_client(packed_address((client,)))
         return super().handle_message(packet, client, idle_s)
 
     def resolve_locally(self, query: Query) -> Response:
-        """What we say of a question ourselves."""
+        """Resolve a query from local data, as seen from the network of ``query.client``."""
         self._select_client(query.client)
         return super().resolve_locally(query)

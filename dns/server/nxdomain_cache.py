@@ -1,8 +1,7 @@
-"""No such service, said at once: a flood of names that do not exist differs in one label only.
+"""A cache of NXDOMAIN responses for nonexistent services. No I/O.
 
-Pure. What no cache can hold is the name; all the rest of such a question is the same again and again, and so is all the
-rest of its answer. Behind everything but the letters of the first label, its length included, stand the bytes before
-and behind them in the reply.
+The queries of a random-subdomain flood differ only in their first label, and so do the responses. The key is therefore
+the query without the text of that label, but with its length. The value is the response before and after the label.
 """
 
 from __future__ import annotations
@@ -13,22 +12,24 @@ from discovery.dns.protocol import message
 from discovery.dns.zone.catalog import Catalog
 
 ENTRIES_MAX: Final = 4096
-_SIZE_AT: Final = message.HEADER_BYTES - 2  # offsets here count from behind the id
+_SIZE_AT: Final = message.HEADER_BYTES - 2  # offsets in this module are relative to the end of the ID
 _LABEL_AT: Final = _SIZE_AT + 1
-_UNDERSCORE: Final = ord("_")  # begins a name to browse, which may exist
+_UNDERSCORE: Final = ord("_")  # starts a DNS-SD name, which may exist
 
 
 class _Entry(NamedTuple):
+    """An NXDOMAIN response, split around the first label of its question."""
+
     namespace: bytes
-    before: bytes  # of the reply, up to the label
+    before: bytes
     after: bytes
 
 
 class NxdomainCache:
-    """Answers that hold for one serial of the zone.
+    """NXDOMAIN responses that are valid for one serial of the zone.
 
     Attributes:
-        count: how many were given.
+        hits: responses served from this cache.
     """
 
     def __init__(self) -> None:
@@ -39,38 +40,38 @@ class NxdomainCache:
         return len(self._entries)
 
     def clear(self) -> None:
-        """Forget them: the SOA has changed, or what is told in an OPT."""
+        """Remove all entries, because the SOA or the OPT record has changed."""
         self._entries.clear()
 
-    def put(self, namespace: bytes, rest: bytes, reply: bytes) -> None:
-        """Remember what was said of ``<label>.<namespace>.svc`` and the zone.
+    def put(self, namespace: bytes, body: bytes, reply: bytes) -> None:
+        """Store the NXDOMAIN response for ``<label>.<namespace>.svc.<zone>``.
 
         Args:
-            namespace: one that exists, so that a flood cannot choose what is kept.
-            rest: the question behind its id, in lower case, its name walked.
-            reply: behind its id.
+            namespace: must exist, so that a flood cannot choose the keys.
+            body: the validated query in lower case, without its ID.
+            reply: the response without its ID.
         """
         if len(self._entries) >= ENTRIES_MAX:
             self._entries.clear()
-        behind = _LABEL_AT + rest[_SIZE_AT]
-        self._entries[rest[:_LABEL_AT] + rest[behind:]] = _Entry(namespace, reply[:_LABEL_AT], reply[behind:])
+        label_end = _LABEL_AT + body[_SIZE_AT]
+        self._entries[body[:_LABEL_AT] + body[label_end:]] = _Entry(namespace, reply[:_LABEL_AT], reply[label_end:])
 
-    def get(self, catalogue: Catalog | None, rest: bytes) -> bytes | None:
-        """The answer behind its id, or ``None``: nothing like it was asked before, or the name may exist.
+    def get(self, catalog: Catalog | None, body: bytes) -> bytes | None:
+        """Return the response without its ID, or ``None`` if there is no entry or the name may exist.
 
         Args:
-            catalogue: as the client sees it.
-            rest: any datagram behind its id; the label's letters are given back as they came.
+            catalog: the catalog for the client's network.
+            body: any datagram without its ID. The response preserves the letter case of the label.
         """
         try:
-            behind = _LABEL_AT + rest[_SIZE_AT]
+            label_end = _LABEL_AT + body[_SIZE_AT]
         except IndexError:
             return None
-        known = self._entries.get(rest[:_LABEL_AT] + rest[behind:])
-        if known is None or catalogue is None:
+        entry = self._entries.get(body[:_LABEL_AT] + body[label_end:])
+        if entry is None or catalog is None:
             return None
-        label = rest[_LABEL_AT:behind]
-        if label[0] == _UNDERSCORE or catalogue.find(known.namespace, label.lower()) is not None:
+        label = body[_LABEL_AT:label_end]
+        if label[0] == _UNDERSCORE or catalog.find(entry.namespace, label.lower()) is not None:
             return None
         self.hits += 1
-        return known.before + label + known.after
+        return entry.before + label + entry.after

@@ -1,11 +1,12 @@
-"""Response-rate limiting: no reflector for those who write somebody else's address on their questions.
+"""Response rate limiting (RRL), which stops spoofed queries from using the server as a reflector. No I/O.
 
-No sockets. A network of clients (IPv4 /24, IPv6 /56) gets so many answers a second; of those beyond, every ``slip``-th
-question gets an empty answer with TC, so that a real client comes again by TCP, and the others none. A client that
-sends a cookie gets BADCOOKIE and his cookie instead (RFC 7873 section 5.2.3); with one of ours he is not limited.
+Each client network (IPv4 /24, IPv6 /56) gets a limited number of responses per second. Above the limit, every
+``slip``-th query gets an empty response with TC, so that a real client retries over TCP. The other queries are dropped.
+A client that sends a cookie gets BADCOOKIE and a server cookie instead of TC (RFC 7873 section 5.2.3). Queries with a
+valid server cookie are not limited.
 
-It costs nothing until there is reason: while a worker has fewer questions a second than one client may ask, nobody's
-address is looked at. Memory is bounded by construction: clients share 65,536 counts.
+Addresses are not inspected while the worker's total query rate is below the limit for one network. Memory is bounded,
+because all networks share 65,536 counters.
 """
 
 from __future__ import annotations
@@ -27,19 +28,21 @@ from discovery.dns.transport.mmsg import Slots
 from discovery.dns.transport.udp import Server
 
 _WINDOW_S: Final = 1.0
-_PREFIX_BYTES: Final = {4: 4, 16: 8}  # by bytes of an address: of its beginning, that tells its network
+_PREFIX_BYTES: Final = {4: 4, 16: 8}  # by address size: how many leading bytes are read to find the network
 _NETWORK_MASKS: Final = {
     4: int.from_bytes(b"\xff\xff\xff\0", sys.byteorder),
     16: int.from_bytes(b"\xff" * 7 + b"\0", sys.byteorder),
 }
-_FIRST_OCTET_SHIFT: Final = {size: 0 if sys.byteorder == "little" else 8 * width - 8 for size, width in _PREFIX_BYTES.items()}
-_NONE_EXEMPT, _SOME_EXEMPT, _ALL_EXEMPT = range(3)  # of the addresses with one first octet: who is exempt
-_ARCOUNT: Final = slice(10, 12)  # of a header: how many records, one of them OPT with the cookie
-_IGNORED_SIZE: Final = 2  # less than a header: no answer
+_FIRST_OCTET_SHIFT: Final = {
+    size: 0 if sys.byteorder == "little" else 8 * width - 8 for size, width in _PREFIX_BYTES.items()
+}
+_NONE_EXEMPT, _SOME_EXEMPT, _ALL_EXEMPT = range(3)  # for the addresses that share a first octet
+_ARCOUNT: Final = slice(10, 12)  # a query with a cookie has at least one additional record
+_IGNORED_SIZE: Final = 2  # shorter than a header, so the server drops the datagram
 
 
 class Action(Enum):
-    """What becomes of a question."""
+    """What to do with a query."""
 
     ANSWER = "answer"
     SLIP = "slip"
@@ -47,16 +50,16 @@ class Action(Enum):
 
 
 class RateLimiter:
-    """Counts questions by client network.
+    """Counts queries per client network.
 
     Args:
-        rate: questions a second that a network may ask; more than 0.
-        slip: of the questions beyond, each how manieth is answered briefly; 0: none.
-        exempt: networks in CIDR text that may ask as they like.
-        clock: monotonic seconds.
+        rate: queries per second allowed from one network. Must be positive.
+        slip: above the limit, send a truncated response to every Nth query. 0 drops all.
+        exempt: CIDR ranges that are not limited.
+        clock: returns monotonic seconds.
 
     Attributes:
-        slipped, dropped: questions of clients who ask too much that got a brief answer, or none.
+        slipped, dropped: queries above the limit that got a truncated response, or none.
     """
 
     def __init__(self, rate: int, slip: int, exempt: Iterable[str], clock: Callable[[], float]) -> None:
@@ -66,14 +69,15 @@ class RateLimiter:
         self._slip = slip
         self._exempt = _masks(exempt)
         self._by_octet = {size: _exemptions_by_octet(masks, 8 * size) for size, masks in self._exempt.items()}
-        self._key = secrets.randbits(64) | 1  # so that nobody can choose whom he shares a count with
+        # a random hash key, so that a client cannot choose which network shares its counter
+        self._key = secrets.randbits(64) | 1
         self._clock = clock
         self._window_end = 0.0
         self._total = 0
         self._counts: dict[int, int] = {}
 
     def is_busy(self, count: int) -> bool:
-        """Whether, with ``count`` questions more, anybody may have asked too much in this second."""
+        """Count ``count`` more queries, and return whether any network could be above the limit in this second."""
         now = self._clock()
         if now >= self._window_end:
             self._window_end = now + _WINDOW_S
@@ -83,37 +87,39 @@ class RateLimiter:
         return self._total > self._rate
 
     def check(self, client: bytes) -> Action:
-        """Count a question of a client (4 or 16 bytes of address)."""
+        """Count one query from ``client``, an address of 4 or 16 bytes, and return the action."""
         size = len(client)
-        beginning = int.from_bytes(client[: _PREFIX_BYTES[size]], sys.byteorder)
-        found = self.check_batch([beginning], size, lambda _: client)
-        return found[0][1] if found else Action.ANSWER
+        prefix = int.from_bytes(client[: _PREFIX_BYTES[size]], sys.byteorder)
+        limited = self.check_batch([prefix], size, lambda _: client)
+        return limited[0][1] if limited else Action.ANSWER
 
-    def check_batch(self, beginnings: Sequence[int], size: int, client: Callable[[int], bytes]) -> list[tuple[int, Action]]:
-        """Count questions: which of them, by index, came from somebody who asks too much, and what becomes of them.
+    def check_batch(
+        self, prefixes: Sequence[int], size: int, client: Callable[[int], bytes]
+    ) -> list[tuple[int, Action]]:
+        """Count a batch of queries. Return the index and the action of each query above the limit.
 
-        Who is exempt is not counted, so that he takes nothing from his neighbours.
+        Exempt clients are not counted, so they do not use up the limit of their network.
 
         Args:
-            beginnings: of the clients' addresses, see :meth:`discovery.dns.transport.mmsg.Slots.address_prefixes`.
-            size: 4 or 16, bytes of an address.
-            client: a whole address, by index.
+            prefixes: see :meth:`discovery.dns.transport.mmsg.Slots.address_prefixes`.
+            size: the address size, 4 or 16 bytes.
+            client: returns the complete address for an index.
         """
         by_octet, shift, network = self._by_octet[size], _FIRST_OCTET_SHIFT[size], _NETWORK_MASKS[size]
-        counts, rate, key, last = self._counts, self._rate, self._key, limits.DNS_RATE_COUNTS_MAX - 1
-        found = []
-        for at, beginning in enumerate(beginnings):
-            exempt = by_octet[beginning >> shift & 255]
-            if exempt and (exempt == _ALL_EXEMPT or self._is_exempt(client(at))):
+        counts, rate, key, bucket_mask = self._counts, self._rate, self._key, limits.DNS_RATE_COUNTS_MAX - 1
+        limited = []
+        for index, prefix in enumerate(prefixes):
+            exempt = by_octet[prefix >> shift & 255]
+            if exempt and (exempt == _ALL_EXEMPT or self._is_exempt(client(index))):
                 continue
-            bucket = (beginning & network) * key >> 48 & last
+            bucket = (prefix & network) * key >> 48 & bucket_mask
             count = counts[bucket] = counts.get(bucket, 0) + 1
             if count > rate:
-                found.append((at, self._action(count - rate)))
-        return found
+                limited.append((index, self._action(count - rate)))
+        return limited
 
-    def _action(self, beyond: int) -> Action:
-        return Action.SLIP if self._slip and beyond % self._slip == 0 else Action.DROP
+    def _action(self, excess: int) -> Action:
+        return Action.SLIP if self._slip and excess % self._slip == 0 else Action.DROP
 
     def _is_exempt(self, client: bytes) -> bool:
         value = int.from_bytes(client, "big")
@@ -121,31 +127,31 @@ class RateLimiter:
 
 
 def _masks(networks: Iterable[str]) -> dict[int, list[tuple[int, int]]]:
-    """Networks as mask and value, by bytes of an address: made-up addresses must not cost much, nor be remembered."""
-    found: dict[int, list[tuple[int, int]]] = {4: [], 16: []}
+    """Return (mask, network) integers by address size, so that testing an address is cheap and stores nothing."""
+    masks: dict[int, list[tuple[int, int]]] = {4: [], 16: []}
     for text in networks:
         network = ipaddress.ip_network(text, strict=False)
-        found[network.max_prefixlen // 8].append((int(network.netmask), int(network.network_address)))
-    return found
+        masks[network.max_prefixlen // 8].append((int(network.netmask), int(network.network_address)))
+    return masks
 
 
 def _exemptions_by_octet(masks: list[tuple[int, int]], bits: int) -> list[int]:
-    """Who is exempt of the addresses of ``bits`` bits, by their first octet: most are none of ours at one look."""
-    found = []
+    """Return for each first octet whether none, some or all addresses are exempt. Most need only this lookup."""
+    table = []
     for octet in range(256):
         first, last = octet << bits - 8, (octet + 1 << bits - 8) - 1
-        whole = any(first & mask == last & mask == network for mask, network in masks)
-        some = any(network >> bits - 8 == octet for _, network in masks)
-        found.append(_ALL_EXEMPT if whole else _SOME_EXEMPT if some else _NONE_EXEMPT)
-    return found
+        all_exempt = any(first & mask == last & mask == network for mask, network in masks)
+        some_exempt = any(network >> bits - 8 == octet for _, network in masks)
+        table.append(_ALL_EXEMPT if all_exempt else _SOME_EXEMPT if some_exempt else _NONE_EXEMPT)
+    return table
 
 
 class RateLimitedServer:
-    """A server whose clients are limited.
+    """A UDP server with response rate limiting.
 
     Args:
-        server: answers who does not ask too much.
-        responder: whose cookies those are.
+        server: handles the queries that pass the limiter.
+        responder: validates and issues cookies.
     """
 
     def __init__(self, server: Server, responder: Responder, limiter: RateLimiter) -> None:
@@ -154,78 +160,85 @@ class RateLimitedServer:
         self._limiter = limiter
 
     def serve(self, batch: list[tuple[bytes, Any]]) -> list[tuple[bytes, Any]]:
-        """Replies to datagrams, with where they go."""
+        """Return the responses to a batch of datagrams, each with its destination."""
         if not self._limiter.is_busy(len(batch)):
             return self._server.serve(batch)
-        passed, brief = [], []
+        allowed, slipped = [], []
         for packet, address in batch:
             client = packed_address(address)
-            verdict = self._limiter.check(client)
-            reply = None if verdict is Action.ANSWER else self._limited_reply(verdict, packet, client)
+            action = self._limiter.check(client)
+            reply = None if action is Action.ANSWER else self._limited_reply(action, packet, client)
             if reply is None:
-                passed.append((packet, address))
+                allowed.append((packet, address))
             elif reply:
-                brief.append((reply, address))
-        return self._server.serve(passed) + brief
+                slipped.append((reply, address))
+        return self._server.serve(allowed) + slipped
 
     def serve_slots(self, slots: Slots, count: int) -> int:
-        """The same where datagrams lie in slots; how many got no reply now."""
+        """Like :meth:`serve`, for a batch in slots. Return the number of slots without a response."""
         if not self._limiter.is_busy(count):
             return self._server.serve_slots(slots, count)
-        brief = self._remove_limited(slots, count)
-        silent = self._server.serve_slots(slots, count)
-        for slot, reply in brief:
+        slipped = self._remove_limited(slots, count)
+        dropped = self._server.serve_slots(slots, count)
+        for slot, reply in slipped:
             start, length = slots.starts[slot], len(reply)
             slots.memory[start - 2 : start - 2 + length] = reply
             slots.lengths[slot] = length
-        return silent - len(brief)
+        return dropped - len(slipped)
 
     def _remove_limited(self, slots: Slots, count: int) -> list[tuple[int, bytes]]:
-        """Take questions of who asks too much out of the batch; those that get a brief answer, with it."""
-        brief = []
-        found = self._limiter.check_batch(slots.address_prefixes(count), slots.address_bytes, slots.client)
-        for slot, verdict in found:
+        """Remove the queries above the limit from the batch. Return the slot and the response of each that slips."""
+        slipped = []
+        limited = self._limiter.check_batch(slots.address_prefixes(count), slots.address_bytes, slots.client)
+        for slot, action in limited:
             start, size = slots.starts[slot] - 2, slots.sizes[slot]
-            reply = self._limited_reply(verdict, slots.memory[start : start + size], slots.client(slot))
+            reply = self._limited_reply(action, slots.memory[start : start + size], slots.client(slot))
             if reply is None:
                 continue
             slots.sizes[slot] = _IGNORED_SIZE
             if reply:
-                brief.append((slot, reply))
-        return brief
+                slipped.append((slot, reply))
+        return slipped
 
-    def _limited_reply(self, verdict: Action, packet: bytes, client: bytes) -> bytes | None:
-        """What a question beyond the limit gets: little or nothing; ``None``: its answer, for a cookie of ours.
+    def _limited_reply(self, action: Action, packet: bytes, client: bytes) -> bytes | None:
+        """Handle a query above the limit.
 
-        It is parsed only where something may come of it, and once.
+        Return a slip response, ``b""`` to drop it, or ``None`` if its cookie is valid.
+
+        The query is parsed at most once, and only if it slips or may have a cookie.
         """
-        worth = verdict is Action.SLIP or packet[_ARCOUNT] != b"\0\0"
-        query = _parse(packet) if worth else None
-        asked = query.edns if query is not None else None
-        if asked is not None and self._responder.options.has_valid_cookie(asked, client):
+        needs_parsing = action is Action.SLIP or packet[_ARCOUNT] != b"\0\0"
+        query = _parse(packet) if needs_parsing else None
+        query_edns = query.edns if query is not None else None
+        if query_edns is not None and self._responder.options.has_valid_cookie(query_edns, client):
             return None
-        if query is None or verdict is Action.DROP:
+        if query is None or action is Action.DROP:
             self._limiter.dropped += 1
             return b""
         self._limiter.slipped += 1
         return self._slip_reply(query, client)
 
     def _slip_reply(self, query: Query, client: bytes) -> bytes:
-        """No longer than the question, but for what an OPT record holds: nobody gains by asking for it."""
-        asked, responder = query.edns, self._responder
-        bad = asked is not None and asked.cookie is not None and responder.options.cookies is not None
+        """Return an empty TC or BADCOOKIE response.
+
+        Only its options can exceed the query, so it gives no amplification.
+        """
+        query_edns, responder = query.edns, self._responder
+        has_cookie = query_edns is not None and query_edns.cookie is not None and responder.options.cookies is not None
         query.client, query.ra_flag = client, responder.ra_flag
-        answer = Response(rcode=codes.BADCOOKIE if bad else codes.NOERROR, authoritative=False, truncated=not bad)
+        response = Response(
+            rcode=codes.BADCOOKIE if has_cookie else codes.NOERROR, authoritative=False, truncated=not has_cookie
+        )
         opt = b""
-        if asked is not None:
-            told = responder.options.encode(query, asked) if bad else b""
-            opt = edns.write(responder.settings.udp_max, answer.rcode, asked.dnssec_ok, None, told)
-        return message.encode(query, answer, message.TCP_BYTES_MAX, opt)
+        if query_edns is not None:
+            options = responder.options.encode(query, query_edns) if has_cookie else b""
+            opt = edns.write(responder.settings.udp_max, response.rcode, query_edns.dnssec_ok, None, options)
+        return message.encode_response(query, response, message.TCP_BYTES_MAX, opt)
 
 
 def _parse(packet: bytes) -> Query | None:
-    """The question, ``None`` when it deserves no answer but a complaint: who asks too much gets none."""
+    """Parse a query, or return ``None`` if it is invalid. Clients above the limit get no error responses."""
     try:
-        return message.read(packet)
+        return message.parse_query(packet)
     except message.QueryRejected:
         return None

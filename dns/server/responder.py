@@ -1,8 +1,13 @@
-"""Bytes of a question in, bytes of its answer out: everything between the sockets and the catalogue.
+"""The responder, which turns the bytes of a query into the bytes of its response. No I/O.
 
-No sockets, no waiting. Three ways to an answer, each slower and more general than the one before: ready replies
-(:mod:`discovery.dns.server.cache`), replies in a few slices of bytes (:mod:`discovery.dns.server.fast_path`), and reading, resolving
-and composing. ``serve`` and ``serve_slots`` take whole batches, so that what is counted is counted once a batch.
+It tries three paths, each slower and more general than the previous one:
+
+1. the response cache (:mod:`discovery.dns.server.cache`);
+2. the fast path (:mod:`discovery.dns.server.fast_path`);
+3. the general path, which parses, resolves and encodes any query.
+
+``serve`` and ``serve_slots`` take entire batches, so that counters are updated once per batch. See
+``docs/internals/dns-fast-path.md``.
 """
 
 from __future__ import annotations
@@ -14,7 +19,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol, TypeVar
 
 from discovery import limits
-from discovery.dns.lookup import answer as answers
+from discovery.dns.lookup.answer import resolve
 from discovery.dns.protocol import codes, edns, message
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.protocol.message import Query
@@ -34,51 +39,52 @@ _TRANSFER_TYPES: Final = frozenset({codes.AXFR, codes.IXFR})
 _VERSION_NAMES: Final = frozenset({(b"version", b"bind"), (b"version", b"server")})
 _NODE_NAMES: Final = frozenset({(b"id", b"server"), (b"hostname", b"bind")})
 _Address = TypeVar("_Address")
-_NAME_AT: Final = message.HEADER_BYTES - 2  # behind the id
-_QDCOUNT_AT: Final = 2  # behind the id
-_NSCOUNT_AT: Final = 6  # behind the id
+_NAME_AT: Final = message.HEADER_BYTES - 2  # this and the next two offsets are relative to the end of the ID
+_QDCOUNT_AT: Final = 2
+_NSCOUNT_AT: Final = 6
 SLOT_BYTES: Final = limits.DNS_UDP_BYTES_MAX
 
 
 class Slots(Protocol):
-    """A batch of datagrams in one piece of memory, see :class:`discovery.dns.transport.mmsg.Slots`."""
+    """A batch of datagrams in one buffer, see :class:`discovery.dns.transport.mmsg.Slots`."""
 
-    memory: Any  # mmap.mmap: a slice of it is bytes
+    memory: Any  # mmap.mmap, whose slices are bytes
     starts: list[int]
     sizes: list[int]
     lengths: Any  # memoryview of unsigned integers
     address_bytes: int
 
     def address_prefixes(self, count: int) -> list[int]:
-        """The first 4 or 8 bytes of the addresses that datagrams came from."""
+        """Return the first 4 or 8 bytes of each source address as an integer."""
 
     def is_truncated(self, slot: int) -> bool:
-        """Whether the datagram was longer than its slot."""
+        """Return whether the datagram was longer than its slot."""
 
     def client(self, slot: int) -> bytes:
-        """The address that the datagram came from: 4 or 16 bytes."""
+        """Return the datagram's source address, 4 or 16 bytes."""
 
 
 class Responder:
-    """Answers questions from a catalogue.
+    """Responds to queries from a catalog.
 
     Args:
-        settings: of the server.
-        version: told to ``version.bind CH TXT``.
-        cookies: whose cookies clients get (RFC 7873); ``None``: none.
-        wall_clock: Unix seconds.
+        settings: the DNS server's settings.
+        version: reported for ``version.bind CH TXT``.
+        cookies: issues DNS cookies (RFC 7873), or ``None`` to disable them.
+        wall_clock: returns Unix seconds.
 
     Attributes:
-        catalogue: ``None`` before the first sync: SERVFAIL then, never NXDOMAIN.
-        responses: how many of the composed answers had which response code, see :meth:`responses_by_rcode`.
-        composed: questions that were read and resolved in the general way.
-        cache_hits, folded: answers that were ready, for the question as asked or for its lower case.
-        dropped: messages that got no answer.
-        options: what is told in OPT records to who asks for it.
-        errors: questions that met a bug of ours (each is in the log).
-        forwards: whether a question with this answer gets none here but is sent on; ``None``: none is.
-        offered: flag of every answer: RA where we ask others.
-        refuse: answers what is refused with a response code; ``signs``: whether it looks at signatures.
+        catalog: ``None`` before the first sync. Queries then get SERVFAIL, never NXDOMAIN.
+        responses: responses of the general path by RCODE, see :meth:`responses_by_rcode`.
+        general_queries: queries handled by the general path.
+        cache_hits, lowercase_hits: cache hits for the query as received, and after lower-casing its name.
+        dropped: messages that got no response.
+        options: builds the EDNS options of responses.
+        errors: queries that caused an internal error.
+        should_forward: if set, decides whether to leave a query to the forwarder instead of responding.
+        ra_flag: ``RA`` if forwarding is enabled, else 0.
+        on_rejected: returns the response to a message that the parser rejected with an RCODE.
+        tsig_enabled: whether ``on_rejected`` verifies signatures, so that signed queries must keep their case.
     """
 
     def __init__(
@@ -103,9 +109,9 @@ class Responder:
         self.tsig_enabled = False
         self._stale = False
         self.options = EdnsOptions(settings.node, cookies, wall_clock)
-        self._address_of: Callable[[Any], bytes] = packed_address  # the address of whoever asks, by ``_place``
+        self._address_of: Callable[[Any], bytes] = packed_address  # returns the packed address of ``_sender``
         self._sender: Any = None
-        self._tag = b""  # before the keys of the cache: as whom the client asks
+        self._tag = b""  # prefix of cache keys; identifies the client's network
         self._cache = ResponseCache()
         self._fast_path = FastPath(self._cache)
         self._chaos: dict[Labels, str] = {
@@ -113,27 +119,33 @@ class Responder:
             **dict.fromkeys(_NODE_NAMES, settings.node),
         }
 
-    def install(self, catalogue: Catalog) -> None:
-        """Answer from another catalogue from now on."""
-        self.catalog = catalogue
+    def install(self, catalog: Catalog) -> None:
+        """Serve from ``catalog`` and clear the response cache."""
+        self.catalog = catalog
         self._cache.clear()
 
     @property
     def queries(self) -> int:
-        """Messages that were looked at."""
-        return self.general_queries + self.cache_hits + self.lowercase_hits + self._fast_path.nxdomain_count + self._fast_path.noerror_count
+        """The number of messages handled."""
+        return (
+            self.general_queries
+            + self.cache_hits
+            + self.lowercase_hits
+            + self._fast_path.nxdomain_count
+            + self._fast_path.noerror_count
+        )
 
     def responses_by_rcode(self) -> dict[int, int]:
-        """How many answers had which response code."""
-        quick = {
+        """Return the number of responses by RCODE, across all paths."""
+        fast = {
             codes.NOERROR: self.cache_hits + self.lowercase_hits + self._fast_path.noerror_count,
             codes.NXDOMAIN: self._fast_path.nxdomain_count,
         }
-        return dict(self.responses + Counter(quick))
+        return dict(self.responses + Counter(fast))
 
     @property
     def stale(self) -> bool:
-        """Whether what is known may be old: clients with EDNS are told (RFC 8914, code 3)."""
+        """Whether the zone may be out of date. Clients with EDNS then get extended error 3 (RFC 8914)."""
         return self._stale
 
     @stale.setter
@@ -144,7 +156,7 @@ class Responder:
             self._fast_path.clear()
 
     def serve(self, batch: Iterable[tuple[bytes, _Address]]) -> list[tuple[bytes, _Address]]:
-        """Answer datagrams; what deserves no answer is left out. Never raises."""
+        """Return the responses to a batch of datagrams, each with its destination. Never raises."""
         replies = []
         self._address_of = packed_address
         for packet, address in batch:
@@ -155,119 +167,119 @@ class Responder:
         return replies
 
     def serve_slots(self, slots: Slots, count: int) -> int:
-        """Write replies over the first ``count`` datagrams, behind their ids. Never raises.
+        """Overwrite the first ``count`` datagrams with their responses, keeping each ID. Never raises.
 
         Returns:
-            How many got none: their length is 0.
+            The number of slots without a response. Their length is set to 0.
         """
         self._start_batch()
         self._address_of = slots.client
         memory, lengths = slots.memory, slots.lengths
         get = self._cache.ready.get
-        missed = silent = 0
+        misses = dropped = 0
         for slot, start, size in zip(range(count), slots.starts, slots.sizes, strict=False):
-            rest = memory[start : start + size - 2]
+            body = memory[start : start + size - 2]
             try:
-                turn = get(rest)
-                if turn is None:
-                    missed += 1
+                next_reply = get(body)
+                if next_reply is None:
+                    misses += 1
                     self._sender = slot
-                    reply = self._on_miss(rest) if size < SLOT_BYTES or not slots.is_truncated(slot) else b""
+                    reply = self._on_miss(body) if size < SLOT_BYTES or not slots.is_truncated(slot) else b""
                 else:
-                    reply = turn()
+                    reply = next_reply()
             except StopIteration:
-                missed += 1
-                reply = self._on_exhausted(rest)
+                misses += 1
+                reply = self._on_exhausted(body)
             if reply:
                 length = len(reply)
                 memory[start : start + length] = reply
                 lengths[slot] = length + 2
             else:
-                silent += 1
+                dropped += 1
                 lengths[slot] = 0
-        self.cache_hits += count - missed
-        self.dropped += silent
-        return silent
+        self.cache_hits += count - misses
+        self.dropped += dropped
+        return dropped
 
     def handle_datagram(self, packet: bytes) -> bytes | None:
-        """The answer to a datagram, or ``None``. Never raises."""
+        """Return the response to a datagram, or ``None``. Never raises."""
         self._start_batch()
-        rest = packet[2:]
-        turn = self._cache.ready.get(self._tag + rest)
+        body = packet[2:]
+        next_reply = self._cache.ready.get(self._tag + body)
         try:
-            if turn is None:
-                reply = self._on_miss(rest)
+            if next_reply is None:
+                reply = self._on_miss(body)
             else:
-                reply = turn()
+                reply = next_reply()
                 self.cache_hits += 1
         except StopIteration:
-            reply = self._on_exhausted(rest)
+            reply = self._on_exhausted(body)
         if not reply:
             self.dropped += 1
             return None
         return packet[:2] + reply
 
     def _start_batch(self) -> None:
-        """What the answers of a batch have in common."""
+        """Do the work that all queries of a batch share."""
         if self.catalog is not None:
             self._fast_path.refresh(self.catalog)
 
-    def _on_exhausted(self, rest: bytes) -> bytes:
-        """Behind the id, the answer to a question whose ready replies have been given often enough."""
-        self._cache.remove(self._tag + rest)
-        return self._on_miss(rest)
+    def _on_exhausted(self, body: bytes) -> bytes:
+        """Replace a cache entry that has reached its use limit. Return the response without its ID."""
+        self._cache.remove(self._tag + body)
+        return self._on_miss(body)
 
-    def _on_miss(self, rest: bytes) -> bytes:
-        """The answer behind the id to a question that is not ready as asked; ``b""``: none.
+    def _on_miss(self, body: bytes) -> bytes:
+        """Handle a cache miss. Return the response without its ID, or ``b""`` if there is none.
 
-        The name is lowered, never the type behind it: what has letters there are labels, because a length that
-        looks like a letter is no length. The question is given back with the letters it came with.
+        The name is converted to lower case and looked up again. That is safe for length octets, which are never
+        letters, but not for the type, which is left alone. The response repeats the name in its original case.
         """
         try:
-            denial = self._fast_path.nxdomain_cache.get(self.catalog, rest)
+            nxdomain = self._fast_path.nxdomain_cache.get(self.catalog, body)
         except Exception:
-            return self._internal_error(b"\0\0" + rest)[2:]
-        if denial is not None:
-            return denial
-        end = rest.find(0, _NAME_AT) + 1
-        name = rest[_NAME_AT:end]
+            return self._internal_error(b"\0\0" + body)[2:]
+        if nxdomain is not None:
+            return nxdomain
+        end = body.find(0, _NAME_AT) + 1
+        name = body[_NAME_AT:end]
         lower = name.lower()
-        if lower == name or (self.tsig_enabled and may_be_signed(rest)):
-            return self._build_reply(rest, end)
-        asked = b"".join((rest[:_NAME_AT], lower, rest[end:]))
-        reply = self._from_cache(asked) or self._build_reply(asked, end)
-        holds_question = reply[_QDCOUNT_AT : _QDCOUNT_AT + 2] == b"\0\1"  # a refusal holds none
-        return b"".join((reply[:_NAME_AT], name, reply[end:])) if holds_question else reply
+        if lower == name or (self.tsig_enabled and may_be_signed(body)):
+            return self._build_reply(body, end)
+        normalized = b"".join((body[:_NAME_AT], lower, body[end:]))
+        reply = self._from_cache(normalized) or self._build_reply(normalized, end)
+        has_question = reply[_QDCOUNT_AT : _QDCOUNT_AT + 2] == b"\0\1"  # an error response may have none
+        return b"".join((reply[:_NAME_AT], name, reply[end:])) if has_question else reply
 
-    def _from_cache(self, asked: bytes) -> bytes:
-        key = self._tag + asked
-        turn = self._cache.ready.get(key)
-        if turn is None:
+    def _from_cache(self, body: bytes) -> bytes:
+        key = self._tag + body
+        next_reply = self._cache.ready.get(key)
+        if next_reply is None:
             return b""
         try:
-            reply = turn()
+            reply = next_reply()
         except StopIteration:
             self._cache.remove(key)
             return b""
         self.lowercase_hits += 1
         return reply
 
-    def _build_reply(self, rest: bytes, end: int) -> bytes:
+    def _build_reply(self, body: bytes, end: int) -> bytes:
         if end and self.catalog is not None:
             try:
-                reply = self._fast_path.respond(self.catalog, rest, end, self._tag)
+                reply = self._fast_path.respond(self.catalog, body, end, self._tag)
             except Exception:
-                reply = self._internal_error(b"\0\0" + rest)[2:]
+                reply = self._internal_error(b"\0\0" + body)[2:]
             if reply is not None:
                 return reply
-        return (self._general_path_guarded(b"\0\0" + rest) or b"")[2:]
+        return (self._general_path_guarded(b"\0\0" + body) or b"")[2:]
 
     def handle_message(self, packet: bytes, client: str = "", idle_s: float | None = 0.0) -> bytes | None:
-        """The answer to a message that came over TCP, or ``None``. Never raises.
+        """Return the response to a message received over TCP, or ``None``. Never raises.
 
         Args:
-            client: address literal.
-            idle_s: how long the connection may be idle; ``None``: answer as if it were a datagram.
+            client: the client's IP address.
+            idle_s: the connection's idle timeout. With ``None``, the message is treated as a datagram.
         """
         self._address_of, self._sender = packed_address, (client,)
         reply = self._general_path_guarded(packet, idle_s)
@@ -276,10 +288,12 @@ class Responder:
         return reply
 
     def _general_path_guarded(self, packet: bytes, idle_s: float | None = None) -> bytes | None:
-        """No packet may end the worker: a bug met on the way is logged and costs one SERVFAIL.
+        """Run the general path.
+
+        An unexpected exception is logged and causes SERVFAIL, so no packet can stop the worker.
 
         Args:
-            idle_s: of a TCP connection; ``None``: a datagram.
+            idle_s: the idle timeout of the TCP connection, or ``None`` for UDP.
         """
         self.general_queries += 1
         try:
@@ -289,89 +303,94 @@ class Responder:
 
     def _internal_error(self, packet: bytes) -> bytes:
         self.errors += 1
-        if self.errors & (self.errors - 1) == 0:  # the 1st, 2nd, 4th, 8th…: a flood must not fill the disk
-            log.exception("a question could not be answered: a defect, report it", extra={"packet": packet[:512].hex()})
+        if self.errors & (self.errors - 1) == 0:  # log only at powers of two, so that a flood cannot fill the disk
+            log.exception("internal error while handling a DNS query", extra={"packet": packet[:512].hex()})
         return message.error_response(packet, codes.SERVFAIL)
 
     def _general_path(self, packet: bytes, idle_s: float | None) -> bytes | None:
-        """Read, resolve, compose; remember what is likely to be asked for again."""
+        """Parse, resolve and encode. For a common query, also fill the fast path's templates and the cache."""
         try:
-            query = message.read(packet)
-        except message.QueryRejected as refused:
-            return self.on_rejected(packet, refused.rcode, idle_s)
+            query = message.parse_query(packet)
+        except message.QueryRejected as rejection:
+            return self.on_rejected(packet, rejection.rcode, idle_s)
         if query is None:
             return None
-        answer = self._resolve(self._annotate(query, idle_s))
-        if self.should_forward is not None and self.should_forward(query, answer):
+        response = self._resolve(self._annotate(query, idle_s))
+        if self.should_forward is not None and self.should_forward(query, response):
             return None
-        opt = self._opt(query, answer)
-        reply = self._encode_and_count(query, answer, opt)
+        opt = self._opt(query, response)
+        reply = self._encode_and_count(query, response, opt)
         if idle_s is None and self.catalog is not None and is_cacheable(query):
-            if answer.ede is None:
+            if response.ede is None:
                 self._fast_path.add_template(packet, query, opt, self._bytes_max(query))
-            self._store(self._tag + packet[2:], answer, reply[2:], len(opt))
+            self._store(self._tag + packet[2:], response, reply[2:], len(opt))
         return reply
 
     def resolve_locally(self, query: Query) -> Response:
-        """What we say of a question ourselves."""
+        """Resolve a query from local data, without forwarding."""
         return self._resolve(query)
 
-    def encode(self, query: Query, answer: Response) -> bytes:
-        """The reply to a question that was sent on."""
-        return self._encode_and_count(query, answer, self._opt(query, answer))
+    def encode(self, query: Query, response: Response) -> bytes:
+        """Encode and count a response that was produced elsewhere, such as by the forwarder."""
+        return self._encode_and_count(query, response, self._opt(query, response))
 
     def respond_locally(self, query: Query, idle_s: float | None, spare: int) -> bytes:
-        """What we say of a question of whoever is being answered, whatever others would; ``spare`` bytes are left."""
-        answer = self._resolve(self._annotate(query, idle_s))
+        """Respond to the current client from local data, leaving ``spare`` bytes free for a signature."""
+        response = self._resolve(self._annotate(query, idle_s))
         if idle_s is not None:
-            return self._encode_and_count(query, answer, self._opt(query, answer), spare)
-        reply = self.encode(query, answer)
+            return self._encode_and_count(query, response, self._opt(query, response), spare)
+        reply = self.encode(query, response)
         fits = len(reply) + spare <= self._bytes_max(query)
-        return reply if fits else self.encode(query, Response(rcode=answer.rcode, truncated=True))
+        return reply if fits else self.encode(query, Response(rcode=response.rcode, truncated=True))
 
-    def _encode_and_count(self, query: Query, answer: Response, opt: bytes, spare: int = 0) -> bytes:
-        reply = message.encode(query, answer, self._bytes_max(query) - spare, opt)
-        self.responses[answer.rcode] += 1
+    def _encode_and_count(self, query: Query, response: Response, opt: bytes, spare: int = 0) -> bytes:
+        reply = message.encode_response(query, response, self._bytes_max(query) - spare, opt)
+        self.responses[response.rcode] += 1
         if reply[2] & message.TC >> 8:
             self.truncated += 1
         return reply
 
-    def _store(self, key: bytes, answer: Response, reply: bytes, opt_bytes: int) -> None:
-        if answer.view is None or answer.rcode != codes.NOERROR:
+    def _store(self, key: bytes, response: Response, reply: bytes, opt_bytes: int) -> None:
+        if response.view is None or response.rcode != codes.NOERROR:
             return
-        if not answer.negative:
-            self._cache.put(key, answer.view, set_size(len(answer.answer[0].data), self.settings.max_answers), reply)
-        elif reply[_NSCOUNT_AT : _NSCOUNT_AT + 2] == b"\0\1":  # the SOA found room
-            self._cache.put_negative(key, answer.view, reply, opt_bytes)
+        if not response.negative:
+            self._cache.put(
+                key, response.view, set_size(len(response.answer[0].data), self.settings.max_answers), reply
+            )
+        elif reply[_NSCOUNT_AT : _NSCOUNT_AT + 2] == b"\0\1":  # the SOA fit in the response
+            self._cache.put_negative(key, response.view, reply, opt_bytes)
 
     def _bytes_max(self, query: Query) -> int:
-        """512 without EDNS; with it what the client takes, up to what we are told to send."""
+        """Return the response size limit. For UDP it is 512 without EDNS, else the client's size up to ``udp_max``."""
         if query.idle_s is not None:
             return message.TCP_BYTES_MAX
         if query.edns is None:
             return edns.SIZE_MIN
         return max(edns.SIZE_MIN, min(query.edns.size, self.settings.udp_max, SLOT_BYTES))
 
-    def _opt(self, query: Query, answer: Response) -> bytes:
-        """An OPT record for clients that sent one, nobody else."""
-        asked = query.edns
-        if asked is None:
+    def _opt(self, query: Query, response: Response) -> bytes:
+        """Return the OPT record for the response, or ``b""`` if the query had none."""
+        query_edns = query.edns
+        if query_edns is None:
             return b""
-        ede = answer.ede
-        if ede is None and self._stale and query.rclass == codes.IN and query.question and answer.authoritative:
+        ede = response.ede
+        if ede is None and self._stale and query.rclass == codes.IN and query.question and response.authoritative:
             ede = codes.EDE_STALE
-        options = self.options.encode(query, asked) if asked.has_options else b""
-        return edns.write(self.settings.udp_max, answer.rcode, asked.dnssec_ok, ede, options)
+        options = self.options.encode(query, query_edns) if query_edns.has_options else b""
+        return edns.write(self.settings.udp_max, response.rcode, query_edns.dnssec_ok, ede, options)
 
     def _annotate(self, query: Query, idle_s: float | None) -> Query:
-        """Note who asks and how, as far as an option of his makes it matter: the answer may come later."""
+        """Store the transport and, if a cookie needs it, the client's address in ``query``.
+
+        The response may be deferred.
+        """
         query.idle_s, query.ra_flag = idle_s, self.ra_flag
         if query.edns is not None and query.edns.cookie is not None and self.options.cookies is not None:
             query.client = self._address_of(self._sender)
         return query
 
     def error_response(self, packet: bytes, rcode: int, idle_s: float | None) -> bytes:
-        """A header alone."""
+        """Return and count an error response that has only a header and possibly an OPT record."""
         self.responses[rcode] += 1
         query = self._annotate(Query(0, 0, (), 0, 0, b"", message.find_opt(packet)), idle_s)
         return message.error_response(packet, rcode, self._opt(query, Response(rcode=rcode)))
@@ -387,7 +406,7 @@ class Responder:
             return self._resolve_chaos(query)
         if self.catalog is None:
             return Response(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_NOT_READY)
-        return answers.resolve(self.catalog, query.labels, query.rtype)
+        return resolve(self.catalog, query.labels, query.rtype)
 
     def _resolve_chaos(self, query: Query) -> Response:
         text = self._chaos.get(query.labels, "")

@@ -1,10 +1,8 @@
-"""Which requests DNS over HTTPS takes, and what it says to others (RFC 8484). Pure: no socket, no HTTP library.
+"""The HTTP mapping of DNS over HTTPS (DoH, RFC 8484). No I/O, and independent of the HTTP library.
 
-A question comes as the body of a POST, or in the path of a GET:
-
-1. ``/dns-query``, where every client looks for it, and nowhere else;
-2. ``GET ?dns=``: the message in base64url, without the ``=`` at its end (section 6);
-3. ``POST``: the message, as ``application/dns-message``.
+1. The only path is ``/dns-query``, the default of all clients.
+2. A GET has the message in the ``dns`` parameter, in base64url without padding (section 6).
+3. A POST has the message in its body, as ``application/dns-message``.
 """
 
 from __future__ import annotations
@@ -13,23 +11,23 @@ import binascii
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from discovery.dns.protocol import message as wire
 from discovery.dns.protocol import padding
+from discovery.dns.protocol.message import HEADER_BYTES, TCP_BYTES_MAX
 
 PATH: Final = "/dns-query"
 MEDIA_TYPE: Final = "application/dns-message"
-_FROM_BASE64URL: Final = str.maketrans("-_+/=", "+/???")  # what base64url has not is made what no base64 has
+_FROM_BASE64URL: Final = str.maketrans("-_+/=", "+/???")  # characters that base64url forbids are mapped to invalid ones
 
 
 class HttpResponse(NamedTuple):
-    """An HTTP response; its status is the header ``:status``."""
+    """An HTTP response. The status is in the ``:status`` header."""
 
     headers: list[tuple[str, str]]
     body: bytes
 
 
 class InvalidRequest(ValueError):
-    """A request that holds no question. The text says why and what to do; ``status`` is HTTP's."""
+    """The request holds no DNS query. The message says why, and ``status`` is the HTTP status code."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)
@@ -37,40 +35,40 @@ class InvalidRequest(ValueError):
 
 
 def extract_query(headers: Mapping[str, str], body: bytes) -> bytes:
-    """The DNS message of a request.
+    """Return the DNS message of a request.
 
     Args:
-        headers: names in lower case, with HTTP/2's ``:method`` and ``:path``.
+        headers: lower-case names, including the HTTP/2 pseudo-headers ``:method`` and ``:path``.
 
     Raises:
-        Unfit: there is none.
+        InvalidRequest: if the request holds no message.
     """
     path, _, query = headers.get(":path", "").partition("?")
     if path != PATH:  # 1
-        raise InvalidRequest(404, f"DNS is asked at {PATH}")
+        raise InvalidRequest(404, f"not found; send DNS queries to {PATH}")
     method = headers.get(":method", "")
     if method == "GET":
         message = _from_query(query)
     elif method == "POST":
         message = _from_body(headers.get("content-type", ""), body)
     else:
-        raise InvalidRequest(405, "ask by GET or POST")
-    if len(message) < wire.HEADER_BYTES:
-        raise InvalidRequest(400, f"a DNS message has at least {wire.HEADER_BYTES} bytes, not {len(message)}")
-    if len(message) > wire.TCP_BYTES_MAX:
-        raise InvalidRequest(413, f"a DNS message has at most {wire.TCP_BYTES_MAX} bytes")
+        raise InvalidRequest(405, "method not allowed; use GET or POST")
+    if len(message) < HEADER_BYTES:
+        raise InvalidRequest(400, f"a DNS message must have at least {HEADER_BYTES} bytes, not {len(message)}")
+    if len(message) > TCP_BYTES_MAX:
+        raise InvalidRequest(413, f"a DNS message must have at most {TCP_BYTES_MAX} bytes")
     return message
 
 
 def _from_query(query: str) -> bytes:  # 2
-    given = [value for name, _, value in (part.partition("=") for part in query.split("&")) if name == "dns"]
-    if len(given) != 1:
-        raise InvalidRequest(400, f"ask for {PATH}?dns=MESSAGE, once")
-    text = given[0].translate(_FROM_BASE64URL)
+    values = [value for name, _, value in (part.partition("=") for part in query.split("&")) if name == "dns"]
+    if len(values) != 1:
+        raise InvalidRequest(400, f"the dns parameter must appear exactly once: {PATH}?dns=MESSAGE")
+    text = values[0].translate(_FROM_BASE64URL)
     try:
         return binascii.a2b_base64(text + "=" * (-len(text) % 4), strict_mode=True)
     except ValueError:
-        raise InvalidRequest(400, "dns= must be a message in base64url, without = at its end (RFC 8484 section 6)") from None
+        raise InvalidRequest(400, "the dns parameter must be base64url without padding (RFC 8484 section 6)") from None
 
 
 def _from_body(content_type: str, body: bytes) -> bytes:  # 3
@@ -80,16 +78,16 @@ def _from_body(content_type: str, body: bytes) -> bytes:  # 3
 
 
 def dns_response(reply: bytes) -> HttpResponse:
-    """The response with a DNS message, whatever its response code; caches may keep it as long as its records."""
+    """Return a 200 response for a DNS message with any RCODE. It may be cached for the TTL of its records."""
     return _response(200, MEDIA_TYPE, reply, ("cache-control", f"max-age={padding.max_age_s(reply)}"))
 
 
-def error_response(unfit: InvalidRequest) -> HttpResponse:
-    """What is said to a request without a question."""
-    more = [("allow", "GET, POST")] if unfit.status == 405 else []
-    return _response(unfit.status, "text/plain; charset=utf-8", f"{unfit}\n".encode(), *more)
+def error_response(error: InvalidRequest) -> HttpResponse:
+    """Return the plain-text error response to an invalid request."""
+    extra_headers = [("allow", "GET, POST")] if error.status == 405 else []
+    return _response(error.status, "text/plain; charset=utf-8", f"{error}\n".encode(), *extra_headers)
 
 
-def _response(status: int, media_type: str, body: bytes, *more: tuple[str, str]) -> HttpResponse:
+def _response(status: int, media_type: str, body: bytes, *extra_headers: tuple[str, str]) -> HttpResponse:
     headers = [(":status", str(status)), ("content-type", media_type), ("content-length", str(len(body)))]
-    return HttpResponse([*headers, ("x-content-type-options", "nosniff"), *more], body)
+    return HttpResponse([*headers, ("x-content-type-options", "nosniff"), *extra_headers], body)

@@ -1,13 +1,13 @@
-"""The encrypted transports of a worker: DNS over TLS and over HTTPS, with one certificate.
+"""A worker's DNS over TLS and DNS over HTTPS listeners, which share one certificate.
 
-Imported only where there is a listener for them: OpenSSL and HTTP/2 take memory, and the time of a start.
+This module is imported only if there is such a listener, because OpenSSL and HTTP/2 cost memory and startup time.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from discovery.dns.transport.loop import NestedLoop, Loop
+from discovery.dns.transport.loop import Loop, NestedLoop
 from discovery.dns.transport.tcp import TcpServer
 from discovery.dns.transport.tls import Certificate, TlsTransport
 from discovery.dns.zone.settings import Settings
@@ -15,43 +15,43 @@ from discovery.feed import frames
 
 
 class EncryptedListeners:
-    """All of it, for one worker.
+    """The encrypted transports of one worker.
 
     Args:
-        loop: of the worker.
-        clock: monotonic seconds.
-        tls, https: inherited listening sockets, by descriptor.
+        loop: the worker's event loop.
+        clock: returns monotonic seconds.
+        tls, https: file descriptors of the inherited listening sockets.
     """
 
     def __init__(
         self, loop: Loop, clock: Callable[[], float], settings: Settings, tls: Sequence[int], https: Sequence[int]
     ) -> None:
-        aside = NestedLoop(loop, clock)
+        nested = NestedLoop(loop, clock)
         self._certificate = Certificate(settings.tls_cert, settings.tls_key)
-        self._tls = TlsTransport(self._certificate, aside)
+        self._tls = TlsTransport(self._certificate, nested)
         self._listeners = [(fd, self._tls) for fd in tls]
         self._refused: Callable[[], int] = lambda: 0
         self._transports = {"tls": self._tls} if tls else {}
         if https:
             from discovery.dns.transport.https import HttpsTransport
 
-            served = HttpsTransport(self._certificate, aside)
-            self._listeners += [(fd, served) for fd in https]
-            self._refused = lambda: served.refused
-            self._transports["https"] = served
+            transport = HttpsTransport(self._certificate, nested)
+            self._listeners += [(fd, transport) for fd in https]
+            self._refused = lambda: transport.refused
+            self._transports["https"] = transport
 
     def listen(self, server: TcpServer) -> None:
-        """Let connections come. They count as others of TCP."""
-        for fd, kind in self._listeners:
-            server.listen(fd, kind.connect)
+        """Start accepting connections. They count toward the TCP connection limits."""
+        for fd, transport in self._listeners:
+            server.listen(fd, transport.connect)
 
     def tick(self) -> None:
-        """To be called about once a second: follow the files of the certificate."""
+        """Reload the certificate if its files have changed. Call this about once a second."""
         self._certificate.poll()
 
     def samples(self) -> tuple[frames.Sample, ...]:
-        """What ``/metrics`` shows, counted since the start."""
-        each = [
+        """Return the metrics of the encrypted transports. Counters start with the process."""
+        per_transport = [
             frames.Sample(name, (("transport", transport),), count)
             for transport, shared in self._transports.items()
             for name, count in (
@@ -59,4 +59,4 @@ class EncryptedListeners:
                 ("dns_tls_failures_total", shared.failures),
             )
         ]
-        return (*each, frames.Sample("dns_https_refused_total", (), self._refused()))
+        return (*per_transport, frames.Sample("dns_https_refused_total", (), self._refused()))

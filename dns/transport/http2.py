@@ -1,7 +1,7 @@
-"""The HTTP/2 of DNS over HTTPS: bytes in, requests out; answers in, bytes out. No socket, no waiting.
+"""The HTTP/2 layer of DNS over HTTPS, built on h2. No I/O.
 
-The library h2 speaks the protocol; what requests mean is said in :mod:`discovery.dns.transport.doh`. Nothing is written that the
-client's windows have no room for.
+It turns bytes into requests and responses into bytes, within the client's flow-control windows.
+:mod:`discovery.dns.transport.doh` interprets the requests.
 """
 
 from __future__ import annotations
@@ -37,23 +37,23 @@ HTTP1_REJECTION: Final = (
 _CONFIGURATION: Final = H2Configuration(
     client_side=False,
     header_encoding="utf-8",
-    validate_outbound_headers=False,  # they are ours, and of the right form
+    validate_outbound_headers=False,  # the server generates them, so they are valid
     normalize_outbound_headers=False,
 )
-_EVENTLESS_BYTES_MAX: Final = 64 * 1024  # h2 gathers a frame before it looks how long it is
+_EVENTLESS_BYTES_MAX: Final = 64 * 1024  # h2 buffers an entire frame before it checks its length
 
 
 class ConnectionEnded(Exception):
-    """The client has left, or does not speak HTTP/2 as it should: the connection is to be closed."""
+    """The connection must be closed, because the client ended it or violated the protocol."""
 
 
 class Request:
-    """A request.
+    """An HTTP/2 request.
 
     Attributes:
-        stream: its number, by which it is answered.
-        headers: names in lower case, with HTTP/2's own.
-        body: one byte longer than a DNS message can be, when it is longer than that.
+        stream: the stream ID.
+        headers: lower-case names, including the pseudo-headers.
+        body: truncated to one byte more than the maximum size of a DNS message.
     """
 
     def __init__(self, stream: int, headers: dict[str, str]) -> None:
@@ -63,12 +63,12 @@ class Request:
 
 
 class Http2Session:
-    """One connection, the server's side."""
+    """The server side of one HTTP/2 connection."""
 
     def __init__(self) -> None:
-        self._preface: bytes | None = b""  # until the client's preface is whole
+        self._preface: bytes | None = b""  # None once the client's preface is complete
         self._bytes_without_event = 0
-        self._rejection = b""  # for who speaks another protocol
+        self._rejection = b""  # the response for a client that does not speak HTTP/2
         self._requests: dict[int, Request] = {}
         self._unsent: dict[int, bytes] = {}
         self._h2 = H2Connection(_CONFIGURATION)
@@ -77,31 +77,31 @@ class Http2Session:
 
     @property
     def has_partial_request(self) -> bool:
-        """Whether a request has begun and is not whole."""
+        """Whether a request has started and is incomplete."""
         return bool(self._requests)
 
     def receive(self, data: bytes) -> list[Request]:
-        """Take what the client says; the requests that are whole now.
+        """Process bytes from the client, and return the requests that are now complete.
 
         Raises:
-            Left: there will be no more; :meth:`to_send` has the last words.
+            ConnectionEnded: if the connection must be closed. :meth:`to_send` returns the final bytes.
         """
         if self._preface is not None:
             data = self._check_preface(self._preface + data)
-        whole: list[Request] = []
+        complete: list[Request] = []
         try:
             events = self._h2.receive_data(data) if data else []
             for event in events:
-                self._on_event(event, whole)
-        except (H2Error, UnicodeDecodeError) as problem:
-            raise ConnectionEnded(str(problem)) from problem
+                self._on_event(event, complete)
+        except (H2Error, UnicodeDecodeError) as error:
+            raise ConnectionEnded(str(error)) from error
         self._bytes_without_event = 0 if events else self._bytes_without_event + len(data)
         if self._bytes_without_event > _EVENTLESS_BYTES_MAX:
-            raise ConnectionEnded(f"{self._bytes_without_event} bytes without a whole frame")
-        return whole
+            raise ConnectionEnded(f"{self._bytes_without_event} bytes without a complete frame")
+        return complete
 
     def _check_preface(self, data: bytes) -> bytes:
-        """The client's first bytes, once they are HTTP/2's."""
+        """Return the client's first bytes once they contain the complete HTTP/2 preface."""
         if data.startswith(PREFACE):
             self._preface = None
             self._h2.initiate_connection()
@@ -112,14 +112,14 @@ class Http2Session:
             raise ConnectionEnded("not HTTP/2")
         return b""
 
-    def _on_event(self, event: Event, whole: list[Request]) -> None:
+    def _on_event(self, event: Event, complete: list[Request]) -> None:
         if isinstance(event, RequestReceived):
             headers = {str(name): str(value) for name, value in event.headers}
             self._requests[event.stream_id] = Request(event.stream_id, headers)
         elif isinstance(event, DataReceived):
             self._receive_body(event)
         elif isinstance(event, StreamEnded):
-            self._end_request(event.stream_id, whole)
+            self._end_request(event.stream_id, complete)
         elif isinstance(event, StreamReset):
             self._requests.pop(event.stream_id, None)
             self._unsent.pop(event.stream_id, None)
@@ -127,54 +127,56 @@ class Http2Session:
             for stream in list(self._unsent):
                 self._send(stream)
         elif isinstance(event, ConnectionTerminated):
-            raise ConnectionEnded("the client closes")
+            raise ConnectionEnded("the client closed the connection")
 
     def _receive_body(self, event: DataReceived) -> None:
-        """Keep as much as can be a message, and one byte more, by which it is seen to be too long."""
+        """Buffer body data, up to one byte more than a DNS message can have, so that an oversized body is detected."""
         self._h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
         request = self._requests.get(event.stream_id)
         if request is None:
             return
         request.body += event.data[: message.TCP_BYTES_MAX + 1 - len(request.body)]
-        if sum(len(one.body) for one in self._requests.values()) > limits.DNS_TCP_OUTSTANDING_BYTES_MAX:
+        if sum(len(other.body) for other in self._requests.values()) > limits.DNS_TCP_OUTSTANDING_BYTES_MAX:
             raise ConnectionEnded("too many unfinished requests")
 
-    def _end_request(self, stream: int, whole: list[Request]) -> None:
+    def _end_request(self, stream: int, complete: list[Request]) -> None:
         request = self._requests.pop(stream, None)
         if request is None:
             return
         if sum(map(len, self._unsent.values())) > limits.DNS_TCP_OUTSTANDING_BYTES_MAX:
-            self._h2.reset_stream(stream, ErrorCodes.REFUSED_STREAM)  # it may ask again, once it has read
+            # the client may retry after it has read the pending responses
+            self._h2.reset_stream(stream, ErrorCodes.REFUSED_STREAM)
         else:
-            whole.append(request)
+            complete.append(request)
 
     def respond(self, stream: int, response: HttpResponse) -> None:
-        """Answer a request; one that was given up meanwhile is left alone."""
+        """Queue the response to a request. Do nothing if the client has reset the stream."""
         with contextlib.suppress(H2Error):
             self._h2.send_headers(stream, response.headers)
             self._unsent[stream] = response.body
             self._send(stream)
 
     def _send(self, stream: int) -> None:
-        """Write as much of an answer as the client has room for."""
+        """Send as much of a response body as the flow-control window allows."""
         while (body := self._unsent.pop(stream, None)) is not None:
-            room = max(0, min(self._h2.local_flow_control_window(stream), self._h2.max_outbound_frame_size))
-            if room < len(body):
-                self._unsent[stream] = body[room:]
-            if room or not body:
-                self._h2.send_data(stream, body[:room], end_stream=room >= len(body))
-            if not room:
+            window = max(0, min(self._h2.local_flow_control_window(stream), self._h2.max_outbound_frame_size))
+            if window < len(body):
+                self._unsent[stream] = body[window:]
+            if window or not body:
+                self._h2.send_data(stream, body[:window], end_stream=window >= len(body))
+            if not window:
                 return
 
     def to_send(self) -> bytes:
-        """What is to be sent now."""
+        """Return the bytes that are ready to be sent."""
         return self._rejection or self._h2.data_to_send()
 
     def goaway(self) -> bytes:
-        """The last words: that there are no more answers, and which questions have had one. Nothing may follow."""
+        """Close the session and return its final bytes, including GOAWAY. The session cannot be used afterward."""
         if self._preface is None:
             with contextlib.suppress(H2Error):  # it is over already
                 self._h2.close_connection()
-        words = self.to_send()
-        vars(self._h2).clear()  # it refers to itself, and a worker's collector passes over what was there at a sync
-        return words
+        data = self.to_send()
+        # Break h2's reference cycles. The worker's garbage collector skips objects that existed at a full sync.
+        vars(self._h2).clear()
+        return data

@@ -1,7 +1,7 @@
-"""DNS over HTTPS (RFC 8484): each question is a request of its own, answered as soon as its answer is there.
+"""DNS over HTTPS (RFC 8484) connections. Each query is one request and gets its response as soon as possible.
 
-HTTP/2 costs some ten times as much as a question in a frame of TCP, so what a client sends is worked off in small
-parts, between which others have their turn.
+A query over HTTP/2 costs about ten times as much CPU as one over TCP. Input is therefore processed in small chunks, so
+that other clients are served in between.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ from typing import Final
 
 from discovery.dns.protocol import padding
 from discovery.dns.transport import doh
-from discovery.dns.transport.http2 import Http2Session, ConnectionEnded, Request
+from discovery.dns.transport.http2 import ConnectionEnded, Http2Session, Request
 from discovery.dns.transport.loop import NestedLoop
 from discovery.dns.transport.tcp import TcpServer
-from discovery.dns.transport.tls import Certificate, TlsTransport, TlsConnection
+from discovery.dns.transport.tls import Certificate, TlsConnection, TlsTransport
 
-CHUNK_BYTES: Final = 128  # a question or two, about a millisecond
+CHUNK_BYTES: Final = 128  # one or two queries, about a millisecond of work
 
 
 class HttpsTransport(TlsTransport):
-    """What the connections of a worker share.
+    """The state shared by a worker's DoH connections.
 
     Attributes:
-        refused: requests that held no question.
+        refused: requests that held no valid DNS query.
     """
 
     def __init__(self, certificate: Certificate, loop: NestedLoop) -> None:
@@ -32,12 +32,12 @@ class HttpsTransport(TlsTransport):
         self.refused = 0
 
     def connect(self, server: TcpServer, sock: socket.socket, client: str) -> HttpsConnection:
-        """A connection that was accepted."""
+        """Create the connection for an accepted socket."""
         return HttpsConnection(server, sock, client, self)
 
 
 class HttpsConnection(TlsConnection):
-    """One client."""
+    """One DoH connection."""
 
     def __init__(self, server: TcpServer, sock: socket.socket, client: str, shared: HttpsTransport) -> None:
         self._http = Http2Session()
@@ -45,9 +45,9 @@ class HttpsConnection(TlsConnection):
         super().__init__(server, sock, client, shared)
 
     def close(self) -> None:
-        """Close now; the client is told which questions were taken."""
+        """Close now, after a GOAWAY that tells the client which requests were processed."""
         if self.sock.fileno() >= 0:
-            with contextlib.suppress(Exception):  # it may end because its HTTP/2 is in no state to speak
+            with contextlib.suppress(Exception):  # a broken HTTP/2 session may be the reason for closing
                 self._encrypt(self._http.goaway())
         super().close()
 
@@ -55,22 +55,22 @@ class HttpsConnection(TlsConnection):
         return b"" if self._in else super()._read()
 
     def _process(self) -> None:
-        """Work off a part of what was read. Raises ``ValueError`` when the client has left."""
+        """Process one chunk of input. Raise ``ValueError`` if the connection must be closed."""
         if self._in and self.has_capacity():
-            part = bytes(self._in[:CHUNK_BYTES])
+            chunk = bytes(self._in[:CHUNK_BYTES])
             del self._in[:CHUNK_BYTES]
-            self._process_chunk(part)
+            self._process_chunk(chunk)
         self._encrypt(self._http.to_send())
         self._send()
 
-    def _process_chunk(self, part: bytes) -> None:
-        had_begun = self._has_partial_query()
+    def _process_chunk(self, chunk: bytes) -> None:
+        was_partial = self._has_partial_query()
         try:
-            for request in self._http.receive(part):
+            for request in self._http.receive(chunk):
                 self._handle_request(request)
-        except ConnectionEnded as left:
-            raise ValueError(str(left)) from left
-        if self._has_partial_query() and not had_begun:
+        except ConnectionEnded as error:
+            raise ValueError(str(error)) from error
+        if self._has_partial_query() and not was_partial:
             self._start_query_timeout()
 
     def _has_partial_query(self) -> bool:
@@ -87,14 +87,14 @@ class HttpsConnection(TlsConnection):
             if reply is not None:
                 self.respond(request.stream, reply)
             elif not self._defer_request(message, request.stream):
-                raise doh.InvalidRequest(400, "not a DNS question")
-        except doh.InvalidRequest as unfit:
+                raise doh.InvalidRequest(400, "the message is not a DNS query")
+        except doh.InvalidRequest as error:
             self._https.refused += 1
-            self._http.respond(request.stream, doh.error_response(unfit))
+            self._http.respond(request.stream, doh.error_response(error))
         self._reset_deadline()
 
     def _defer_request(self, message: bytes, stream: int) -> bool:
-        """Whether the answer comes later, or has come by now."""
+        """Pass a message to the deferred handler. Return whether a response has been queued or will follow."""
         self.deferred += 1
         if self._server.defer is not None and self._server.defer(message, _RequestChannel(self, stream)):
             return True
@@ -102,12 +102,12 @@ class HttpsConnection(TlsConnection):
         return False
 
     def respond(self, stream: int, reply: bytes) -> None:
-        """Answer a question."""
+        """Queue the DNS response on a stream."""
         self._http.respond(stream, doh.dns_response(self._pad(reply)))
 
 
 class _RequestChannel:
-    """Whom a late answer goes to: one request. See :class:`discovery.dns.transport.tcp.ReplyChannel`."""
+    """A :class:`discovery.dns.transport.tcp.ReplyChannel` for one DoH request."""
 
     def __init__(self, connection: HttpsConnection, stream: int) -> None:
         self.client = connection.client
@@ -116,16 +116,16 @@ class _RequestChannel:
 
     @property
     def idle_s(self) -> float:
-        """How long the connection may be idle."""
+        """The connection's idle timeout."""
         return self._connection.idle_s
 
     def queue_deferred(self, message: bytes) -> None:
-        """Put an answer that was owed behind the others."""
+        """Queue a deferred response."""
         self._connection.deferred -= 1
         self._connection.respond(self._stream, message)
 
     def send_deferred(self, message: bytes) -> None:
-        """Send an answer that was owed. Never raises; a connection that is gone takes none."""
+        """Queue a deferred response and start sending it. Never raises; does nothing if the connection is closed."""
         if self._connection.sock.fileno() >= 0:
             self._connection.run_guarded(lambda: self.queue_deferred(message))
             self._connection.wake()

@@ -1,4 +1,4 @@
-"""One epoll loop for everything a worker does: UDP, TCP, feed, timers. No threads, no asyncio."""
+"""The worker's epoll event loop, which serves UDP, TCP and the feed without threads or asyncio."""
 
 from __future__ import annotations
 
@@ -8,35 +8,35 @@ from typing import Final
 
 READ: Final = select.EPOLLIN
 WRITE: Final = select.EPOLLOUT
-EXCLUSIVE: Final = select.EPOLLEXCLUSIVE  # of the processes that wait for one listener, wake one
+EXCLUSIVE: Final = select.EPOLLEXCLUSIVE  # wake only one of the processes that share a listener
 SLICE_S: Final = 0.001
 
 Handler = Callable[[int], None]
 
 
 class Loop:
-    """File descriptors and who is called when they are ready (level-triggered)."""
+    """A level-triggered event loop that calls a handler for each ready file descriptor."""
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
         self._handlers: dict[int, Handler] = {}
 
     def add(self, fd: int, events: int, handler: Handler) -> None:
-        """Call ``handler(events)`` whenever one of ``events``, an error or a hang-up is there."""
+        """Call ``handler(events)`` whenever ``fd`` has one of ``events``, an error or a hangup."""
         self._epoll.register(fd, events)
         self._handlers[fd] = handler
 
     def modify(self, fd: int, events: int) -> None:
-        """Wait for other events of a descriptor that was added."""
+        """Change the events to wait for on a registered descriptor."""
         self._epoll.modify(fd, events)
 
     def remove(self, fd: int) -> None:
-        """Forget a descriptor, before it is closed."""
+        """Unregister a descriptor. Call this before closing it."""
         if self._handlers.pop(fd, None) is not None:
             self._epoll.unregister(fd)
 
     def poll(self, timeout_s: float) -> None:
-        """Wait at most ``timeout_s`` seconds, then call every handler that is due once."""
+        """Wait up to ``timeout_s`` seconds, then call the handler of each ready descriptor once."""
         for fd, events in self._epoll.poll(max(0.0, timeout_s)):
             handler = self._handlers.get(fd)  # an earlier handler of this round may have removed it
             if handler is not None:
@@ -44,13 +44,13 @@ class Loop:
 
 
 class NestedLoop(Loop):
-    """A loop in a loop: each round of the outer one gives it about a millisecond, and then others have their turn.
+    """A loop that runs for about a millisecond in each iteration of an outer loop.
 
-    For what costs much more than a question by UDP does. Whoever is ready is called one after the other.
+    It is for work that costs much more than a UDP query. Ready descriptors are served in turn.
 
     Args:
-        outer: the loop that this one is part of.
-        clock: monotonic seconds.
+        outer: the enclosing loop.
+        clock: returns monotonic seconds.
     """
 
     def __init__(self, outer: Loop, clock: Callable[[], float]) -> None:
@@ -61,7 +61,7 @@ class NestedLoop(Loop):
     def _run_slice(self, events: int) -> None:
         end = self._clock() + SLICE_S
         while ready := self._epoll.poll(0, 1):
-            fd, found = ready[0]
-            self._handlers[fd](found)
+            fd, fd_events = ready[0]
+            self._handlers[fd](fd_events)
             if self._clock() >= end:
                 return

@@ -1,11 +1,11 @@
-"""Many datagrams a system call: ``recvmmsg`` and ``sendmmsg`` of libc, called by ctypes on buffers laid out by hand.
+"""Batched UDP I/O with libc's ``recvmmsg`` and ``sendmmsg``, called through ctypes.
 
-The layout (a 64-byte ``mmsghdr``, a 16-byte ``iovec``) is that of 64-bit glibc and musl. It is compared with what
-ctypes makes of the C declarations, then proved on a loopback socket; where either fails :func:`is_supported` says so and the
-caller takes plain sockets.
+The buffer layout (a 64-byte ``mmsghdr`` and a 16-byte ``iovec``) is that of 64-bit glibc and musl. It is checked
+against the ctypes declarations and then tested on a loopback socket. If either fails, :func:`is_supported` returns
+false and the caller uses plain socket calls.
 
-A reply is written over its question: the id stays where it is, the address and the control message of the question
-are those of the reply. Addresses are computed once, so every buffer lives as long as its :class:`Slots`.
+A response overwrites its query, and reuses the query's ID, address and control message. Buffer addresses are computed
+once, so every buffer must live as long as its :class:`Slots`.
 """
 
 from __future__ import annotations
@@ -20,20 +20,24 @@ from typing import Final
 
 from discovery import limits
 
-SLOTS: Final = 64  # larger batches gain nothing, and the feed must not wait
+SLOTS: Final = 64  # larger batches are no faster and would delay the feed
 SLOT_BYTES: Final = limits.DNS_UDP_BYTES_MAX
-CONTROL_BYTES: Final = 64  # one IP_PKTINFO (32) or IPV6_PKTINFO (40) with room to spare
+CONTROL_BYTES: Final = 64  # enough for one IP_PKTINFO (32) or IPV6_PKTINFO (40)
 _NAME_BYTES: Final = {socket.AF_INET: 16, socket.AF_INET6: 28}  # struct sockaddr_in, sockaddr_in6
 _NAME_STRIDE: Final = 32
-_ADDRESS: Final = {socket.AF_INET: (4, 8), socket.AF_INET6: (8, 24)}  # where it stands in its structure
+_ADDRESS: Final = {socket.AF_INET: (4, 8), socket.AF_INET6: (8, 24)}  # start and end of the IP address in the sockaddr
 _PROBE_WAIT_MS: Final = 200
 
 
 class _Iovec(ctypes.Structure):
+    """``struct iovec``."""
+
     _fields_ = (("iov_base", ctypes.c_void_p), ("iov_len", ctypes.c_size_t))
 
 
 class _Msghdr(ctypes.Structure):
+    """``struct msghdr``."""
+
     _fields_ = (
         ("msg_name", ctypes.c_void_p),
         ("msg_namelen", ctypes.c_uint32),
@@ -46,10 +50,12 @@ class _Msghdr(ctypes.Structure):
 
 
 class _Mmsghdr(ctypes.Structure):
+    """``struct mmsghdr``."""
+
     _fields_ = (("msg_hdr", _Msghdr), ("msg_len", ctypes.c_uint))
 
 
-# Offsets that the strided views below rely on, in bytes.
+# The sizes and offsets that the strided views below rely on, as (actual, expected) bytes.
 _LAYOUT: Final = {
     "iovec": (ctypes.sizeof(_Iovec), 16),
     "iov_len": (_Iovec.iov_len.offset, 8),
@@ -62,11 +68,11 @@ _LAYOUT: Final = {
 
 
 class Unsupported(OSError):
-    """Not to be had on this machine; plain sockets are."""
+    """Batched I/O is not available on this machine. Use plain socket calls instead."""
 
 
 class _Libc:
-    """The two calls, with the types of their arguments set."""
+    """libc's ``recvmmsg`` and ``sendmmsg``, with their argument types declared."""
 
     def __init__(self) -> None:
         try:
@@ -82,25 +88,27 @@ _libc: Final = functools.cache(_Libc)
 
 
 def check_layout() -> None:
-    """Raise :class:`Unsupported` where the C structures are not as the views below read them."""
-    wrong = [f"{what} {found}, not {wanted}" for what, (found, wanted) in _LAYOUT.items() if found != wanted]
-    if wrong:
-        raise Unsupported(f"another layout: {', '.join(wrong)}")
+    """Raise :class:`Unsupported` if the C structures do not have the expected layout."""
+    mismatches = [
+        f"{field} {actual}, not {expected}" for field, (actual, expected) in _LAYOUT.items() if actual != expected
+    ]
+    if mismatches:
+        raise Unsupported(f"unexpected struct layout: {', '.join(mismatches)}")
 
 
 class Slots:
-    """Room for a batch of datagrams of one socket, and the calls that fill and empty it.
+    """The buffers for one batch of datagrams on one socket, with methods to receive and send the batch.
 
     Args:
-        sock: non-blocking UDP socket.
-        control: whether control messages (IP_PKTINFO) are taken and sent back.
+        sock: a non-blocking UDP socket.
+        control: whether to receive control messages (IP_PKTINFO) and send them back.
 
     Attributes:
-        memory: slot ``n`` begins at ``starts[n] - 2``: ``starts`` point behind the message's id.
-        sizes: bytes of the datagrams of the last :meth:`receive`.
-        lengths: bytes to send of each slot; 0: nothing. To be set before :meth:`send`.
-        lost: replies that the kernel did not take.
-        address_bytes: of a client's address: 4 or 16.
+        memory: the datagrams. Slot ``n`` starts at ``starts[n] - 2``, so ``starts`` point just after the message ID.
+        sizes: the size of each datagram from the last :meth:`receive`.
+        lengths: the bytes to send from each slot, or 0 for none. Set them before :meth:`send`.
+        lost: responses that the kernel did not accept.
+        address_bytes: the size of a client address, 4 or 16.
 
     Raises:
         Unsupported: see :func:`check_layout`.
@@ -123,8 +131,11 @@ class Slots:
         self._prefixes = words[self._address_at // words.itemsize :: _NAME_STRIDE // words.itemsize]
 
     def _lay_out(self, name_bytes: int) -> None:
-        """Point two rows of headers, to receive and to send by, at the same slots, addresses and control messages."""
-        self._pinned: list[ctypes.c_char] = []  # buffers that are held so can be neither closed nor moved
+        """Build the header arrays for receiving and for sending.
+
+        Both use the same data, address and control buffers.
+        """
+        self._pinned: list[ctypes.c_char] = []  # an exported buffer cannot be closed or moved
         base = self._address(self.memory)
         self._names = ctypes.create_string_buffer(SLOTS * _NAME_STRIDE)
         self._addresses = memoryview(self._names).cast("B")
@@ -152,7 +163,7 @@ class Slots:
         return ctypes.addressof(self._pinned[-1])
 
     def _create_views(self) -> None:
-        """Strided views of single fields: 2 to 15 ns an access, where a field of ctypes costs 100."""
+        """Create strided views of single fields. An access takes 2 to 15 ns, compared with 100 ns through ctypes."""
         words, longs = memoryview(self._received).cast("I"), memoryview(self._received).cast("Q")
         self._msg_lens, self._flags, self._namelens = words[14::16], words[12::16], words[2::16]
         self._controllens = longs[5::8]
@@ -162,41 +173,43 @@ class Slots:
         self.lengths = memoryview(self._send_iovecs).cast("Q")[1::2]
 
     def receive(self) -> int:
-        """Take what has arrived, at most :data:`SLOTS` datagrams; how many. Never raises, never waits."""
-        self._namelens[:] = self._namelens_full  # the kernel has written over them
+        """Receive up to :data:`SLOTS` datagrams and return their count. Never raises or blocks."""
+        self._namelens[:] = self._namelens_full  # the kernel overwrites these lengths
         if self._control:
             self._controllens[:] = self._controllens_full
         count: int = self._recvmmsg(self._fd, self._receive_at, SLOTS, socket.MSG_DONTWAIT, None)
-        if count <= 0:  # EAGAIN: all read; anything else concerns an earlier answer
+        if count <= 0:  # EAGAIN, or an error caused by an earlier response
             return 0
         self.sizes = self._msg_lens[:count].tolist()
         return count
 
     def address_prefixes(self, count: int) -> list[int]:
-        """The first 4 bytes (IPv4) or 8 of the addresses that the first ``count`` datagrams came from.
+        """Return the first 4 (IPv4) or 8 (IPv6) bytes of the first ``count`` source addresses.
 
-        As numbers in the machine's byte order: 15 ns each, where :meth:`client` takes 200.
+        They are integers in native byte order. This takes 15 ns per address, while :meth:`client` takes 200 ns.
         """
-        found: list[int] = self._prefixes[:count].tolist()
-        return found
+        prefixes: list[int] = self._prefixes[:count].tolist()
+        return prefixes
 
     def client(self, slot: int) -> bytes:
-        """The address that the datagram came from: 4 or 16 bytes."""
-        at = slot * _NAME_STRIDE
-        return bytes(self._addresses[at + self._address_at : at + self._address_end])
+        """Return the datagram's source address, 4 or 16 bytes."""
+        offset = slot * _NAME_STRIDE
+        return bytes(self._addresses[offset + self._address_at : offset + self._address_end])
 
     def is_truncated(self, slot: int) -> bool:
-        """Whether the datagram was longer than a slot: what is there looks valid and is not the message."""
+        """Return whether the datagram was longer than a slot. Its prefix may look valid but must not be used."""
         return bool(self._flags[slot] & socket.MSG_TRUNC)
 
     def sender(self, slot: int) -> tuple[bytes, bytes]:
-        """Socket address and control messages of a datagram, as the kernel wrote them."""
+        """Return the raw socket address and control messages of a datagram."""
         name, control = slot * _NAME_STRIDE, slot * CONTROL_BYTES
-        taken = self._controllens[slot] if self._control else 0
-        return self._names.raw[name : name + self._namelens[slot]], self._controls.raw[control : control + taken]
+        control_bytes = self._controllens[slot] if self._control else 0
+        return self._names.raw[name : name + self._namelens[slot]], self._controls.raw[
+            control : control + control_bytes
+        ]
 
     def send(self, count: int, *, gaps: bool) -> None:
-        """Send the replies in the first ``count`` slots; ``gaps``: some have the length 0. Never raises."""
+        """Send the responses in the first ``count`` slots. Set ``gaps`` if any length is 0. Never raises."""
         if self._control:
             self._controllens_sent[:count] = self._controllens[:count]
         if not gaps:
@@ -210,7 +223,7 @@ class Slots:
         self._send_run(first, count)
 
     def _send_run(self, first: int, end: int) -> None:
-        """The kernel stops at the first message that fails (port 0, EPERM, ENOBUFS, EAGAIN): that one is lost."""
+        """Send a range of slots. The kernel stops at a message that fails (port 0, EPERM, ENOBUFS, EAGAIN); skip it."""
         while first < end:
             sent: int = self._sendmmsg(self._fd, self._send_at[first], end - first, socket.MSG_DONTWAIT)
             if sent <= 0:
@@ -221,25 +234,25 @@ class Slots:
 
 @functools.cache
 def is_supported() -> bool:
-    """Whether a batch arrives and leaves on this machine as it should: tried once, on a loopback socket."""
+    """Return whether batched I/O works on this machine. It is tested once, on a loopback socket."""
     with contextlib.suppress(OSError):
         return _self_test()
     return False
 
 
 def _self_test() -> bool:
-    """Two datagrams and one too long come in; the two go back, the second shortened."""
+    """Receive two normal datagrams and an oversized one, then send the two back with the second shortened."""
     with (
-        socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as near,
-        socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as far,
+        socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server,
+        socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client,
     ):
-        near.bind(("127.0.0.1", 0))
-        far.settimeout(_PROBE_WAIT_MS / 1000)
-        slots = Slots(near, control=False)
+        server.bind(("127.0.0.1", 0))
+        client.settimeout(_PROBE_WAIT_MS / 1000)
+        slots = Slots(server, control=False)
         for datagram in (b"first", b"x" * (SLOT_BYTES + 1), b"second"):
-            far.sendto(datagram, near.getsockname())
+            client.sendto(datagram, server.getsockname())
         poll = select.poll()
-        poll.register(near, select.POLLIN)
+        poll.register(server, select.POLLIN)
         poll.poll(_PROBE_WAIT_MS)
         if slots.receive() != 3 or slots.sizes != [5, SLOT_BYTES, 6]:
             return False
@@ -248,4 +261,4 @@ def _self_test() -> bool:
         for slot, length in enumerate((5, 0, 3)):
             slots.lengths[slot] = length
         slots.send(3, gaps=True)
-        return [far.recv(100), far.recv(100)] == [b"first", b"sec"] and not slots.lost
+        return [client.recv(100), client.recv(100)] == [b"first", b"sec"] and not slots.lost

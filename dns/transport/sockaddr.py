@@ -1,7 +1,4 @@
-"""Who sent a datagram: what the kernel writes about it, and what Python's sockets take to send to him.
-
-Pure.
-"""
+"""Converts raw socket addresses and control messages to the form that Python sockets use. No I/O."""
 
 from __future__ import annotations
 
@@ -16,31 +13,31 @@ _PORT: Final = struct.Struct("!H")
 
 
 def decode_sender(address: bytes, control: bytes) -> Any:
-    """A socket address and control messages as Python's sockets take them.
+    """Return the destination for a response to a datagram.
 
     Args:
         address: a ``sockaddr_in`` or ``sockaddr_in6``.
-        control: control messages, or nothing.
+        control: the control messages, which may be empty.
 
     Returns:
-        ``(host, port, …)``; with control messages those and that.
+        ``(host, port, ...)``, or a pair of the control messages and that tuple if there are any.
     """
     port = _PORT.unpack_from(address, 2)[0]
-    place: tuple[Any, ...]
+    sender: tuple[Any, ...]
     if int.from_bytes(address[:2], sys.byteorder) == socket.AF_INET:
-        place = (socket.inet_ntop(socket.AF_INET, address[4:8]), port)
+        sender = (socket.inet_ntop(socket.AF_INET, address[4:8]), port)
     else:
         scope = int.from_bytes(address[24:28], sys.byteorder)
-        place = (socket.inet_ntop(socket.AF_INET6, address[8:24]), port, 0, scope)
+        sender = (socket.inet_ntop(socket.AF_INET6, address[8:24]), port, 0, scope)
     messages = list(_control_messages(control))
-    return (messages, place) if messages else place
+    return (messages, sender) if messages else sender
 
 
 def _control_messages(control: bytes) -> Iterator[tuple[int, int, bytes]]:
-    at = 0
-    while at + _CONTROL.size <= len(control):
-        length, level, kind = _CONTROL.unpack_from(control, at)
+    offset = 0
+    while offset + _CONTROL.size <= len(control):
+        length, level, kind = _CONTROL.unpack_from(control, offset)
         if length < _CONTROL.size:
             break
-        yield level, kind, control[at + _CONTROL.size : at + length]
-        at += (length + 7) & ~7
+        yield level, kind, control[offset + _CONTROL.size : offset + length]
+        offset += (length + 7) & ~7

@@ -1,7 +1,7 @@
-"""DNS over TCP (RFC 7766): frames of two length bytes and a message, many on a connection, answered as they come.
+"""DNS over TCP (RFC 7766): length-prefixed messages, pipelined on a connection.
 
-Every wait has an end and every buffer a limit (``limits.DNS_TCP_*``). When a client's limit is reached its next
-connection is refused; when the limit of all is reached the connection that was quiet for longest gives way.
+Every wait has a timeout and every buffer has a limit (``limits.DNS_TCP_*``). A client that reaches its connection limit
+has further connections closed. At the total limit, the connection that has been idle longest is closed.
 """
 
 from __future__ import annotations
@@ -20,82 +20,83 @@ log: Final = logging.getLogger(__name__)
 
 _LENGTH_BYTES: Final = 2
 _READ_BYTES: Final = 64 * 1024
-_ACCEPTS_PER_EVENT: Final = 32  # in one go
-_HANGUP_EVENTS: Final = select.EPOLLERR | select.EPOLLHUP  # told whatever is waited for, again and again
+_ACCEPTS_PER_EVENT: Final = 32
+_HANGUP_EVENTS: Final = select.EPOLLERR | select.EPOLLHUP  # epoll reports these on every poll, whatever the event mask
 _NO_FILES_LEFT: Final = frozenset({errno.EMFILE, errno.ENFILE})
 
-_HIGH_WATERMARK: Final = 3 / 4  # of all places: from there on clients that ask are told to close when they are done
+_HIGH_WATERMARK: Final = 3 / 4  # above this share of the connection limit, the advertised idle timeout is 0
 
 MessageHandler = Callable[[bytes, str, float | None], bytes | None]
 
 
 class ReplyChannel(Protocol):
-    """Whom an answer that comes later goes to."""
+    """The destination of a deferred response."""
 
     client: str
 
     @property
     def idle_s(self) -> float:
-        """How long the connection may be idle."""
+        """The connection's idle timeout."""
 
     def queue_deferred(self, message: bytes) -> None:
-        """Put an answer that was owed behind the others."""
+        """Queue a deferred response."""
 
     def send_deferred(self, message: bytes) -> None:
-        """Send an answer that was owed. Never raises; a connection that is gone takes none."""
+        """Queue a deferred response and start sending it. Never raises; does nothing if the connection is closed."""
 
 
 class TcpServer:
-    """All connections of one worker.
+    """The TCP, TLS and HTTPS connections of one worker.
 
     Args:
-        loop: to be registered with.
-        answer: from a message, its client's address and the seconds that the connection may be idle from now on
-            (``None``: treat it as a datagram) to the message's answer; ``None`` ends the connection.
-        clock: monotonic seconds.
+        loop: the worker's event loop.
+        handler: takes a message, the client's address and the idle timeout (``None`` to treat the message as a
+            datagram), and returns the response or ``None``.
+        clock: returns monotonic seconds.
 
     Attributes:
-        later: takes a message without an answer, the answer to which comes through :meth:`ReplyChannel.send_deferred`; false:
-            there will be none.
-        errors: connections that met a defect of ours and were closed.
+        defer: takes a message for which ``handler`` returned ``None``, and returns whether a response will be passed to
+            the :class:`ReplyChannel`. If not, the connection is closed.
+        refused: connections closed because of a connection limit.
+        errors: connections closed because of an internal error.
     """
 
-    def __init__(self, loop: Loop, answer: MessageHandler, clock: Callable[[], float]) -> None:
+    def __init__(self, loop: Loop, handler: MessageHandler, clock: Callable[[], float]) -> None:
         self.defer: Callable[[bytes, ReplyChannel], bool] | None = None
         self.loop = loop
-        self.handler = answer
+        self.handler = handler
         self.clock = clock
         self.refused = 0
         self.errors = 0
         self._listeners: list[socket.socket] = []
-        self._connections: dict[int, Connection] = {}  # by descriptor, the quietest first
+        self._connections: dict[int, Connection] = {}  # by descriptor, least recently active first
         self._clients: dict[str, int] = {}
 
     def __len__(self) -> int:
         return len(self._connections)
 
     def idle_s(self) -> float:
-        """How long a connection may be idle, as clients are told (RFC 7828); 0: it had better close."""
-        crowded = len(self._connections) > _HIGH_WATERMARK * limits.DNS_TCP_CONNECTIONS_MAX
-        return 0.0 if crowded else limits.DNS_TCP_IDLE_S_MAX
+        """Return the idle timeout to advertise (RFC 7828). 0 asks the client to close the connection."""
+        nearly_full = len(self._connections) > _HIGH_WATERMARK * limits.DNS_TCP_CONNECTIONS_MAX
+        return 0.0 if nearly_full else limits.DNS_TCP_IDLE_S_MAX
 
-    def listen(self, fd: int, kind: Callable[[TcpServer, socket.socket, str], Connection] | None = None) -> None:
-        """Accept from an inherited listening socket, which other workers accept from too.
+    def listen(self, fd: int, factory: Callable[[TcpServer, socket.socket, str], Connection] | None = None) -> None:
+        """Accept connections from an inherited listening socket, which other workers share.
 
         Args:
-            kind: makes the connections of it; by default they are plain TCP.
+            factory: creates the connection objects. The default is plain TCP.
         """
         listener = socket.socket(fileno=fd)
         listener.setblocking(False)
         self._listeners.append(listener)
-        self.loop.add(fd, READ | EXCLUSIVE, lambda events: self._accept(listener, kind or Connection))
+        self.loop.add(fd, READ | EXCLUSIVE, lambda events: self._accept(listener, factory or Connection))
 
-    def _accept(self, listener: socket.socket, kind: Callable[[TcpServer, socket.socket, str], Connection]) -> None:
+    def _accept(self, listener: socket.socket, factory: Callable[[TcpServer, socket.socket, str], Connection]) -> None:
         for _ in range(_ACCEPTS_PER_EVENT):
             try:
                 sock, address = listener.accept()
-            except OSError as problem:  # EAGAIN, nearly always: none left, or another worker was quicker
-                if problem.errno in _NO_FILES_LEFT:
+            except OSError as error:  # usually EAGAIN: the backlog is empty, or another worker accepted first
+                if error.errno in _NO_FILES_LEFT:
                     self._evict_idlest()
                 return
             if self._clients.get(address[0], 0) >= limits.DNS_TCP_CONNECTIONS_PER_CLIENT_MAX:
@@ -105,7 +106,7 @@ class TcpServer:
             if len(self._connections) >= limits.DNS_TCP_CONNECTIONS_MAX:
                 self._evict_idlest()
             try:
-                self._connections[sock.fileno()] = kind(self, sock, address[0])
+                self._connections[sock.fileno()] = factory(self, sock, address[0])
             except Exception:
                 self.log_internal_error(address[0])
                 sock.close()
@@ -113,40 +114,40 @@ class TcpServer:
             self._clients[address[0]] = self._clients.get(address[0], 0) + 1
 
     def log_internal_error(self, client: str) -> None:
-        """Say that a connection ends by the exception that is being handled: no connection may end the worker."""
+        """Count and log the exception being handled. It closes one connection and must not stop the worker."""
         self.errors += 1
-        if self.errors & (self.errors - 1) == 0:  # the 1st, 2nd, 4th, 8th…: a flood must not fill the disk
-            log.exception("a connection had to be closed: a defect, report it", extra={"client": client})
+        if self.errors & (self.errors - 1) == 0:  # log only at powers of two, so that a flood cannot fill the disk
+            log.exception("internal error on a DNS connection; closing it", extra={"client": client})
 
     def _evict_idlest(self) -> None:
-        """Close the connection that was quiet for longest."""
+        """Close the connection that has been idle longest."""
         self.refused += 1
         if self._connections:
             next(iter(self._connections.values())).close()
 
     def touch(self, connection: Connection) -> None:
-        """A connection got something done: it is the least quiet one now."""
+        """Mark a connection as the most recently active."""
         fd = connection.sock.fileno()
         self._connections[fd] = self._connections.pop(fd)
 
     def forget(self, connection: Connection) -> None:
-        """A connection is about to close."""
+        """Unregister a connection that is about to close."""
         self._connections.pop(connection.sock.fileno(), None)
-        left = self._clients.get(connection.client, 1) - 1
-        if left:
-            self._clients[connection.client] = left
+        remaining = self._clients.get(connection.client, 1) - 1
+        if remaining:
+            self._clients[connection.client] = remaining
         else:
             self._clients.pop(connection.client, None)
 
     def tick(self) -> None:
-        """Close what waited too long; to be called about once a second."""
+        """Close the connections that have timed out. Call this about once a second."""
         now = self.clock()
         for connection in list(self._connections.values()):
             if connection.deadline <= now:
                 connection.close()
 
     def close(self) -> None:
-        """Accept no more and close all connections."""
+        """Stop accepting and close all connections."""
         for listener in self._listeners:
             self.loop.remove(listener.fileno())
             listener.close()
@@ -156,13 +157,13 @@ class TcpServer:
 
 
 class Connection:
-    """One client: bytes read but not answered, bytes answered but not sent, and when its patience ends.
+    """One TCP connection, with its input buffer, output buffer and deadline.
 
-    ``deadline`` moves when a whole question was read or bytes were sent, not with every byte read: a client that
-    sends a byte a second is not served longer for it.
+    ``deadline`` advances when a complete query is read or output is sent, not on every byte read. A client cannot keep
+    the connection open by sending one byte per second.
 
     Args:
-        loop: to be registered with; by default that of the server.
+        loop: the event loop to use. The default is the server's.
     """
 
     def __init__(self, server: TcpServer, sock: socket.socket, client: str, loop: Loop | None = None) -> None:
@@ -175,13 +176,13 @@ class Connection:
         self.deadline = server.clock() + limits.DNS_TCP_IDLE_S_MAX
         self._in = bytearray()
         self._out = bytearray()
-        self._eof = False  # the client sends nothing more, but may still read
-        self.deferred = 0  # answers that come later
+        self._eof = False  # the client has finished sending but may still read
+        self.deferred = 0  # deferred responses that are still outstanding
         self._events = READ
         self._loop.add(sock.fileno(), READ, self._on_event)
 
     def close(self) -> None:
-        """Close now, whatever is unsent."""
+        """Close now and discard unsent output."""
         if self.sock.fileno() < 0:
             return
         self._server.forget(self)
@@ -189,16 +190,16 @@ class Connection:
         self.sock.close()
 
     def _on_event(self, events: int) -> None:
-        if self._eof and events & _HANGUP_EVENTS:  # reset behind its end: nothing will be read that would say so
+        if self._eof and events & _HANGUP_EVENTS:  # reset after EOF; no further read would report it
             self.close()
             return
         self.run_guarded(lambda: self._handle_events(events))
 
     def run_guarded(self, step: Callable[[], None]) -> None:
-        """Do something for this client. Never raises: what goes wrong ends his connection and nothing else."""
+        """Run ``step``, and close this connection if it fails. Never raises."""
         try:
             step()
-        except (OSError, ValueError):  # reset by the client, or bytes that are no DNS
+        except (OSError, ValueError):  # reset by the client, or input that is not DNS
             self.close()
         except Exception:
             self._server.log_internal_error(self.client)
@@ -211,61 +212,62 @@ class Connection:
         self._update_events()
 
     def _process(self) -> None:
-        """Answer what was read, as far as there is room, and send what the client takes."""
+        """Handle the buffered queries while there is capacity, and send as much output as the socket accepts."""
         self._handle_queries()
         self._send()
-        while not self._out and self.has_capacity() and self._has_complete_query():  # held back while answers piled up
+        # These queries were held back while the output buffer was full.
+        while not self._out and self.has_capacity() and self._has_complete_query():
             self._handle_queries()
             self._send()
 
     @property
     def idle_s(self) -> float:
-        """How long it may be idle."""
+        """The idle timeout to advertise."""
         return self._server.idle_s()
 
     def queue_deferred(self, message: bytes) -> None:
-        """Put an answer that was owed behind the others."""
+        """Queue a deferred response."""
         self.deferred -= 1
         self._queue(message)
 
     def push(self, message: bytes) -> None:
-        """Send one of several messages that answer a question, whose end :meth:`end_push` says. Never raises."""
+        """Send one message of a multi-message response, which :meth:`end_push` completes. Never raises."""
         self.deferred += 1
         self.send_deferred(message)
 
     def end_push(self) -> None:
-        """Nothing more is owed for a question that was answered by :meth:`push`. Never raises."""
+        """Complete a response that was sent with :meth:`push`. Never raises."""
         self.deferred -= 1
         self.wake()
 
     def send_deferred(self, message: bytes) -> None:
-        """Send an answer that was owed. Never raises; a connection that is gone takes none."""
+        """Queue a deferred response and start sending it. Never raises; does nothing if the connection is closed."""
         if self.sock.fileno() >= 0:
             self.run_guarded(lambda: self.queue_deferred(message))
             self.wake()
 
     def wake(self) -> None:
-        """Go on, as there is something new to send. Never raises; a connection that is gone stays so."""
+        """Resume processing after output was queued. Never raises; does nothing if the connection is closed."""
         if self.sock.fileno() >= 0:
             self._on_event(WRITE)
 
     def _receive(self) -> None:
-        """Read once: what is more comes with the next event, after other clients had their turn."""
-        had_begun = self._has_partial_query()
+        """Read once. Further input is read on the next event, after other clients have been served."""
+        was_partial = self._has_partial_query()
         self._in += self._read()
-        if self._has_partial_query() and not had_begun:
+        if self._has_partial_query() and not was_partial:
             self._start_query_timeout()
 
     def _has_partial_query(self) -> bool:
-        """Whether a question has, and is not answered."""
+        """Return whether part of a query has been received and not yet handled."""
         return bool(self._in)
 
     def _start_query_timeout(self) -> None:
-        """A question that has begun must be whole in its time."""
+        """Require the query that has just started to be complete within ``DNS_TCP_QUERY_S_MAX``."""
         self.deadline = min(self.deadline, self._server.clock() + limits.DNS_TCP_QUERY_S_MAX)
 
     def _read(self) -> bytes:
-        """What has come, or nothing; notes when the client sends no more."""
+        """Return the available input, which may be empty, and record EOF."""
         try:
             data = self.sock.recv(_READ_BYTES)
         except BlockingIOError:
@@ -274,49 +276,49 @@ class Connection:
         return data
 
     def _queue(self, message: bytes) -> None:
-        """Put an answer behind the others."""
+        """Append a length-prefixed message to the output buffer."""
         self._out += len(message).to_bytes(_LENGTH_BYTES, "big") + message
 
     def _handle(self, message: bytes) -> bytes | None:
-        """The answer to a question; ``None``: there is none now."""
+        """Return the response to a query, or ``None`` if there is none yet."""
         return self._server.handler(message, self.client, self._server.idle_s())
 
     def _handle_queries(self) -> None:
-        """Answer whole questions while their answers may still pile up. Raises ``ValueError`` on what is no DNS."""
-        answered = False
+        """Handle complete queries while there is capacity. Raise ``ValueError`` for a message that is not a query."""
+        handled = False
         for message in self._messages():
             reply = self._handle(message)
-            answered = True
+            handled = True
             if reply is None:
                 self._defer(message)
             else:
                 self._queue(reply)
-        if answered:
+        if handled:
             self._reset_deadline()
 
     def _defer(self, message: bytes) -> None:
-        """The answer comes later, or is in ``_out`` already. Raises ``ValueError`` when there is none."""
+        """Pass a message to the deferred handler. Raise ``ValueError`` if it gets no response."""
         self.deferred += 1
         if self._server.defer is None or not self._server.defer(message, self):
-            raise ValueError("not a question")
+            raise ValueError("not a DNS query")
 
     def has_capacity(self) -> bool:
-        """Whether answers, given and owed, do not pile up yet."""
+        """Return whether the unsent output and the number of deferred responses are both below their limits."""
         return len(self._out) < limits.DNS_TCP_OUTSTANDING_BYTES_MAX and self.deferred < limits.DNS_TCP_OWED_MAX
 
     def _has_complete_query(self) -> bool:
-        whole = _LENGTH_BYTES + int.from_bytes(self._in[:_LENGTH_BYTES], "big")
-        return len(self._in) >= max(whole, _LENGTH_BYTES)
+        frame_bytes = _LENGTH_BYTES + int.from_bytes(self._in[:_LENGTH_BYTES], "big")
+        return len(self._in) >= max(frame_bytes, _LENGTH_BYTES)
 
     def _messages(self) -> Iterator[bytes]:
-        at = 0
-        while len(self._in) >= at + _LENGTH_BYTES and self.has_capacity():
-            end = at + _LENGTH_BYTES + int.from_bytes(self._in[at : at + _LENGTH_BYTES], "big")
+        offset = 0
+        while len(self._in) >= offset + _LENGTH_BYTES and self.has_capacity():
+            end = offset + _LENGTH_BYTES + int.from_bytes(self._in[offset : offset + _LENGTH_BYTES], "big")
             if len(self._in) < end:
                 break
-            yield bytes(self._in[at + _LENGTH_BYTES : end])
-            at = end
-        del self._in[:at]
+            yield bytes(self._in[offset + _LENGTH_BYTES : end])
+            offset = end
+        del self._in[:offset]
 
     def _send(self) -> None:
         if not self._out:
@@ -329,21 +331,22 @@ class Connection:
         self._reset_deadline()
 
     def _reset_deadline(self) -> None:
-        patience_s = limits.DNS_TCP_QUERY_S_MAX if self._has_partial_query() else limits.DNS_TCP_IDLE_S_MAX
-        self.deadline = self._server.clock() + patience_s
+        timeout_s = limits.DNS_TCP_QUERY_S_MAX if self._has_partial_query() else limits.DNS_TCP_IDLE_S_MAX
+        self.deadline = self._server.clock() + timeout_s
         self._server.touch(self)
 
     def _update_events(self) -> None:
-        """Wait for room to send while something is unsent, for questions while answers do not pile up.
+        """Wait for writability while there is output or work, and for readability while there is capacity.
 
-        A client that sends no more and is owed nothing has all that it came for.
+        Close the connection if the client has finished sending and all its responses have been sent.
         """
-        takes_more = self.has_capacity()
-        busy = bool(self._out) or (takes_more and self._has_complete_query())  # the latter where it is worked off in parts
+        has_capacity = self.has_capacity()
+        # DoH processes its input in chunks, so it may have work but no output.
+        busy = bool(self._out) or (has_capacity and self._has_complete_query())
         if self._eof and not busy and not self.deferred:
             self.close()
             return
-        events = (READ if takes_more and not self._eof else 0) | (WRITE if busy else 0)
+        events = (READ if has_capacity and not self._eof else 0) | (WRITE if busy else 0)
         if events != self._events:
             self._events = events
             self._loop.modify(self.sock.fileno(), events)

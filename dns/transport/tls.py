@@ -1,7 +1,7 @@
-"""DNS over TLS (RFC 7858): the connections of :mod:`discovery.dns.transport.tcp`, encrypted.
+"""DNS over TLS (RFC 7858), layered on the connections of :mod:`discovery.dns.transport.tcp`.
 
-A worker without a listener for it never imports this module, and so not OpenSSL either. A handshake costs as much as
-some hundred questions by UDP, so these connections have a loop of their own, which gets a slice of each round.
+A worker without an encrypted listener never imports this module or OpenSSL. A handshake costs as much as several
+hundred UDP queries, so these connections run in a nested loop with a limited time slice.
 """
 
 from __future__ import annotations
@@ -14,27 +14,27 @@ import ssl
 from typing import Final
 
 from discovery import limits
-from discovery.dns.protocol import message as wire
 from discovery.dns.protocol import padding
+from discovery.dns.protocol.message import HEADER_BYTES, find_opt
 from discovery.dns.transport.loop import NestedLoop
 from discovery.dns.transport.tcp import Connection, TcpServer
-from discovery.security.server_tls import TlsFiles, InvalidCertificate, load_https
+from discovery.security.server_tls import InvalidCertificate, TlsFiles, load_https
 
 log: Final = logging.getLogger(__name__)
 
 _ALPN_PROTOCOLS: Final = ["dot", "h2"]
-_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"  # of TLS 1.2; HTTP/2 forbids nearly all others (RFC 9113 appendix A)
+_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"  # for TLS 1.2; HTTP/2 forbids nearly all others (RFC 9113 appendix A)
 _READ_BYTES: Final = 64 * 1024
 
 
 class Certificate:
-    """The certificate that clients are shown, for every new connection as it is then.
+    """The server certificate, reloaded when its files change.
 
     Args:
-        cert, key: paths of PEM files; the node process reads the same ones and tells of their faults.
+        cert, key: paths of PEM files. The node process reads the same files and reports their errors.
 
     Attributes:
-        context: to begin connections with; before the files fit it has no certificate, and every handshake fails.
+        context: the context for new connections. Until the files are valid, every handshake fails.
     """
 
     def __init__(self, cert: str, key: str) -> None:
@@ -44,22 +44,22 @@ class Certificate:
         self._load()
 
     def poll(self) -> None:
-        """Read the files again if they are others and have stayed the same since the last look. Blocks for a moment."""
-        seen, self._polled_version = self._polled_version, self._version()
-        if self._polled_version != self._loaded_version and self._polled_version == seen:
+        """Reload the files if they have changed and have been stable since the last poll. Blocks briefly."""
+        previous, self._polled_version = self._polled_version, self._version()
+        if self._polled_version != self._loaded_version and self._polled_version == previous:
             self._loaded_version = self._polled_version
             self._load()
 
     def _load(self) -> None:
         try:
             context = load_https(self._files, "").server
-        except InvalidCertificate as problem:
-            log.debug("certificate: %s", problem)
+        except InvalidCertificate as error:
+            log.debug("cannot load TLS certificate: %s", error)
             return
-        context.minimum_version = ssl.TLSVersion.TLSv1_2  # RFC 8310 section 8.2: some resolvers have no other
+        context.minimum_version = ssl.TLSVersion.TLSv1_2  # RFC 8310 section 8.2; some resolvers lack TLS 1.3
         context.set_ciphers(_CIPHERS)
         context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
-        context.num_tickets = 0  # each worker would have keys of its own
+        context.num_tickets = 0  # each worker would have different ticket keys
         context.set_alpn_protocols(_ALPN_PROTOCOLS)
         self.context = context
 
@@ -68,20 +68,20 @@ class Certificate:
 
 
 def _file_version(path: str) -> tuple[int, ...]:
-    """What changes when the file does."""
+    """Return the file's inode, modification time and size, to detect changes."""
     with contextlib.suppress(OSError):
-        found = os.stat(path)
-        return found.st_ino, found.st_mtime_ns, found.st_size
+        stat = os.stat(path)
+        return stat.st_ino, stat.st_mtime_ns, stat.st_size
     return ()
 
 
 class TlsTransport:
-    """What the encrypted connections of a worker share.
+    """The state shared by a worker's encrypted connections.
 
     Attributes:
-        loop: that they are registered with.
-        questions: that came.
-        failures: handshakes that were begun and came to nothing.
+        loop: the event loop that they use.
+        queries: queries received.
+        failures: failed handshakes.
     """
 
     def __init__(self, certificate: Certificate, loop: NestedLoop) -> None:
@@ -91,12 +91,12 @@ class TlsTransport:
         self.failures = 0
 
     def connect(self, server: TcpServer, sock: socket.socket, client: str) -> TlsConnection:
-        """A connection that was accepted."""
+        """Create the connection for an accepted socket."""
         return TlsConnection(server, sock, client, self)
 
 
 class TlsConnection(Connection):
-    """One client. OpenSSL sees bytes only; what it makes of them is read and sent as without it."""
+    """One TLS connection. OpenSSL works on memory buffers, and the base class does the socket I/O."""
 
     def __init__(self, server: TcpServer, sock: socket.socket, client: str, shared: TlsTransport) -> None:
         self._shared = shared
@@ -108,7 +108,7 @@ class TlsConnection(Connection):
         self.deadline = server.clock() + limits.DNS_TLS_HANDSHAKE_S_MAX
 
     def close(self) -> None:
-        """Close now; the client is told (RFC 8446 section 6.1), and why, if that still fits."""
+        """Close now. Send close_notify or a pending alert first, if the socket accepts it (RFC 8446 section 6.1)."""
         if self.sock.fileno() >= 0:
             with contextlib.suppress(OSError):
                 self._session.unwrap()
@@ -126,7 +126,7 @@ class TlsConnection(Connection):
             self._out += self._outgoing.read()
 
     def _handshake(self) -> None:
-        """Go on with the handshake. Raises OSError when it has failed."""
+        """Continue the handshake. Raise ``OSError`` if it fails."""
         try:
             self._session.do_handshake()
         except ssl.SSLWantReadError:
@@ -138,16 +138,16 @@ class TlsConnection(Connection):
         self._reset_deadline()
 
     def _decrypt(self) -> bytes:
-        """All that can be read now: nothing must stay behind in OpenSSL, where no event would tell of it."""
+        """Return all available plaintext. Data left inside OpenSSL would never cause an epoll event."""
         parts = []
         with contextlib.suppress(ssl.SSLWantReadError):
             while data := self._session.read(_READ_BYTES):
                 parts.append(data)
-            self._eof = True  # told so by the client
+            self._eof = True  # the client sent close_notify
         return b"".join(parts)
 
     def _reset_deadline(self) -> None:
-        if self._established:  # a handshake has its time, however many bytes it takes
+        if self._established:  # traffic does not extend the handshake deadline
             super()._reset_deadline()
 
     def _handle(self, message: bytes) -> bytes | None:
@@ -155,10 +155,10 @@ class TlsConnection(Connection):
         return super()._handle(message)
 
     def _inspect_query(self, message: bytes) -> None:
-        """Answers are padded for who pads his questions (RFC 7830 section 4)."""
+        """Count a query. Pad responses if the query is padded (RFC 7830 section 4)."""
         self._shared.queries += 1
-        asked = wire.find_opt(message) if len(message) >= wire.HEADER_BYTES else None
-        self._pad_responses = asked is not None and asked.padded
+        query_edns = find_opt(message) if len(message) >= HEADER_BYTES else None
+        self._pad_responses = query_edns is not None and query_edns.padded
 
     def _queue(self, message: bytes) -> None:
         message = self._pad(message)
@@ -168,9 +168,9 @@ class TlsConnection(Connection):
         return padding.pad(reply) if self._pad_responses else reply
 
     def _encrypt(self, data: bytes) -> None:
-        """Encrypt what is to be sent. Never raises; a session that has failed takes nothing and is about to close."""
-        rest = memoryview(data)
+        """Encrypt ``data`` into the output buffer. Never raises; a failed session discards it and is about to close."""
+        remaining = memoryview(data)
         with contextlib.suppress(ssl.SSLError):
-            while rest:
-                rest = rest[self._session.write(rest) :]
+            while remaining:
+                remaining = remaining[self._session.write(remaining) :]
         self._out += self._outgoing.read()

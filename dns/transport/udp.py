@@ -1,4 +1,4 @@
-"""DNS over UDP: datagrams in batches from a port that all workers share (SO_REUSEPORT)."""
+"""DNS over UDP. Datagrams are handled in batches, on a port that all workers share (SO_REUSEPORT)."""
 
 from __future__ import annotations
 
@@ -16,52 +16,52 @@ from discovery.dns.transport.mmsg import Slots
 log: Final = logging.getLogger(__name__)
 
 BATCH: Final = mmsg.SLOTS
-_BATCHES_PER_EVENT: Final = 4  # full batches in a row (about a millisecond) before the feed, TCP and the clock have their turn
+_BATCHES_PER_EVENT: Final = 4  # about a millisecond; then the feed, TCP and timers run
 DRAIN_BATCHES_MAX: Final = 256
-RECEIVE_BUFFER_BYTES: Final = 4 * 1024 * 1024  # the default holds 256 questions
+RECEIVE_BUFFER_BYTES: Final = 4 * 1024 * 1024  # the default size holds only 256 queries
 _IP_PKTINFO: Final = 8  # linux/in.h; not in Python's socket module before 3.14
 _SO_RCVBUFFORCE: Final = 33  # asm-generic/socket.h
 _CONTROL_BYTES: Final = socket.CMSG_SPACE(struct.calcsize("=I4s4s")) + socket.CMSG_SPACE(20)
-_WILDCARDS: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104 -- recognised
+_WILDCARDS: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104 -- only compared, not bound
 
 
 class Server(Protocol):
-    """Who answers: whole batches, so that what they have in common is done once."""
+    """A handler for batches of datagrams. Batching lets it do shared work once."""
 
     def serve(self, batch: list[tuple[bytes, Any]]) -> list[tuple[bytes, Any]]:
-        """Replies to datagrams, with where they go; what deserves none is left out."""
+        """Return the responses, each with its destination. Dropped datagrams are omitted."""
 
     def serve_slots(self, slots: Slots, count: int) -> int:
-        """Write replies over the first ``count`` datagrams and set their lengths; how many got none."""
+        """Overwrite the first ``count`` datagrams with responses and set their lengths. Return how many got none."""
 
 
 class Exchange(Protocol):
-    """One way to move datagrams."""
+    """A way to receive and send datagrams."""
 
     @property
     def lost(self) -> int:
-        """Replies that the kernel did not take."""
+        """The number of responses that the kernel did not accept."""
 
     def run_batch(self) -> int:
-        """Read, answer and send one batch; how many datagrams were read. Never raises."""
+        """Receive, handle and send one batch. Return the number of datagrams received. Never raises."""
 
 
 class BatchedExchange:
-    """By ``recvmmsg`` and ``sendmmsg``. Raises :class:`discovery.dns.transport.mmsg.Unsupported`."""
+    """An exchange that uses ``recvmmsg`` and ``sendmmsg``. Raises :class:`mmsg.Unsupported` if they do not work."""
 
     def __init__(self, sock: socket.socket, server: Server, *, wildcard: bool) -> None:
         if not mmsg.is_supported():
-            raise mmsg.Unsupported("recvmmsg and sendmmsg do not do here what they should")
+            raise mmsg.Unsupported("recvmmsg and sendmmsg failed the self-test")
         self._slots = Slots(sock, control=wildcard)
         self._serve = server.serve_slots
 
     @property
     def lost(self) -> int:
-        """Replies that the kernel did not take."""
+        """The number of responses that the kernel did not accept."""
         return self._slots.lost
 
     def run_batch(self) -> int:
-        """Read, answer and send one batch."""
+        """Receive, handle and send one batch."""
         slots = self._slots
         count = slots.receive()
         if count:
@@ -70,7 +70,7 @@ class BatchedExchange:
 
 
 class PlainExchange:
-    """By one system call a datagram, wherever sockets exist."""
+    """A portable exchange that makes one system call per datagram."""
 
     def __init__(self, sock: socket.socket, server: Server, *, wildcard: bool) -> None:
         self.lost: int = 0
@@ -79,11 +79,11 @@ class PlainExchange:
         self._run = self._run_wildcard if wildcard else self._run_bound
 
     def run_batch(self) -> int:
-        """Read, answer and send one batch."""
+        """Receive, handle and send one batch."""
         return self._run()
 
     def _run_bound(self) -> int:
-        """A longer datagram than we take is dropped, not cut."""
+        """Run one batch on a socket bound to a single address. Oversized datagrams are dropped, not truncated."""
         size = limits.DNS_UDP_BYTES_MAX + 1
         batch = []
         receive = self._sock.recvfrom
@@ -91,12 +91,12 @@ class PlainExchange:
             for _ in range(BATCH):
                 batch.append(receive(size))
         except OSError:
-            pass  # EAGAIN: all read; anything else concerns an earlier answer
+            pass  # EAGAIN, or an error caused by an earlier response
         send = self._sock.sendto
-        for reply, address in self._serve([one for one in batch if len(one[0]) < size]):
+        for reply, address in self._serve([datagram for datagram in batch if len(datagram[0]) < size]):
             try:
                 send(reply, address)
-            except OSError:  # EAGAIN, ENOBUFS, EPERM, port 0: lost, as datagrams may be
+            except OSError:  # EAGAIN, ENOBUFS, EPERM or port 0: the response is lost
                 self.lost += 1
         return len(batch)
 
@@ -109,7 +109,7 @@ class PlainExchange:
                 batch.append((packet, (control, address)))
         except OSError:
             pass
-        for reply, (control, address) in self._serve([one for one in batch if len(one[0]) < size]):
+        for reply, (control, address) in self._serve([datagram for datagram in batch if len(datagram[0]) < size]):
             try:
                 self._sock.sendmsg([reply], control, 0, address)
             except OSError:
@@ -118,7 +118,7 @@ class PlainExchange:
 
 
 def make_exchange(sock: socket.socket, server: Server, *, wildcard: bool, batched: bool) -> Exchange:
-    """The fastest way that works here, or the plain one when it is asked for."""
+    """Return a batched exchange if ``batched`` is set and it works on this machine, else a plain one."""
     if batched:
         with contextlib.suppress(mmsg.Unsupported):
             return BatchedExchange(sock, server, wildcard=wildcard)
@@ -126,19 +126,19 @@ def make_exchange(sock: socket.socket, server: Server, *, wildcard: bool, batche
 
 
 class UdpSocket:
-    """One listening address.
+    """One UDP listening address.
 
-    A socket bound to a wildcard answers from the address that was asked: the control message that says which one
-    (IP_PKTINFO) is sent back as it came.
+    A socket bound to a wildcard must respond from the address that received the query. It does so by sending back the
+    query's IP_PKTINFO control message.
 
     Args:
-        loop: to be registered with.
-        host, port: address literal and port number.
-        server: takes and answers batches.
-        batched: whether to move many datagrams a system call where that works.
+        loop: the worker's event loop.
+        host, port: the IP address and port to bind.
+        server: handles the batches.
+        batched: whether to use ``recvmmsg`` and ``sendmmsg`` where they work.
 
     Attributes:
-        errors: batches that met a defect of ours and were lost, at least in part.
+        errors: batches that were lost, at least in part, because of an internal error.
     """
 
     def __init__(self, loop: Loop, host: str, port: int, server: Server, *, batched: bool = True) -> None:
@@ -158,13 +158,13 @@ class UdpSocket:
 
     @property
     def lost(self) -> int:
-        """Replies that the kernel did not take."""
+        """The number of responses that the kernel did not accept."""
         return self.exchange.lost
 
     def _configure(self, family: int, wildcard: bool) -> None:
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)  # up to net.core.rmem_max
-        with contextlib.suppress(OSError):  # beyond it, with CAP_NET_ADMIN
+        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)  # capped by net.core.rmem_max
+        with contextlib.suppress(OSError):  # CAP_NET_ADMIN lifts that cap
             self.sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, RECEIVE_BUFFER_BYTES)
         if family == socket.AF_INET6:
             self.sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
@@ -174,13 +174,13 @@ class UdpSocket:
             self.sock.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
 
     def _run_batch(self) -> int:
-        """Read, answer and send one batch. Never raises: a defect costs datagrams, not the worker."""
+        """Receive, handle and send one batch. Never raises, so an internal error loses datagrams but not the worker."""
         try:
             return self.exchange.run_batch()
         except Exception:
             self.errors += 1
-            if self.errors & (self.errors - 1) == 0:  # the 1st, 2nd, 4th, 8th…: a flood must not fill the disk
-                log.exception("datagrams could not be answered: a defect, report it")
+            if self.errors & (self.errors - 1) == 0:  # log only at powers of two, so that a flood cannot fill the disk
+                log.exception("internal error while handling a batch of DNS datagrams")
             return 0
 
     def _on_event(self, events: int) -> None:
@@ -189,11 +189,12 @@ class UdpSocket:
                 break
 
     def close(self) -> None:
-        """Answer what has arrived, as far as that ends, and leave the port."""
+        """Respond to the queued datagrams, up to ``DRAIN_BATCHES_MAX`` batches, and close the socket."""
         if self.sock.fileno() < 0:
             return
         self._loop.remove(self.sock.fileno())
-        with contextlib.suppress(OSError):  # a connected socket keeps what waits; new questions go to the others
+        # A connected socket keeps its queue, but new queries go to the other workers.
+        with contextlib.suppress(OSError):
             self.sock.connect(self.sock.getsockname())
         for _ in range(DRAIN_BATCHES_MAX):
             if not self._run_batch():

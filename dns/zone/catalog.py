@@ -1,7 +1,7 @@
-"""The zone as a view of the catalogue: found by name in a few dictionary look-ups, kept up change by change.
+"""The zone: the registry's services, indexed for DNS lookups and updated incrementally. No I/O.
 
-Pure. :class:`Zone` is what a DNS worker holds; :class:`Catalog` is all that an answer needs of it, so that the
-node can answer ``GET /api/v1/resolve`` from its own store by the same code.
+Each DNS worker holds a :class:`Zone`. The lookup code depends only on the :class:`Catalog` protocol, so that the node
+can also run it on its own store for ``GET /api/v1/resolve``.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.zone import reverse
 from discovery.dns.zone.instance import Addresses, PublishedInstance, address_rdata, rdata
-from discovery.dns.zone.reverse import AddressSet, PtrNames, Prefix
+from discovery.dns.zone.reverse import AddressSet, Prefix, PtrNames
 from discovery.dns.zone.rotation import RoundRobin
-from discovery.dns.zone.service import ServiceView, ServiceType
+from discovery.dns.zone.service import ServiceType, ServiceView
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance, Service
 
@@ -27,24 +27,25 @@ _SOA_TIMES: Final = struct.Struct("!IIIII")
 REFRESH_S: Final = 7200
 RETRY_S: Final = 1800
 EXPIRE_S: Final = 86400
-NEGATIVE_TTL_S: Final = 1  # RFC 2308 section 4: how long "no such name" may be remembered
+NEGATIVE_TTL_S: Final = 1  # RFC 2308 section 4: how long resolvers may cache a negative response
 VERSION_TTL_S: Final = 28800
 SPEC_VERSION: Final = b"1.1.0"  # Kubernetes DNS-Based Service Discovery, section 2.2
 ADDRESS_TYPES: Final = (codes.A, codes.AAAA)
-ADDRESS_SIZES: Final = {codes.A: 2 + 4, codes.AAAA: 2 + 16}  # of record data with its length
+ADDRESS_SIZES: Final = {codes.A: 2 + 4, codes.AAAA: 2 + 16}  # RDATA with its length prefix
 HINFO_RFC8482: Final = rdata(b"\x07RFC8482\x00")
 
 
 class Origin:
-    """What of a zone does not change while a server runs: names, settings, the ends of the known world.
+    """The parts of a zone that are constant while the server runs: its names, settings and reverse zones.
 
     Args:
-        zone: in text, ``cluster.local``; lower case.
-        settings: of the server.
-        server: labels of the name server below the zone.
+        zone: the zone name in lower case, such as ``cluster.local``.
+        settings: the DNS server's settings.
+        server: the labels of the name server, relative to the apex.
 
     Attributes:
-        consul: of the zone with names in Consul's form, if there is one.
+        consul: the origin of the Consul zone, if one is configured.
+        ancestors: all proper ancestors of the local zones, except the root.
     """
 
     def __init__(self, zone: str, settings: Settings, server: Labels = name.NS_LABELS) -> None:
@@ -63,25 +64,25 @@ class Origin:
         if settings.consul_zone:
             self.consul = Origin(settings.consul_zone, replace(settings, consul_zone=""), name.CONSUL_NS_LABELS)
         apexes = (self.labels, *self.reverse_zones, *((self.consul.labels,) if self.consul else ()))
-        self.ancestors = frozenset(apex[at:] for apex in apexes for at in range(1, len(apex)))
+        self.ancestors = frozenset(apex[start:] for apex in apexes for start in range(1, len(apex)))
 
     def soa(self, serial: int) -> bytes:
-        """SOA record data, the least TTL of negative answers as minimum (RFC 2308 section 4)."""
+        """Return the SOA RDATA. Its minimum field is the TTL of negative responses (RFC 2308 section 4)."""
         serial &= 0xFFFFFFFF  # RFC 1982: serials wrap
         return rdata(self._soa_names + _SOA_TIMES.pack(serial, REFRESH_S, RETRY_S, EXPIRE_S, NEGATIVE_TTL_S))
 
     def enclosing_zone(self, labels: Labels) -> Origin | None:
-        """The zone, this or that in Consul's form, that a name is the apex of or below."""
+        """Return this zone or the Consul zone if it contains the name, else ``None``."""
         if labels[-self.label_count :] == self.labels:
             return self
         return None if self.consul is None else self.consul.enclosing_zone(labels)
 
     def new_view(self, namespace: str, service: str, network: str | None = None) -> ServiceView:
-        """An empty view of a service; ``network``: of the clients it is for."""
+        """Return an empty view of a service, for clients on ``network``."""
         return ServiceView(namespace, service, self.wire, network, index_tags=self.consul is not None)
 
     def reverse_zone(self, labels: Labels) -> Labels | None:
-        """The reverse zone of ours that the name stands in."""
+        """Return the local reverse zone that contains the name, or ``None``."""
         for length in self._reverse_lengths:
             if labels[-length:] in self.reverse_zones:
                 return labels[-length:]
@@ -89,35 +90,35 @@ class Origin:
 
 
 class Catalog(Protocol):
-    """What an answer needs to know."""
+    """The data that DNS lookups read."""
 
     origin: Origin
 
     @property
     def serial(self) -> int:
-        """Of the SOA."""
+        """The SOA serial."""
 
     def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
-        """The service, when its name exists in DNS."""
+        """Return the service if its name exists in DNS."""
 
     def has_namespace(self, namespace: bytes) -> bool:
-        """Whether any name exists below ``<namespace>.svc``."""
+        """Return whether any name exists below ``<namespace>.svc``."""
 
     def types(self, namespace: bytes) -> Iterable[ServiceType]:
-        """The types of services in a namespace."""
+        """Return the DNS-SD service types in a namespace."""
 
     def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceView]:
-        """Services of a type, at most ``count_max``."""
+        """Return up to ``count_max`` services that offer a type."""
 
     def ptr_names(self, address: bytes) -> PtrNames | None:
-        """The names of an address."""
+        """Return the PTR targets of an address."""
 
     def has_address_below(self, prefix: Prefix) -> bool:
-        """Whether any address below ``prefix`` has a name."""
+        """Return whether any address within ``prefix`` has a PTR record."""
 
 
 class Zone:
-    """The catalogue of a DNS worker: put and drop are what the feed says; reading never waits."""
+    """A DNS worker's catalog. The feed client applies changes with the ``put_*`` and ``drop_*`` methods."""
 
     def __init__(self, origin: Origin) -> None:
         self.origin = origin
@@ -125,70 +126,71 @@ class Zone:
         self._services: dict[tuple[str, str], ServiceView] = {}
         self._names: dict[bytes, dict[bytes, ServiceView]] = {}  # only services that exist in DNS
         self._types: dict[bytes, dict[ServiceType, RoundRobin[ServiceView]]] = {}  # by namespace
-        self._ptr_names: dict[bytes, bytes | PtrNames] = {}  # by record data; nearly all have one name, without a TTL
+        # Keyed by address RDATA. Nearly all addresses have one name and no TTL, which is stored as plain bytes.
+        self._ptr_names: dict[bytes, bytes | PtrNames] = {}
         self._addresses = {size: AddressSet() for size in ADDRESS_SIZES.values()}
 
     def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
-        """The service, when its name exists in DNS."""
+        """Return the service if its name exists in DNS."""
         services = self._names.get(namespace)
         return services.get(service) if services is not None else None
 
     def has_namespace(self, namespace: bytes) -> bool:
-        """Whether any name exists below ``<namespace>.svc``."""
+        """Return whether any name exists below ``<namespace>.svc``."""
         return namespace in self._names
 
     def types(self, namespace: bytes) -> Iterable[ServiceType]:
-        """The types of services in a namespace."""
+        """Return the DNS-SD service types in a namespace."""
         return self._types.get(namespace, ())
 
     def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceView]:
-        """Services of a type, at most ``count_max``."""
-        rotor = self._types.get(namespace, {}).get(key)
-        return rotor.select(count_max) if rotor is not None else ()
+        """Return up to ``count_max`` services that offer a type."""
+        rotation = self._types.get(namespace, {}).get(key)
+        return rotation.select(count_max) if rotation is not None else ()
 
     def ptr_names(self, address: bytes) -> PtrNames | None:
-        """The names of an address."""
-        there = self._ptr_names.get(rdata(address))
-        return PtrNames.of(there) if isinstance(there, bytes) else there
+        """Return the PTR targets of an address."""
+        entry = self._ptr_names.get(rdata(address))
+        return PtrNames.of(entry) if isinstance(entry, bytes) else entry
 
     def has_address_below(self, prefix: Prefix) -> bool:
-        """Whether any address below ``prefix`` has a name."""
+        """Return whether any address within ``prefix`` has a PTR record."""
         shift, size = prefix.address_bits - prefix.bits, prefix.address_bits // 8
         low = prefix.value << shift
         first, last = (rdata(value.to_bytes(size, "big")) for value in (low, low | (1 << shift) - 1))
         return self._addresses[len(first)].any_between(first, last)
 
     def start_journal(self) -> None:
-        """The zone is whole; what comes now are changes. Nothing is remembered of them, see ``journal.py``."""
+        """Mark the end of the full sync. Only :class:`discovery.dns.primary.journal.JournaledZone` acts on it."""
 
     def put_instance(self, spec: Instance) -> None:
-        """An instance was registered or changed."""
+        """Add or replace an instance."""
         view = self._view(spec.namespace, spec.service)
         if spec.networks and self.origin.settings.networks:
             view.add_network_views(spec, self.origin.settings.networks)
         old, new = view.put(spec)
-        for apart in view.network_views.values():
-            apart.put(spec, new)
+        for network_view in view.network_views.values():
+            network_view.put(spec, new)
         if old is None or new is None or not old.has_same_ptr(new):
             self._remove_ptr(old)
             self._add_ptr(new)
         self._reindex(view)
 
     def drop_instance(self, namespace: str, service: str, instance_id: str) -> None:
-        """An instance went; one that is not here is no error (a change may come twice after a resume)."""
+        """Remove an instance. An unknown one is ignored, because a change may be repeated after a resume."""
         view = self._services.get((namespace, service))
         if view is not None:
             self._remove_ptr(view.drop(instance_id))
-            for apart in view.network_views.values():
-                apart.drop(instance_id)
+            for network_view in view.network_views.values():
+                network_view.drop(instance_id)
             self._reindex(view)
 
     def put_service(self, spec: Service) -> None:
-        """Settings of a service were put."""
+        """Set a service's settings."""
         self._configure(self._view(spec.namespace, spec.name), spec)
 
     def drop_service(self, namespace: str, service: str) -> None:
-        """Settings of a service went."""
+        """Remove a service's settings."""
         view = self._services.get((namespace, service))
         if view is not None:
             self._configure(view, None)
@@ -201,18 +203,18 @@ class Zone:
 
     def _configure(self, view: ServiceView, settings: Service | None) -> None:
         self._update_virtual_ptr(view.settings, add=False)
-        gone, come = view.configure(settings)
-        for apart in view.network_views.values():
-            apart.configure(settings)
+        removed, added = view.configure(settings)
+        for network_view in view.network_views.values():
+            network_view.configure(settings)
         self._update_virtual_ptr(settings, add=True)
-        for member in gone:
-            self._remove_ptr(member)
-        for member in come:
-            self._add_ptr(member)
+        for instance in removed:
+            self._remove_ptr(instance)
+        for instance in added:
+            self._add_ptr(instance)
         self._reindex(view)
 
     def _reindex(self, view: ServiceView) -> None:
-        """Let the view be found by name exactly while its name exists, and by type."""
+        """Update the indexes by name and by type. A view is indexed by name exactly while its name exists."""
         if view.types_changed:
             self._reindex_types(view)
         if view.exists():
@@ -225,7 +227,7 @@ class Zone:
             self._services.pop((view.namespace.decode(), view.name.decode()), None)
 
     def _reindex_types(self, view: ServiceView) -> None:
-        """List the view under the types it has now."""
+        """Index the view under its current service types."""
         view.types_changed = False
         before, view.indexed_types = view.indexed_types, _intern(view.types())
         types = self._types.setdefault(view.namespace, {})
@@ -240,17 +242,17 @@ class Zone:
         if not types:
             del self._types[view.namespace]
 
-    def _add_ptr(self, member: PublishedInstance | None) -> None:
-        if member is not None and member.spec.namespace:  # an address is not named after a node of Consul's API
-            text = relative_name(member)
-            for data in member.addresses:
-                self._add_ptr_name(data, text, member.spec.dns_ttl)
+    def _add_ptr(self, instance: PublishedInstance | None) -> None:
+        if instance is not None and instance.spec.namespace:  # nodes from Consul's catalog API get no PTR records
+            text = relative_name(instance)
+            for data in instance.addresses:
+                self._add_ptr_name(data, text, instance.spec.dns_ttl)
 
-    def _remove_ptr(self, member: PublishedInstance | None) -> None:
-        if member is not None and member.spec.namespace:
-            text = relative_name(member)
-            for data in member.addresses:
-                self._remove_ptr_name(data, text, member.spec.dns_ttl)
+    def _remove_ptr(self, instance: PublishedInstance | None) -> None:
+        if instance is not None and instance.spec.namespace:
+            text = relative_name(instance)
+            for data in instance.addresses:
+                self._remove_ptr_name(data, text, instance.spec.dns_ttl)
 
     def _update_virtual_ptr(self, settings: Service | None, *, add: bool) -> None:
         if settings is None or settings.type != "virtual":
@@ -260,21 +262,21 @@ class Zone:
             change(address_rdata(address), f"{settings.name}.{settings.namespace}".encode(), settings.dns_ttl)
 
     def _add_ptr_name(self, data: bytes, text: bytes, ttl: int | None) -> None:
-        there = self._ptr_names.get(data)
-        if there is None:
+        entry = self._ptr_names.get(data)
+        if entry is None:
             self._addresses[len(data)].add(data)
             if ttl is None:
                 self._ptr_names[data] = text
                 return
-        if not isinstance(there, PtrNames):
-            there = self._ptr_names[data] = PtrNames.of(there)
-        there.add(text, ttl)
+        if not isinstance(entry, PtrNames):
+            entry = self._ptr_names[data] = PtrNames.of(entry)
+        entry.add(text, ttl)
 
     def _remove_ptr_name(self, data: bytes, text: bytes, ttl: int | None) -> None:
-        there = self._ptr_names[data]
-        if isinstance(there, PtrNames):
-            there.remove(text, ttl)
-            if there:
+        entry = self._ptr_names[data]
+        if isinstance(entry, PtrNames):
+            entry.remove(text, ttl)
+            if entry:
                 return
         del self._ptr_names[data]
         self._addresses[len(data)].remove(data)
@@ -282,16 +284,16 @@ class Zone:
 
 @lru_cache(1024)
 def _intern(types: frozenset[ServiceType]) -> frozenset[ServiceType]:
-    """One copy for all services that offer the same."""
+    """Return a shared copy, so that services with the same types use one set."""
     return types
 
 
-def relative_name(member: PublishedInstance) -> bytes:
-    """An instance's name without the zone and ``svc``: ``web-0.web.default``."""
-    spec = member.spec
-    return b"%b.%b.%b" % (member.host, spec.service.encode(), spec.namespace.encode())
+def relative_name(instance: PublishedInstance) -> bytes:
+    """Return an instance's name without ``svc`` and the zone, such as ``web-0.web.default``."""
+    spec = instance.spec
+    return b"%b.%b.%b" % (instance.host, spec.service.encode(), spec.namespace.encode())
 
 
 def ptr_target(text: bytes, origin: Origin) -> Labels:
-    """The whole name behind a pointer's text."""
+    """Return the full name for a result of :func:`relative_name`."""
     return (*text.split(b"."), b"svc", *origin.labels)

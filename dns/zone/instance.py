@@ -1,7 +1,6 @@
-"""What a service consists of: instances ready for the wire, their addresses, the names that several share.
+"""Instances and their addresses, pre-encoded for responses. No I/O.
 
-Pure. Record data stands here as it goes on the wire, with its length in front (RFC 1035 section 3.2.1:
-RDLENGTH, RDATA).
+RDATA is stored in wire format with its length prefix (RDLENGTH and RDATA, RFC 1035 section 3.2.1).
 """
 
 from __future__ import annotations
@@ -18,39 +17,40 @@ from discovery.model import Instance, Port
 
 _SRV: Final = struct.Struct("!HHHH")
 Dependency = int | bytes
-"""What of a service an answer was made from: :data:`ENTIRE_SERVICE`, its addresses of a type (A, AAAA), a host's label."""
+"""The part of a service that a cached response depends on: :data:`ENTIRE_SERVICE`, A, AAAA or a host label."""
 ENTIRE_SERVICE: Final = 0
 
 
 def rdata(data: bytes) -> bytes:
-    """Record data with its length in front."""
+    """Prefix RDATA with its length."""
     return len(data).to_bytes(2, "big") + data
 
 
 def packed(address: str) -> bytes:
-    """4 or 16 bytes of an address literal in its canonical form."""
+    """Return the 4 or 16 bytes of an IP address given in canonical form."""
     if ":" in address:
         return ipaddress.IPv6Address(address).packed
     return bytes(map(int, address.split(".")))
 
 
 def address_rdata(address: str) -> bytes:
-    """A or AAAA record data of an address literal in its canonical form, with its length in front."""
+    """Return the length-prefixed A or AAAA RDATA of an IP address given in canonical form."""
     if ":" in address:
         return b"\0\x10" + packed(address)
     return b"\0\4" + bytes(map(int, address.split(".")))
 
 
 def srv_rdata(priority: int, weight: int, port: int, target: bytes) -> bytes:
-    """SRV record data (RFC 2782); ``target`` is an uncompressed wire name."""
+    """Return length-prefixed SRV RDATA (RFC 2782). ``target`` is an uncompressed wire name."""
     return _SRV.pack(6 + len(target), priority, weight, port) + target
 
 
-_NO_RECORDS: Final[PriorityRoundRobin[bytes]] = PriorityRoundRobin()  # what most services have of IPv6; never changed
+# shared by all empty sets (most services have no IPv6); never modified
+_NO_RECORDS: Final[PriorityRoundRobin[bytes]] = PriorityRoundRobin()
 
 
 class Addresses:
-    """A and AAAA records of one name."""
+    """The A and AAAA records of one name."""
 
     __slots__ = ("v4", "v6")
 
@@ -58,7 +58,7 @@ class Addresses:
         self.v4 = self.v6 = _NO_RECORDS
 
     def add(self, data: bytes, ttl: int | None, priority: int = 0) -> None:
-        """Count a record in."""
+        """Add one occurrence of a record."""
         if len(data) == 6:
             if self.v4 is _NO_RECORDS:
                 self.v4 = PriorityRoundRobin()
@@ -69,88 +69,99 @@ class Addresses:
             self.v6.add(data, ttl, priority)
 
     def remove(self, data: bytes, ttl: int | None, priority: int = 0) -> None:
-        """Count a record out."""
+        """Remove one occurrence of a record."""
         (self.v4 if len(data) == 6 else self.v6).remove(data, ttl, priority)
 
     def of_type(self, rtype: int) -> PriorityRoundRobin[bytes] | None:
-        """The records of a type, ``None`` when it is no address type."""
+        """Return the records of a type, or ``None`` if it is neither A nor AAAA."""
         return self.v4 if rtype == codes.A else self.v6 if rtype == codes.AAAA else None
 
 
 @lru_cache(4096)
 def intern_ports(ports: tuple[Port, ...]) -> tuple[tuple[Port, ...], tuple[tuple[bytes, bytes, int], ...]]:
-    """The ports of an instance, and the named ones for the wire: one copy for all instances that have the same."""
+    """Return shared copies of ``ports`` and of the named ports as (protocol, name, number), to save memory."""
     return ports, tuple([(p.protocol.encode(), p.name.encode(), p.port) for p in ports if p.name])
 
 
 def visible_addresses(network: str | None, spec: Instance) -> tuple[str, ...]:
-    """The addresses of an instance for clients on a network, in the order given; ``None``: on none that we know.
+    """Return an instance's addresses for clients on ``network``, in their registered order.
 
-    Of each family those on the client's network or on all; all of that family when there is none such. So what is the
-    same for everybody is ``spec.addresses`` itself, and nobody loses a family for asking from a network.
+    For each address family, these are the addresses on that network or on no particular network. If there are none, all
+    addresses of the family are used, so a client never loses a family. If nothing is filtered out, or ``network`` is
+    ``None``, the result is the ``spec.addresses`` object itself.
     """
     if network is None or not spec.networks:
         return spec.addresses
-    near = [on is None or on == network for on in spec.networks]
-    families = {":" in address for address, here in zip(spec.addresses, near, strict=True) if here}
-    kept = [one for one, here in zip(spec.addresses, near, strict=True) if here or (":" in one) not in families]
-    return spec.addresses if len(kept) == len(near) else tuple(kept)
+    reachable = [address_network is None or address_network == network for address_network in spec.networks]
+    families = {":" in address for address, is_reachable in zip(spec.addresses, reachable, strict=True) if is_reachable}
+    visible = [
+        candidate
+        for candidate, is_reachable in zip(spec.addresses, reachable, strict=True)
+        if is_reachable or (":" in candidate) not in families
+    ]
+    return spec.addresses if len(visible) == len(reachable) else tuple(visible)
 
 
 class PublishedInstance:
-    """A published instance, ready for the wire. ``host``: its hostname; ``unique``: the label that it alone has."""
+    """An instance that appears in DNS, with its records pre-encoded. ``host`` is its hostname label."""
 
     __slots__ = ("addresses", "host", "ports", "spec", "unique_label")
 
-    def __init__(self, spec: Instance, before: PublishedInstance | None = None, network: str | None = None) -> None:
-        """``before``: the same instance as it was, whose bytes are taken over as far as they are the same.
+    def __init__(self, spec: Instance, previous: PublishedInstance | None = None, network: str | None = None) -> None:
+        """Encode ``spec`` for clients on ``network``, or for all clients if that is ``None``.
 
-        ``network``: of the clients it is for; ``None``: any.
+        ``previous`` is the earlier version of the instance. Its unchanged parts are reused.
         """
         self.spec = spec
         self.addresses: tuple[bytes, ...]
         self.ports: tuple[tuple[bytes, bytes, int], ...]
-        self.unique_label: bytes = before.unique_label if before is not None else name.unique_label(spec.id)
+        self.unique_label: bytes = previous.unique_label if previous is not None else name.unique_label(spec.id)
         self.host = name.hostname(spec).encode()
-        if before is not None and before.spec.addresses == spec.addresses and before.spec.networks == spec.networks:
-            self.addresses = before.addresses
+        if (
+            previous is not None
+            and previous.spec.addresses == spec.addresses
+            and previous.spec.networks == spec.networks
+        ):
+            self.addresses = previous.addresses
         else:
             self.addresses = tuple(map(address_rdata, visible_addresses(network, spec)))
-        if before is not None and before.spec.ports == spec.ports:
-            self.ports = before.ports
+        if previous is not None and previous.spec.ports == spec.ports:
+            self.ports = previous.ports
         else:
             self.ports = intern_ports(spec.ports)[1]
 
     @property
     def labels(self) -> tuple[bytes, bytes]:
-        """The names that it answers to."""
+        """The two labels under which the instance resolves."""
         return self.host, self.unique_label
 
     def dependencies(self) -> set[Dependency]:
-        """What of its service comes from this instance."""
+        """Return the parts of the service that this instance contributes to."""
         types = {codes.A if len(data) == 6 else codes.AAAA for data in self.addresses}
         return {ENTIRE_SERVICE, *types, *self.labels}
 
     def has_same_ptr(self, other: PublishedInstance) -> bool:
-        """Whether both have the same addresses, name and TTL, so that reverse look-ups find the same."""
+        """Return whether both instances have the same addresses, labels and TTL, and thus the same PTR records."""
         return (
-            self.addresses == other.addresses and self.labels == other.labels and self.spec.dns_ttl == other.spec.dns_ttl
+            self.addresses == other.addresses
+            and self.labels == other.labels
+            and self.spec.dns_ttl == other.spec.dns_ttl
         )
 
     def port_numbers(self, protocol: bytes | None, port: bytes | None) -> Iterator[int]:
-        """Port numbers of the port so named, or of all named ports when both are ``None``."""
-        for own_protocol, own_name, number in self.ports:
-            if protocol is None or (own_protocol == protocol and own_name == port):
+        """Yield the numbers of the given named port, or of all named ports if both arguments are ``None``."""
+        for port_protocol, port_name, number in self.ports:
+            if protocol is None or (port_protocol == protocol and port_name == port):
                 yield number
 
 
-NO_ADDRESSES: Final = Addresses()  # never changed
+NO_ADDRESSES: Final = Addresses()  # never modified
 
 
 class HostGroup:
-    """What several instances that share a hostname answer together, or one with several addresses.
+    """The addresses at a label that several instances share, or whose instance does not have exactly one address.
 
-    A unique label is its owner's alone, also when others chose it as their hostname: they are hidden behind him.
+    A unique label resolves only to its owner, even if other instances use it as their hostname.
     """
 
     __slots__ = ("_label", "_owner", "addresses", "instances")
@@ -161,28 +172,28 @@ class HostGroup:
         self._label = label
         self._owner: PublishedInstance | None = None
 
-    def add(self, member: PublishedInstance) -> None:
-        """Let ``member`` share the name."""
-        self.instances[member] = None
+    def add(self, instance: PublishedInstance) -> None:
+        """Add an instance that has this label."""
+        self.instances[instance] = None
         if self._owner is not None:
             return
-        if member.unique_label == self._label:
-            self._owner = member
+        if instance.unique_label == self._label:
+            self._owner = instance
             self.addresses = Addresses()
-        self._add_addresses(member)
+        self._add_addresses(instance)
 
-    def remove(self, member: PublishedInstance) -> None:
-        """``member`` no longer has the name."""
-        del self.instances[member]
+    def remove(self, instance: PublishedInstance) -> None:
+        """Remove an instance that had this label."""
+        del self.instances[instance]
         if self._owner is None:
-            for data in member.addresses:
-                self.addresses.remove(data, member.spec.dns_ttl, member.spec.priority)
-        elif self._owner is member:
+            for data in instance.addresses:
+                self.addresses.remove(data, instance.spec.dns_ttl, instance.spec.priority)
+        elif self._owner is instance:
             self._owner = None
             self.addresses = Addresses()
             for other in self.instances:
                 self._add_addresses(other)
 
-    def _add_addresses(self, member: PublishedInstance) -> None:
-        for data in member.addresses:
-            self.addresses.add(data, member.spec.dns_ttl, member.spec.priority)
+    def _add_addresses(self, instance: PublishedInstance) -> None:
+        for data in instance.addresses:
+            self.addresses.add(data, instance.spec.dns_ttl, instance.spec.priority)

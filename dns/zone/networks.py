@@ -1,7 +1,7 @@
-"""Networks of clients: who asks from where, and the zone as it looks from there.
+"""Client networks: maps a source address to a network, and filters the zone for that network. No I/O.
 
-Pure. A network is a name for ranges of addresses (CIDR). Each node is told its own: 172.17.0.0/16 is another network on
-every host, and only the node knows from where its questions come. Addresses of instances are on a network by its name.
+A network is a named set of CIDR ranges. The ranges are configured per node, because 172.17.0.0/16 is a different
+network on every host. Instance addresses refer to networks by name.
 """
 
 from __future__ import annotations
@@ -11,52 +11,51 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from discovery.dns.zone.catalog import Origin, Zone
-from discovery.dns.zone.reverse import PtrNames, Prefix
-from discovery.dns.zone.service import ServiceView, ServiceType
+from discovery.dns.zone.reverse import Prefix, PtrNames
+from discovery.dns.zone.service import ServiceType, ServiceView
 
-_MAPPED: Final = bytes(10) + b"\xff\xff"  # IPv4 addresses as IPv6 (RFC 4291 section 2.5.5.2)
-_Table = list[tuple[int, dict[int, str]]]  # bits behind the prefix, networks by prefix; the longest prefix first
+_MAPPED: Final = bytes(10) + b"\xff\xff"  # the prefix of IPv4-mapped addresses (RFC 4291 section 2.5.5.2)
+_Table = list[tuple[int, dict[int, str]]]  # (host bits, network by prefix), longest prefix first
 
 
 class Networks:
-    """Tells the network of an address.
+    """Finds the network of an address.
 
     Args:
-        ranges: of each network, in CIDR text; no range in two networks.
+        ranges: the CIDR ranges of each network. No range may appear in two networks.
     """
 
     def __init__(self, ranges: Mapping[str, Iterable[str]]) -> None:
         self.names: Final = tuple(ranges)
-        found: dict[int, dict[int, dict[int, str]]] = {4: {}, 16: {}}
+        by_size: dict[int, dict[int, dict[int, str]]] = {4: {}, 16: {}}
         for network, texts in ranges.items():
             for text in texts:
-                part = ipaddress.ip_network(text, strict=False)
-                behind = part.max_prefixlen - part.prefixlen
-                values = found[part.max_prefixlen // 8].setdefault(behind, {})
-                values[int(part.network_address) >> behind] = network
-        self._tables: dict[int, _Table] = {size: sorted(tables.items()) for size, tables in found.items()}
+                cidr = ipaddress.ip_network(text, strict=False)
+                host_bits = cidr.max_prefixlen - cidr.prefixlen
+                values = by_size[cidr.max_prefixlen // 8].setdefault(host_bits, {})
+                values[int(cidr.network_address) >> host_bits] = network
+        self._tables: dict[int, _Table] = {size: sorted(tables.items()) for size, tables in by_size.items()}
 
     def match(self, client: bytes) -> str | None:
-        """The network of a client by the longest prefix, ``None``: none that we know.
+        """Return the client's network by longest prefix match, or ``None``.
 
         Args:
-            client: 4 or 16 bytes of its address; ``b""``: unknown.
+            client: an address of 4 or 16 bytes, or ``b""`` if it is unknown.
         """
         if client.startswith(_MAPPED) and len(client) == 16:
             client = client[len(_MAPPED) :]
         value = int.from_bytes(client, "big")
-        for behind, values in self._tables.get(len(client), ()):
-            network = values.get(value >> behind)
+        for host_bits, values in self._tables.get(len(client), ()):
+            network = values.get(value >> host_bits)
             if network is not None:
                 return network
         return None
 
 
 class NetworkCatalog:
-    """A :class:`discovery.dns.zone.catalog.Catalog`: a zone as clients on ``network`` see it.
+    """A :class:`discovery.dns.zone.catalog.Catalog` that shows the zone to clients on one network.
 
-    What has no addresses, or the same for everybody, is the zone's own; so are reverse names: an address has its name
-    wherever one asks.
+    Only addresses are filtered. All other data, including PTR records, comes directly from the zone.
     """
 
     def __init__(self, zone: Zone, network: str) -> None:
@@ -66,30 +65,33 @@ class NetworkCatalog:
 
     @property
     def serial(self) -> int:
-        """Of the SOA."""
+        """The SOA serial."""
         return self._zone.serial
 
     def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
-        """The service, when its name exists in DNS."""
+        """Return the service if its name exists in DNS."""
         view = self._zone.find(namespace, service)
         return view if view is None or not view.network_views else view.network_views.get(self._network, view)
 
     def has_namespace(self, namespace: bytes) -> bool:
-        """Whether any name exists below ``<namespace>.svc``."""
+        """Return whether any name exists below ``<namespace>.svc``."""
         return self._zone.has_namespace(namespace)
 
     def types(self, namespace: bytes) -> Iterable[ServiceType]:
-        """The types of services in a namespace."""
+        """Return the DNS-SD service types in a namespace."""
         return self._zone.types(namespace)
 
     def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceView]:
-        """Services of a type, at most ``count_max``."""
-        return [view.network_views.get(self._network, view) for view in self._zone.services_of_type(namespace, key, count_max)]
+        """Return up to ``count_max`` services that offer a type."""
+        return [
+            view.network_views.get(self._network, view)
+            for view in self._zone.services_of_type(namespace, key, count_max)
+        ]
 
     def ptr_names(self, address: bytes) -> PtrNames | None:
-        """The names of an address."""
+        """Return the PTR targets of an address."""
         return self._zone.ptr_names(address)
 
     def has_address_below(self, prefix: Prefix) -> bool:
-        """Whether any address below ``prefix`` has a name."""
+        """Return whether any address within ``prefix`` has a PTR record."""
         return self._zone.has_address_below(prefix)

@@ -12,10 +12,10 @@ _PRIORITY: Final = itemgetter(0)
 
 
 class PriorityRoundRobin(RoundRobin[T]):
-    """A :class:`RoundRobin` with an additional rotor, or tier, for each priority.
+    """A :class:`RoundRobin` with an additional round-robin set, or tier, for each priority.
 
-    Most sets have a single priority and need no tiers. They are built when a second priority first appears, and kept.
-    An element that was added with several priorities ranks by the best one.
+    Most sets have a single priority and need no tiers. The tiers are built when a second priority first appears, and
+    are then maintained. An element that was added with several priorities ranks by the best one.
     """
 
     __slots__ = ("_first_priority", "_tiers", "_tiers_rotated")
@@ -39,19 +39,19 @@ class PriorityRoundRobin(RoundRobin[T]):
             self._tiers = [(self._first_priority, self.copy_elements())]
         RoundRobin.add(self, item, ttl)
         if (tiers := self._tiers) is not None:
-            at = bisect_left(tiers, priority, key=_PRIORITY)
-            if at == len(tiers) or tiers[at][0] != priority:
-                tiers.insert(at, (priority, RoundRobin()))
-            tiers[at][1].add(item, None)
+            index = bisect_left(tiers, priority, key=_PRIORITY)
+            if index == len(tiers) or tiers[index][0] != priority:
+                tiers.insert(index, (priority, RoundRobin()))
+            tiers[index][1].add(item, None)
 
     def remove(self, item: T, ttl: int | None, priority: int = 0) -> None:
         """Remove one occurrence of ``item`` that was added with this TTL and priority."""
         RoundRobin.remove(self, item, ttl)
         if (tiers := self._tiers) is not None:
-            at = bisect_left(tiers, priority, key=_PRIORITY)
-            tiers[at][1].remove(item, None)
-            if not tiers[at][1]:
-                del tiers[at]
+            index = bisect_left(tiers, priority, key=_PRIORITY)
+            tiers[index][1].remove(item, None)
+            if not tiers[index][1]:
+                del tiers[index]
 
     def replace(self, old: T, new: T, old_ttl: int | None, new_ttl: int | None, priority: int = 0) -> None:
         """Replace one occurrence of ``old`` with ``new``. Both have the same priority."""
@@ -80,7 +80,7 @@ class PriorityRoundRobin(RoundRobin[T]):
         return list(chosen)[:count_max]
 
     def undo_select(self) -> None:
-        """Undo the rotation of the last deal."""
+        """Undo the rotation of the last selection."""
         if self._tiers and self._tiers_rotated:
             for _, tier in self._tiers[: self._tiers_rotated]:
                 tier.undo_select()

@@ -1,6 +1,6 @@
-"""Reverse names: the zones that are ours, the addresses that are registered (RFC 1035 section 3.5, RFC 3596 2.5).
+"""Reverse DNS names and the index of registered addresses (RFC 1035 section 3.5, RFC 3596 section 2.5). No I/O.
 
-Pure. ``7.0.0.10.in-addr.arpa`` is the address 10.0.0.7, ``0.10.in-addr.arpa`` all that begin with 10.0.
+``7.0.0.10.in-addr.arpa`` stands for the address 10.0.0.7, and ``0.10.in-addr.arpa`` for the prefix 10.0.0.0/16.
 """
 
 from __future__ import annotations
@@ -24,22 +24,22 @@ _BUCKET_SIZE: Final = 512
 
 
 class Prefix(msgspec.Struct, frozen=True, gc=False):
-    """The addresses below a reverse name: ``value`` of the first ``bits`` of ``bits_all`` (32 or 128)."""
+    """The address prefix of a reverse name: ``value`` holds the first ``bits`` of ``address_bits`` (32 or 128)."""
 
     address_bits: int
     bits: int
     value: int
 
     def address(self) -> bytes | None:
-        """The one address, when the name is a whole one."""
+        """Return the packed address if the prefix is a complete address, else ``None``."""
         return self.value.to_bytes(self.address_bits // 8, "big") if self.bits == self.address_bits else None
 
 
 def parse(labels: Labels) -> Prefix | None:
-    """The addresses below a name under ``in-addr.arpa`` or ``ip6.arpa``; ``None`` when it stands for none.
+    """Return the prefix of a name under ``in-addr.arpa`` or ``ip6.arpa``, or ``None`` if the name is invalid.
 
-    1. the last two labels name the family;
-    2. the labels before them, from the right, are octets in decimal (at most 4) or nibbles in hex (at most 32).
+    1. The last two labels give the address family.
+    2. The other labels, from right to left, are up to 4 decimal octets or up to 32 hexadecimal nibbles.
     """
     family = _FAMILIES.get(labels[-2:])  # 1
     if family is None:
@@ -58,20 +58,20 @@ def parse(labels: Labels) -> Prefix | None:
 
 
 def is_reverse(labels: Labels) -> bool:
-    """Whether the name stands under ``in-addr.arpa`` or ``ip6.arpa`` (or is one of them)."""
+    """Return whether the name is at or below ``in-addr.arpa`` or ``ip6.arpa``."""
     return labels[-2:] in _FAMILIES
 
 
 def zones(networks: Iterable[str]) -> dict[Labels, None]:
-    """The reverse zones of networks in CIDR text: several when the prefix ends inside a label (RFC 1035, 3.5)."""
-    found: dict[Labels, None] = {}
+    """Return the reverse zones of CIDR ranges. A prefix that does not end on a label boundary needs several."""
+    apexes: dict[Labels, None] = {}
     for text in networks:
         network = ipaddress.ip_network(text, strict=False)
         family, width = (V4, 8) if network.version == 4 else (V6, 4)
         bits = -(-network.prefixlen // width) * width
-        for part in network.subnets(new_prefix=bits):
-            found[_zone(part, bits // width, family)] = None
-    return found
+        for subnet in network.subnets(new_prefix=bits):
+            apexes[_zone(subnet, bits // width, family)] = None
+    return apexes
 
 
 def _zone(network: ipaddress.IPv4Network | ipaddress.IPv6Network, count: int, family: Labels) -> Labels:
@@ -80,97 +80,98 @@ def _zone(network: ipaddress.IPv4Network | ipaddress.IPv6Network, count: int, fa
 
 
 class PtrNames:
-    """The names of one address, each as text without the zone: ``web-0.web.default``."""
+    """The PTR targets of one address, each relative to ``svc.<zone>``, such as ``web-0.web.default``."""
 
     __slots__ = ("_names", "ttls")
 
     def __init__(self) -> None:
-        self._names: list[bytes] = []  # sorted, one for each instance: two may share a hostname and an address
+        self._names: list[bytes] = []  # sorted, with duplicates: two instances may share a hostname and an address
         self.ttls = TtlSet()
 
     @classmethod
     def of(cls, *texts: bytes | None) -> PtrNames:
-        """Of these names, as far as they are any, without a TTL."""
-        found = cls()
+        """Create a set of the given names without TTLs, skipping ``None``."""
+        names = cls()
         for text in texts:
             if text is not None:
-                found.add(text, None)
-        return found
+                names.add(text, None)
+        return names
 
     def __len__(self) -> int:
         return len(self._names)
 
     def add(self, text: bytes, ttl: int | None) -> None:
-        """Count a name in."""
+        """Add one occurrence of a name."""
         insort(self._names, text)
         self.ttls.add(ttl)
 
     def remove(self, text: bytes, ttl: int | None) -> None:
-        """Count a name out that was counted in."""
+        """Remove one occurrence of a name that was added before."""
         del self._names[bisect_left(self._names, text)]
         self.ttls.remove(ttl)
 
     def first(self, count_max: int) -> list[bytes]:
-        """The first distinct names in order."""
-        found: list[bytes] = []
+        """Return the first ``count_max`` distinct names in sorted order."""
+        names: list[bytes] = []
         for text in self._names:
-            if not found or found[-1] != text:
-                if len(found) == count_max:
+            if not names or names[-1] != text:
+                if len(names) == count_max:
                     break
-                found.append(text)
-        return found
+                names.append(text)
+        return names
 
 
 class AddressSet:
-    """Addresses in order, to tell whether any stands below a prefix: in small sorted buckets, ~1 us a change.
+    """A sorted set of addresses for range queries. It uses small sorted buckets, so a change takes about 1 us.
 
-    An address is bytes of the length that all in the set have, so that their order is that of the numbers; record data
-    serves as it is, and takes no memory of its own here.
+    All addresses are byte strings of equal length, so they sort numerically. The zone passes in its RDATA objects,
+    which need no extra memory.
     """
 
     __slots__ = ("_buckets", "_lower_bounds")
 
     def __init__(self) -> None:
         self._buckets: list[list[bytes]] = []
-        self._lower_bounds: list[bytes] = []  # of each bucket the least it ever had: a lower bound, in order
+        self._lower_bounds: list[bytes] = []  # the smallest value that each bucket has ever held
 
     def add(self, value: bytes) -> None:
-        """Put in an address that is not in."""
+        """Add an address that is not in the set."""
         if not self._buckets:
             self._buckets.append([value])
             self._lower_bounds.append(value)
             return
-        at = self._bucket(value)
-        bucket = self._buckets[at]
+        index = self._bucket(value)
+        bucket = self._buckets[index]
         insort(bucket, value)
-        self._lower_bounds[at] = min(self._lower_bounds[at], value)  # below the first bucket: its halves must stay in order
+        # A value may be below the first bucket's bound. The bounds must stay sorted when that bucket splits.
+        self._lower_bounds[index] = min(self._lower_bounds[index], value)
         if len(bucket) > _BUCKET_SIZE:
             half = bucket[_BUCKET_SIZE // 2 :]
             del bucket[_BUCKET_SIZE // 2 :]
-            self._buckets.insert(at + 1, half)
-            self._lower_bounds.insert(at + 1, half[0])
+            self._buckets.insert(index + 1, half)
+            self._lower_bounds.insert(index + 1, half[0])
 
     def remove(self, value: bytes) -> None:
-        """Take out an address that is in."""
-        at = self._bucket(value)
-        bucket = self._buckets[at]
+        """Remove an address that is in the set."""
+        index = self._bucket(value)
+        bucket = self._buckets[index]
         del bucket[bisect_left(bucket, value)]
         if not bucket:
-            del self._buckets[at], self._lower_bounds[at]
+            del self._buckets[index], self._lower_bounds[index]
 
     def any_between(self, first: bytes, last: bytes) -> bool:
-        """Whether an address lies in ``first <= address <= last``."""
+        """Return whether the set has an address in the inclusive range from ``first`` to ``last``."""
         if not self._buckets:
             return False
-        for at in range(self._bucket(first), len(self._buckets)):
-            bucket = self._buckets[at]
-            place = bisect_left(bucket, first)
-            if place < len(bucket):
-                return bucket[place] <= last
+        for index in range(self._bucket(first), len(self._buckets)):
+            bucket = self._buckets[index]
+            position = bisect_left(bucket, first)
+            if position < len(bucket):
+                return bucket[position] <= last
         return False
 
     def _bucket(self, value: bytes) -> int:
-        at = bisect_left(self._lower_bounds, value)
-        if at < len(self._lower_bounds) and self._lower_bounds[at] == value:
-            return at
-        return max(0, at - 1)
+        index = bisect_left(self._lower_bounds, value)
+        if index < len(self._lower_bounds) and self._lower_bounds[index] == value:
+            return index
+        return max(0, index - 1)

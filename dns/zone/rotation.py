@@ -1,6 +1,7 @@
-"""The set behind one RRset: O(1) to change, dealt out in slices that begin elsewhere each time.
+"""The round-robin set behind an RRset. No I/O.
 
-Pure and deterministic: the order of an answer depends only on what was added, removed and asked before.
+Changes take O(1), and each selection starts at a different element. The order depends only on the earlier changes and
+selections, so it is deterministic.
 """
 
 from __future__ import annotations
@@ -11,27 +12,27 @@ from math import gcd
 from typing import Final, Generic, TypeVar
 
 T = TypeVar("T", bound=Hashable)
-LINEAR_SEARCH_MAX: Final = 8  # elements that are found by looking at each: no slower than a dictionary, without its memory
-SMALL_SET_MAX: Final = 8  # elements of a set whose every order is kept ready (discovery.dns.server.cache)
-_GOLDEN: Final = 0.6180339887  # multiples of it spread evenly over a circle, however many they are
+LINEAR_SEARCH_MAX: Final = 8  # up to this size a list search is as fast as a dictionary and uses less memory
+SMALL_SET_MAX: Final = 8  # up to this size the response cache holds every rotation (discovery.dns.server.cache)
+_GOLDEN: Final = 0.6180339887  # multiples of the golden ratio spread evenly around a circle
 
 
 class TtlSet:
-    """A multiset of TTLs in seconds, asked for its least (RFC 2181 section 5.2: one TTL for an RRset)."""
+    """A multiset of TTLs in seconds. An RRset has a single TTL, the minimum (RFC 2181 section 5.2)."""
 
     __slots__ = ("_counts",)
 
     def __init__(self) -> None:
-        self._counts: dict[int, int] | None = None  # most instances name no TTL of their own
+        self._counts: dict[int, int] | None = None  # most instances do not set a TTL
 
     def add(self, ttl: int | None) -> None:
-        """Count one in; ``None`` is no TTL."""
+        """Add one occurrence of ``ttl``. ``None`` is ignored."""
         if ttl is not None:
             counts = self._counts = self._counts or {}
             counts[ttl] = counts.get(ttl, 0) + 1
 
     def remove(self, ttl: int | None) -> None:
-        """Count one out that was counted in."""
+        """Remove one occurrence of a TTL that was added before."""
         if ttl is not None and self._counts is not None:
             if self._counts[ttl] == 1:
                 del self._counts[ttl]
@@ -39,18 +40,19 @@ class TtlSet:
                 self._counts[ttl] -= 1
 
     def minimum(self, cap: int) -> int:
-        """The least of all and ``cap``."""
+        """Return the minimum of all TTLs and ``cap``."""
         return min(cap, min(self._counts)) if self._counts else cap
 
 
-_NO_TTLS: Final = TtlSet()  # of most sets, and never changed
+_NO_TTLS: Final = TtlSet()  # shared by all sets without TTLs; never modified
 
 
 @lru_cache(maxsize=4096)
 def stride(size: int) -> int:
-    """How much further each slice of a set of ``size`` begins: of a large one so far that a few slices show it all.
+    """Return how far the start advances with each selection from a set of ``size`` elements.
 
-    Without common divisor with ``size``, so that each element comes first equally often.
+    For a large set the stride is long, so that a few selections cover all elements. It is coprime with ``size``, so
+    that each element comes first equally often.
     """
     if size <= SMALL_SET_MAX:
         return 1
@@ -61,18 +63,18 @@ def stride(size: int) -> int:
 
 
 class RoundRobin(Generic[T]):
-    """A multiset whose distinct elements are dealt out in rotation.
+    """A multiset whose distinct elements are returned in rotation.
 
-    Equal elements (two instances on one address) are one record (RFC 2181 section 5). Removal moves the last
-    element into the gap, so that a change costs the same in a set of two and of ten thousand.
+    Equal elements, such as two instances with one address, make one record (RFC 2181 section 5). Removal moves the last
+    element into the gap, so its cost does not depend on the size of the set.
     """
 
-    __slots__ = ("_duplicates", "_items", "_start", "_positions", "ttls")
+    __slots__ = ("_duplicates", "_items", "_positions", "_start", "ttls")
 
     def __init__(self) -> None:
         self._items: list[T] = []
-        self._positions: dict[T, int] | None = None  # of more than a few
-        self._duplicates: dict[T, int] | None = None  # how often more than once
+        self._positions: dict[T, int] | None = None  # only above LINEAR_SEARCH_MAX elements
+        self._duplicates: dict[T, int] | None = None  # occurrences beyond the first
         self._start = 0
         self.ttls = _NO_TTLS
 
@@ -83,22 +85,22 @@ class RoundRobin(Generic[T]):
         return iter(self._items)
 
     def add(self, item: T, ttl: int | None) -> None:
-        """Count ``item`` in, with the TTL (seconds) that its owner named."""
-        items, where = self._items, self._positions
-        if item in (items if where is None else where):
-            again = self._duplicates = self._duplicates or {}
-            again[item] = again.get(item, 0) + 1
+        """Add one occurrence of ``item``, with its instance's TTL in seconds."""
+        items, positions = self._items, self._positions
+        if item in (items if positions is None else positions):
+            duplicates = self._duplicates = self._duplicates or {}
+            duplicates[item] = duplicates.get(item, 0) + 1
         else:
-            if where is not None:
-                where[item] = len(items)
+            if positions is not None:
+                positions[item] = len(items)
             items.append(item)
-            if where is None and len(items) > LINEAR_SEARCH_MAX:
-                self._positions = {one: at for at, one in enumerate(items)}
+            if positions is None and len(items) > LINEAR_SEARCH_MAX:
+                self._positions = {element: index for index, element in enumerate(items)}
         if ttl is not None:
             self._own_ttls().add(ttl)
 
     def copy_elements(self) -> RoundRobin[T]:
-        """Return a new rotor with the same elements and counts, but without their TTLs."""
+        """Return a new set with the same elements and counts, but without their TTLs."""
         copy: RoundRobin[T] = RoundRobin()
         copy._items = self._items.copy()
         copy._positions = None if self._positions is None else self._positions.copy()
@@ -111,7 +113,7 @@ class RoundRobin(Generic[T]):
         return self.ttls
 
     def remove(self, item: T, ttl: int | None) -> None:
-        """Count ``item`` out, which must be in, with the TTL that was given then."""
+        """Remove one occurrence of ``item``, which must have been added with ``ttl``."""
         if ttl is not None:
             self.ttls.remove(ttl)
         if self._duplicates and item in self._duplicates:
@@ -119,32 +121,32 @@ class RoundRobin(Generic[T]):
             if not self._duplicates[item]:
                 del self._duplicates[item]
             return
-        items, where = self._items, self._positions
-        at = items.index(item) if where is None else where.pop(item)
+        items, positions = self._items, self._positions
+        index = items.index(item) if positions is None else positions.pop(item)
         last = items.pop()
-        if at < len(items):
-            items[at] = last
-            if where is not None:
-                where[last] = at
+        if index < len(items):
+            items[index] = last
+            if positions is not None:
+                positions[last] = index
 
     def replace(self, old: T, new: T, old_ttl: int | None, new_ttl: int | None) -> None:
-        """Count ``old``, which must be in, out and ``new`` in; alone of its kind, it keeps the place."""
-        items, where = self._items, self._positions
-        if new in (items if where is None else where) or (self._duplicates and old in self._duplicates):
+        """Replace one occurrence of ``old`` with ``new``. If neither is a duplicate, the position is preserved."""
+        items, positions = self._items, self._positions
+        if new in (items if positions is None else positions) or (self._duplicates and old in self._duplicates):
             RoundRobin.remove(self, old, old_ttl)  # not the overrides: a subclass updates its own indexes
             RoundRobin.add(self, new, new_ttl)
             return
-        if where is None:
+        if positions is None:
             items[items.index(old)] = new
         else:
-            at = where[new] = where.pop(old)
-            items[at] = new
+            index = positions[new] = positions.pop(old)
+            items[index] = new
         if old_ttl != new_ttl:
             self._own_ttls().remove(old_ttl)
             self.ttls.add(new_ttl)
 
     def select(self, count_max: int) -> list[T]:
-        """At most ``count_max`` elements, beginning elsewhere than the time before (:func:`stride`)."""
+        """Advance the rotation by :func:`stride` and return up to ``count_max`` elements."""
         items = self._items
         size = len(items)
         if size < 2:
@@ -156,7 +158,7 @@ class RoundRobin(Generic[T]):
         return items[start:end] + items[: max(0, end - size)]
 
     def undo_select(self) -> None:
-        """Undo the last :meth:`select`, whose elements were not given away."""
+        """Undo the rotation of the last :meth:`select`, because its result was not used."""
         if self._items:
             size = len(self._items)
             self._start = (self._start - stride(size)) % size

@@ -1,6 +1,6 @@
-"""One service as DNS sees it: which instances are published, under which names, with which records.
+"""The DNS view of one service: its published instances, their names and their records. No I/O.
 
-Pure. Every index is kept up change by change (a few microseconds each), never rebuilt for an instance.
+All indexes are updated incrementally, in a few microseconds per change.
 """
 
 from __future__ import annotations
@@ -12,39 +12,67 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.dns.protocol import name
-from discovery.dns.zone.instance import NO_ADDRESSES, Addresses, HostGroup, Dependency, PublishedInstance, address_rdata, visible_addresses, intern_ports
+from discovery.dns.zone.instance import (
+    NO_ADDRESSES,
+    Addresses,
+    Dependency,
+    HostGroup,
+    PublishedInstance,
+    address_rdata,
+    intern_ports,
+    visible_addresses,
+)
 from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.dns.zone.tag_index import TagIndex
 from discovery.model import Instance, Service
 
 ServiceType = tuple[bytes, bytes]
-"""Protocol and port name: what kind of service is offered (RFC 6763 section 7)."""
-DNSSD_PROTOCOLS: Final = frozenset({b"tcp", b"udp"})  # RFC 6763 section 4.1.2 knows no other
+"""A DNS-SD service type: protocol and port name (RFC 6763 section 7)."""
+DNSSD_PROTOCOLS: Final = frozenset({b"tcp", b"udp"})  # RFC 6763 section 4.1.2 allows no others
 OnChange = Callable[["ServiceView", "frozenset[Dependency] | None"], None]
-_NO_NETWORK_VIEWS: Final[Mapping[str, ServiceView]] = MappingProxyType({})  # of most services
+_NO_NETWORK_VIEWS: Final[Mapping[str, ServiceView]] = MappingProxyType({})  # shared by most services
 VIRTUAL_PRIORITY: Final = 0
-VIRTUAL_WEIGHT: Final = 1  # the default of instances
+VIRTUAL_WEIGHT: Final = 1  # the default weight of an instance
 
 
 class ServiceView:
-    """A service's settings, instances and names.
+    """A service's settings and instances, indexed for lookups.
 
-    Whoever keeps answers made from this view sets ``on_change``: it is called at every change of what is published,
-    before any question can be asked again, with the facets that the change may touch; ``None``: all there are.
+    The response cache sets ``on_change``. It is called on every change to the published data, before the next query is
+    served. Its argument is the set of dependencies that may be affected, or ``None`` for all.
 
-    Where clients on different networks get different addresses, ``apart`` has by network what those clients see
-    (:meth:`add_network_views`); whoever changes this view changes these too.
+    If clients on some networks see different addresses, ``network_views`` holds a view for each such network
+    (:meth:`add_network_views`). The caller must apply every change to those views too.
     """
 
     __slots__ = (
-        "_network", "_text_names", "addresses", "network_views", "unpublished", "hosts", "indexed_types", "name", "with_named_ports", "namespace",
-        "on_change", "ports", "published", "types_changed", "settings", "tag_index", "virtual", "wire",
+        "_network",
+        "_text_names",
+        "addresses",
+        "hosts",
+        "indexed_types",
+        "name",
+        "namespace",
+        "network_views",
+        "on_change",
+        "ports",
+        "published",
+        "settings",
+        "tag_index",
+        "types_changed",
+        "unpublished",
+        "virtual",
+        "wire",
+        "with_named_ports",
     )  # fmt: skip
 
     def __init__(
         self, namespace: str, service: str, zone: bytes, network: str | None = None, *, index_tags: bool = False
     ) -> None:
-        """``network``: of the clients it is for; ``None``: any. ``tagged``: whether instances are found by tag."""
+        """Create an empty view for clients on ``network``, or for all clients if that is ``None``.
+
+        ``index_tags`` enables lookups by tag, which the Consul zone needs.
+        """
         self._network = network
         self._text_names = (namespace, service)
         self.namespace = namespace.encode()
@@ -55,58 +83,61 @@ class ServiceView:
         self.published: dict[str, PublishedInstance] = {}
         self.unpublished: dict[str, Instance] = {}
         self.addresses = Addresses()  # of all published instances
-        self.virtual = NO_ADDRESSES  # of the service itself
-        self.with_named_ports: PriorityRoundRobin[PublishedInstance] = PriorityRoundRobin()  # instances with a named port
-        self.ports: dict[bytes, dict[bytes, PriorityRoundRobin[PublishedInstance]]] = {}  # protocol, port name
+        self.virtual = NO_ADDRESSES  # the service's virtual IPs
+        self.with_named_ports: PriorityRoundRobin[PublishedInstance] = PriorityRoundRobin()
+        self.ports: dict[bytes, dict[bytes, PriorityRoundRobin[PublishedInstance]]] = {}  # by protocol and port name
         self.hosts: dict[bytes, PublishedInstance | HostGroup] = {}
         self.tag_index = TagIndex() if index_tags else None
         self.network_views: Mapping[str, ServiceView] = _NO_NETWORK_VIEWS
-        self.types_changed = True  # whether ``types`` may give something else than ``listed``
-        self.indexed_types: frozenset[ServiceType] = frozenset()  # for whoever lists services by type
+        self.types_changed = True  # whether ``types()`` may differ from ``indexed_types``
+        self.indexed_types: frozenset[ServiceType] = frozenset()  # maintained by the zone
 
     def types(self) -> frozenset[ServiceType]:
-        """What can be browsed here: named ports of instances, or of the service itself."""
+        """Return the DNS-SD service types: the named ports of the instances, or of a virtual service itself."""
         if self.is_virtual():
             ports = self.settings.ports if self.settings is not None else ()
-            found = [(port.protocol.encode(), port.name.encode()) for port in ports if port.name]
+            keys = [(port.protocol.encode(), port.name.encode()) for port in ports if port.name]
         else:
-            found = [(protocol, port) for protocol, names in self.ports.items() for port in names]
-        return frozenset([key for key in found if key[0] in DNSSD_PROTOCOLS])
+            keys = [(protocol, port) for protocol, names in self.ports.items() for port in names]
+        return frozenset([key for key in keys if key[0] in DNSSD_PROTOCOLS])
 
     def external_name(self) -> str | None:
-        """The host name that an external service stands for."""
+        """Return the CNAME target of an external service, else ``None``."""
         settings = self.settings
         return settings.external_name if settings is not None and settings.type == "external" else None
 
     def is_virtual(self) -> bool:
-        """Whether the service has addresses of its own."""
+        """Return whether the service has virtual IPs."""
         return self.settings is not None and self.settings.type == "virtual"
 
     def exists(self) -> bool:
-        """Whether the name exists in DNS: a headless service without a published instance does not (2.4.1)."""
+        """Return whether the name exists. A headless service needs a published instance (Kubernetes spec 2.4.1)."""
         return bool(self.published) or (self.settings is not None and self.settings.type != "headless")
 
     def is_empty(self) -> bool:
-        """Whether nothing is left that would need this view."""
+        """Return whether the view has no settings and no instances, and can be discarded."""
         return self.settings is None and not self.published and not self.unpublished
 
     def ttl_cap(self, cap: int) -> int:
-        """Seconds that no TTL of this service exceeds."""
-        own = self.settings.dns_ttl if self.settings is not None else None
-        return cap if own is None else min(cap, own)
+        """Return the maximum TTL in seconds: the lower of ``cap`` and the service's own TTL."""
+        service_ttl = self.settings.dns_ttl if self.settings is not None else None
+        return cap if service_ttl is None else min(cap, service_ttl)
 
     def _notify_change(self, old: PublishedInstance | None, new: PublishedInstance | None) -> None:
-        """Tell whoever keeps answers. What the first instance brings or the last one takes away is the name itself."""
-        told = self.on_change
-        if told is None:
+        """Call ``on_change``.
+
+        Adding the first instance or removing the last affects the existence of the name itself.
+        """
+        callback = self.on_change
+        if callback is None:
             return
-        gone, come = (set() if member is None else member.dependencies() for member in (old, new))
-        whole = len(self.published) <= (old is not None) and (old is None or new is None)
-        told(self, None if whole else frozenset(gone | come))
+        old_parts, new_parts = (set() if instance is None else instance.dependencies() for instance in (old, new))
+        affects_all = len(self.published) <= (old is not None) and (old is None or new is None)
+        callback(self, None if affects_all else frozenset(old_parts | new_parts))
 
     def configure(self, settings: Service | None) -> tuple[list[PublishedInstance], list[PublishedInstance]]:
-        """Put or drop the settings; returns members that went and members that came."""
-        before = self._publishes_not_ready()
+        """Set or remove the settings. Return the instances that this unpublished and those that it published."""
+        published_not_ready = self._publishes_not_ready()
         if self.on_change is not None:
             self.on_change(self, None)
         self.settings = settings
@@ -114,7 +145,7 @@ class ServiceView:
         self.virtual = Addresses() if self.is_virtual() else NO_ADDRESSES
         for address in settings.virtual_ips if settings is not None and settings.type == "virtual" else ():
             self.virtual.add(address_rdata(address), settings.dns_ttl if settings is not None else None)
-        return ([], []) if before == self._publishes_not_ready() else self._republish()
+        return ([], []) if published_not_ready == self._publishes_not_ready() else self._republish()
 
     def _publishes_not_ready(self) -> bool:
         return self.settings is not None and self.settings.publish_not_ready
@@ -123,111 +154,129 @@ class ServiceView:
         return spec.status == "ready" or (spec.status == "not_ready" and self._publishes_not_ready())
 
     def _republish(self) -> tuple[list[PublishedInstance], list[PublishedInstance]]:
-        gone = [member for member in self.published.values() if not self._publishes(member.spec)]
-        come = [spec for spec in self.unpublished.values() if self._publishes(spec)]
-        for member in gone:
-            self.put(member.spec)
-        return gone, [member for member in (self.put(spec)[1] for spec in come) if member is not None]
+        removed = [instance for instance in self.published.values() if not self._publishes(instance.spec)]
+        added = [spec for spec in self.unpublished.values() if self._publishes(spec)]
+        for instance in removed:
+            self.put(instance.spec)
+        return removed, [instance for instance in (self.put(spec)[1] for spec in added) if instance is not None]
 
     def add_network_views(self, spec: Instance, networks: Iterable[str]) -> None:
-        """Let clients on these networks have views of their own as far as they see other addresses of ``spec``.
+        """Create a view for each of ``networks`` whose clients see only some addresses of ``spec``.
 
-        To be called before ``spec`` is put: that is what ends answers made for them from this view. Once for a service
-        and network (about 6 us an instance); it holds until the service goes.
+        Call this before :meth:`put`, which invalidates the responses cached for those clients from this view. A network
+        view is built once (about 6 us per instance) and lasts until the service is removed.
         """
-        come = [one for one in networks if one not in self.network_views and visible_addresses(one, spec) is not spec.addresses]
-        if come:
-            self.network_views = {**self.network_views, **{one: self._build_network_view(one) for one in come}}
+        missing = [
+            network
+            for network in networks
+            if network not in self.network_views and visible_addresses(network, spec) is not spec.addresses
+        ]
+        if missing:
+            self.network_views = {
+                **self.network_views,
+                **{network: self._build_network_view(network) for network in missing},
+            }
 
     def _build_network_view(self, network: str) -> ServiceView:
         view = ServiceView(*self._text_names, b"", network, index_tags=self.tag_index is not None)
         view.wire = self.wire
         view.configure(self.settings)
-        for member in self.published.values():
-            view.put(member.spec, member)
+        for instance in self.published.values():
+            view.put(instance.spec, instance)
         for spec in self.unpublished.values():
             view.put(spec)
         return view
 
-    def put(self, spec: Instance, made: PublishedInstance | None = None) -> tuple[PublishedInstance | None, PublishedInstance | None]:
-        """Put an instance; returns the member that went and the one that came.
+    def put(
+        self, spec: Instance, shared: PublishedInstance | None = None
+    ) -> tuple[PublishedInstance | None, PublishedInstance | None]:
+        """Add or replace an instance. Return its previous and its new published form; either may be ``None``.
 
-        ``made``: of it by the view for all clients, to be shared where its addresses are those of this one.
+        A network view gets the main view's object as ``shared``, and reuses it if the visible addresses are the same.
         """
         old = self.published.get(spec.id)
         if not self._publishes(spec):
             self.drop(spec.id)
             self.unpublished[spec.id] = spec
             return old, None
-        member = self._new_instance(spec, old) if made is None else self._share_or_copy(made, old)
-        self._notify_change(old, member)
-        self.published[spec.id] = member
+        instance = self._new_instance(spec, old) if shared is None else self._share_or_copy(shared, old)
+        self._notify_change(old, instance)
+        self.published[spec.id] = instance
         if (
             old is not None
-            and len(old.addresses) == len(member.addresses) == 1
-            and old.labels == member.labels
+            and len(old.addresses) == len(instance.addresses) == 1
+            and old.labels == instance.labels
             and old.spec.priority == spec.priority
         ):
-            self._replace(old, member)
-            return old, member
+            self._replace(old, instance)
+            return old, instance
         if old is not None:
             self._remove(old)
         else:
             self.unpublished.pop(spec.id, None)
-        self._add(member)
-        return old, member
+        self._add(instance)
+        return old, instance
 
     def _new_instance(self, spec: Instance, old: PublishedInstance | None) -> PublishedInstance:
-        namespace, service = self._text_names  # one copy of what all have in common, not one of every frame of the feed
+        namespace, service = self._text_names  # share these strings instead of keeping a copy from each feed frame
         spec = replace(spec, namespace=namespace, service=service, ports=intern_ports(spec.ports)[0])
         return PublishedInstance(spec, old, self._network)
 
-    def _share_or_copy(self, made: PublishedInstance, old: PublishedInstance | None) -> PublishedInstance:
-        spec = made.spec
-        return made if visible_addresses(self._network, spec) is spec.addresses else PublishedInstance(spec, old, self._network)
+    def _share_or_copy(self, shared: PublishedInstance, old: PublishedInstance | None) -> PublishedInstance:
+        spec = shared.spec
+        return (
+            shared
+            if visible_addresses(self._network, spec) is spec.addresses
+            else PublishedInstance(spec, old, self._network)
+        )
 
     def drop(self, instance_id: str) -> PublishedInstance | None:
-        """Drop an instance that may be here; returns the member that went."""
+        """Remove an instance, if present. Return its published form, or ``None``."""
         self.unpublished.pop(instance_id, None)
-        member = self.published.get(instance_id)
-        if member is None:
+        instance = self.published.get(instance_id)
+        if instance is None:
             return None
-        self._notify_change(member, None)
+        self._notify_change(instance, None)
         del self.published[instance_id]
-        self._remove(member)
-        return member
+        self._remove(instance)
+        return instance
 
-    def _add(self, member: PublishedInstance) -> None:
-        for data in member.addresses:
-            self.addresses.add(data, member.spec.dns_ttl, member.spec.priority)
-        for host in member.labels:
-            self._index_host(host, member)
-        self._index_ports(member)
+    def _add(self, instance: PublishedInstance) -> None:
+        for data in instance.addresses:
+            self.addresses.add(data, instance.spec.dns_ttl, instance.spec.priority)
+        for host in instance.labels:
+            self._index_host(host, instance)
+        self._index_ports(instance)
         if self.tag_index is not None:
-            self.tag_index.add(member)
+            self.tag_index.add(instance)
 
-    def _remove(self, member: PublishedInstance) -> None:
-        for data in member.addresses:
-            self.addresses.remove(data, member.spec.dns_ttl, member.spec.priority)
-        for host in member.labels:
-            self._unindex_host(host, member)
-        self._unindex_ports(member)
+    def _remove(self, instance: PublishedInstance) -> None:
+        for data in instance.addresses:
+            self.addresses.remove(data, instance.spec.dns_ttl, instance.spec.priority)
+        for host in instance.labels:
+            self._unindex_host(host, instance)
+        self._unindex_ports(instance)
         if self.tag_index is not None:
-            self.tag_index.remove(member)
+            self.tag_index.remove(instance)
 
     def _replace(self, old: PublishedInstance, new: PublishedInstance) -> None:
-        """The same name, priority and one address, as before: what nearly every change is, in a third of the time."""
+        """Replace an instance that keeps its labels and priority and has one address.
+
+        Nearly all changes are of this kind, and this takes a third of the time of removing and adding.
+        """
         old_ttl, new_ttl, priority = old.spec.dns_ttl, new.spec.dns_ttl, new.spec.priority
-        was, now = old.addresses[0], new.addresses[0]
-        if len(was) != len(now):
-            self.addresses.remove(was, old_ttl, priority)
-            self.addresses.add(now, new_ttl, priority)
-        elif was != now or old_ttl != new_ttl:
-            (self.addresses.v4 if len(was) == 6 else self.addresses.v6).replace(was, now, old_ttl, new_ttl, priority)
+        old_address, new_address = old.addresses[0], new.addresses[0]
+        if len(old_address) != len(new_address):
+            self.addresses.remove(old_address, old_ttl, priority)
+            self.addresses.add(new_address, new_ttl, priority)
+        elif old_address != new_address or old_ttl != new_ttl:
+            (self.addresses.v4 if len(old_address) == 6 else self.addresses.v6).replace(
+                old_address, new_address, old_ttl, new_ttl, priority
+            )
         for host in new.labels:
             if self.hosts[host] is old:
                 self.hosts[host] = new
-            elif self.hosts[host] is not new:  # its hostname may be its own unique label
+            elif self.hosts[host] is not new:  # the hostname may equal the instance's unique label
                 self._unindex_host(host, old)
                 self._index_host(host, new)
         if self.tag_index is not None:
@@ -241,57 +290,57 @@ class ServiceView:
             for protocol, port, _ in new.ports:
                 self.ports[protocol][port].replace(old, new, old_ttl, new_ttl, priority)
 
-    def _index_ports(self, member: PublishedInstance) -> None:
-        if not member.ports:
+    def _index_ports(self, instance: PublishedInstance) -> None:
+        if not instance.ports:
             return
-        self.with_named_ports.add(member, member.spec.dns_ttl, member.spec.priority)
-        for protocol, port, _ in member.ports:
+        self.with_named_ports.add(instance, instance.spec.dns_ttl, instance.spec.priority)
+        for protocol, port, _ in instance.ports:
             names = self.ports.setdefault(protocol, {})
-            rotor = names.get(port)
-            if rotor is None:
-                rotor = names[port] = PriorityRoundRobin()
+            rotation = names.get(port)
+            if rotation is None:
+                rotation = names[port] = PriorityRoundRobin()
                 self.types_changed = True
-            rotor.add(member, member.spec.dns_ttl, member.spec.priority)
+            rotation.add(instance, instance.spec.dns_ttl, instance.spec.priority)
 
-    def _unindex_ports(self, member: PublishedInstance) -> None:
-        if not member.ports:
+    def _unindex_ports(self, instance: PublishedInstance) -> None:
+        if not instance.ports:
             return
-        self.with_named_ports.remove(member, member.spec.dns_ttl, member.spec.priority)
-        for protocol, port, _ in member.ports:
+        self.with_named_ports.remove(instance, instance.spec.dns_ttl, instance.spec.priority)
+        for protocol, port, _ in instance.ports:
             names = self.ports[protocol]
-            names[port].remove(member, member.spec.dns_ttl, member.spec.priority)
+            names[port].remove(instance, instance.spec.dns_ttl, instance.spec.priority)
             if not names[port]:
                 del names[port]
                 self.types_changed = True
             if not names:
                 del self.ports[protocol]
 
-    def _index_host(self, host: bytes, member: PublishedInstance) -> None:
-        there = self.hosts.get(host)
-        if there is None and len(member.addresses) == 1:
-            self.hosts[host] = member  # nearly all names: no crowd, no memory for one
+    def _index_host(self, host: bytes, instance: PublishedInstance) -> None:
+        entry = self.hosts.get(host)
+        if entry is None and len(instance.addresses) == 1:
+            self.hosts[host] = instance  # the common case needs no group, which saves memory
             return
-        if not isinstance(there, HostGroup):
-            crowd = self.hosts[host] = HostGroup(host)
-            if there is not None:
-                crowd.add(there)
-            there = crowd
-        if member not in there.instances:  # its hostname may be its own unique label
-            there.add(member)
+        if not isinstance(entry, HostGroup):
+            group = self.hosts[host] = HostGroup(host)
+            if entry is not None:
+                group.add(entry)
+            entry = group
+        if instance not in entry.instances:  # the hostname may equal the instance's unique label
+            entry.add(instance)
 
-    def _unindex_host(self, host: bytes, member: PublishedInstance) -> None:
-        there = self.hosts.get(host)
-        if isinstance(there, HostGroup):
-            if member in there.instances:
-                there.remove(member)
-            if not there.instances:
+    def _unindex_host(self, host: bytes, instance: PublishedInstance) -> None:
+        entry = self.hosts.get(host)
+        if isinstance(entry, HostGroup):
+            if instance in entry.instances:
+                entry.remove(instance)
+            if not entry.instances:
                 del self.hosts[host]
-        elif there is member:
+        elif entry is instance:
             del self.hosts[host]
 
-    def target(self, member: PublishedInstance) -> bytes:
-        """The label that only ``member`` answers to: its hostname when nobody shares it, else the unique one."""
-        host, unique = member.labels
-        there = self.hosts[host]
-        alone = there is member or (isinstance(there, HostGroup) and len(there.instances) == 1)
+    def target(self, instance: PublishedInstance) -> bytes:
+        """Return a label that resolves only to ``instance``: its hostname if that is not shared, else its unique label."""
+        host, unique = instance.labels
+        entry = self.hosts[host]
+        alone = entry is instance or (isinstance(entry, HostGroup) and len(entry.instances) == 1)
         return host if alone else unique

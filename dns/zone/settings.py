@@ -1,4 +1,4 @@
-"""What a name server of ours is told besides its zone: the JSON object behind ``--settings``."""
+"""The DNS server's settings, which a worker receives as JSON in ``--settings``."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ RATE_EXEMPT: Final = FORWARD_CLIENTS
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """Options of the DNS server; unknown keys are ignored, so that one side can be upgraded first.
+    """The options of the DNS server. Unknown keys are ignored, so that supervisor and worker can differ in version.
 
     Args:
-        ttl: seconds, default and cap of every TTL.
-        udp_max: largest UDP answer in bytes, for clients with EDNS that take as much.
-        max_answers: most records of one type in an answer.
-        rate_limit: answers a second over UDP to one network of clients (/24, /56); 0: as many as it likes.
-        rate_slip: of the questions beyond, each how manieth is answered briefly; 0: none.
-        rate_exempt: networks of clients that are not limited, in CIDR text.
-        reverse_zones: networks whose PTR names are ours, in CIDR text.
-        networks: of clients, by name in CIDR text: who asks from one is told the addresses on it.
-        ns_addresses: addresses of this server, those of the name server in the zone's apex.
-        forward: where names outside the zone go, see :mod:`discovery.config.upstreams`; none: they are not ours.
-        forward_clients: networks whose questions are sent on, in CIDR text.
-        consul_zone: a second zone, with names in Consul's form, in text; empty: none.
-        tsig_keys: files with the keys of those who may have the zone as a whole, by name; none: nobody may.
-        update_keys: names of the keys whose holders may change instances by dynamic update; none: nobody may.
-        notify: secondaries that are told of changes, see :class:`discovery.dns.primary.notify.Notifier`.
-        tls_cert, tls_key: files with the certificate for encrypted transports, where there are any.
-        node: node id, shown to ``id.server CH TXT``.
-        cookie_fd: a descriptor of our own to read the secret of DNS cookies from; ``None``: make one up.
-        udp_batches: whether UDP uses recvmmsg and sendmmsg, where they work.
+        ttl: the default and maximum TTL, in seconds.
+        udp_max: the maximum UDP response size in bytes, for clients whose EDNS size allows it.
+        max_answers: the maximum number of records of one type in a response.
+        rate_limit: UDP responses per second to one client network (/24 or /56). 0 disables the limit.
+        rate_slip: above the limit, send a truncated response to every Nth query. 0 drops all.
+        rate_exempt: CIDR ranges that are not rate limited.
+        reverse_zones: CIDR ranges whose reverse zones this server is authoritative for.
+        networks: CIDR ranges by network name. Clients get the instance addresses on their own network.
+        ns_addresses: this server's addresses, published for the zone's NS record.
+        forward: upstreams for other zones, see :mod:`discovery.config.upstreams`. Empty disables forwarding.
+        forward_clients: CIDR ranges that may use forwarding.
+        consul_zone: the name of the Consul zone. Empty disables it.
+        tsig_keys: TSIG key files by key name. Any of these keys permits zone transfers.
+        update_keys: names of the keys that permit dynamic updates.
+        notify: secondaries that get NOTIFY, see :class:`discovery.dns.primary.notify.Notifier`.
+        tls_cert, tls_key: the certificate and key files for DNS over TLS and HTTPS.
+        node: the node ID, reported for NSID and ``id.server CH TXT``.
+        cookie_fd: an inherited descriptor that holds the cookie secret. If ``None``, the worker generates one.
+        udp_batches: whether to use ``recvmmsg`` and ``sendmmsg`` where they work.
         log_format, log_level: see :func:`discovery.system.log.setup`.
     """
 

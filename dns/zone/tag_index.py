@@ -1,7 +1,7 @@
-"""The published instances of a service by tag, as names in Consul's form ask for them.
+"""An index of a service's published instances by tag, for the Consul zone. No I/O.
 
-Pure. Kept only where there is a zone of such names. That nobody has a tag takes one look-up to find out; who meets the
-criteria of a prepared query is looked for once and then kept up, so that no question costs a walk over all.
+It exists only if that zone is configured. A tag needs one dictionary lookup. The instances that match a prepared query
+are computed on first use and then updated incrementally, so later queries do not scan the service.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from typing import Final
 from discovery.dns.zone.instance import Addresses, PublishedInstance
 from discovery.dns.zone.priority import PriorityRoundRobin
 
-CRITERIA_MAX: Final = 64  # different ones of queries for a service; beyond they are looked for anew
+CRITERIA_MAX: Final = 64  # sets of criteria cached per service; the cache is cleared when it is full
 Criteria = tuple[tuple[str, str], ...]
 
 
 class InstanceGroup:
-    """Instances that have something in common."""
+    """A set of instances and their addresses."""
 
     __slots__ = ("addresses", "instances")
 
@@ -24,23 +24,23 @@ class InstanceGroup:
         self.addresses = Addresses()
         self.instances: PriorityRoundRobin[PublishedInstance] = PriorityRoundRobin()
 
-    def add(self, member: PublishedInstance) -> None:
-        """Count an instance in."""
-        ttl = member.spec.dns_ttl
-        self.instances.add(member, ttl, member.spec.priority)
-        for data in member.addresses:
-            self.addresses.add(data, ttl, member.spec.priority)
+    def add(self, instance: PublishedInstance) -> None:
+        """Add an instance and its addresses."""
+        ttl = instance.spec.dns_ttl
+        self.instances.add(instance, ttl, instance.spec.priority)
+        for data in instance.addresses:
+            self.addresses.add(data, ttl, instance.spec.priority)
 
-    def remove(self, member: PublishedInstance) -> None:
-        """Count an instance out."""
-        ttl = member.spec.dns_ttl
-        self.instances.remove(member, ttl, member.spec.priority)
-        for data in member.addresses:
-            self.addresses.remove(data, ttl, member.spec.priority)
+    def remove(self, instance: PublishedInstance) -> None:
+        """Remove an instance and its addresses."""
+        ttl = instance.spec.dns_ttl
+        self.instances.remove(instance, ttl, instance.spec.priority)
+        for data in instance.addresses:
+            self.addresses.remove(data, ttl, instance.spec.priority)
 
 
 class TagIndex:
-    """Instances by tag in lower case, as DNS compares them; all of them by ``b""``."""
+    """Instances by lower-case tag, because DNS names are case-insensitive. The tag ``b""`` holds all instances."""
 
     __slots__ = ("_by_criteria", "_groups")
 
@@ -49,54 +49,56 @@ class TagIndex:
         self._by_criteria: dict[Criteria, InstanceGroup] | None = None
 
     def with_tag(self, tag: bytes) -> InstanceGroup | None:
-        """Those that have a tag; ``None``: nobody has it."""
+        """Return the instances that have ``tag``, or ``None`` if there are none."""
         return self._groups.get(tag)
 
     def matching(self, criteria: Criteria) -> InstanceGroup:
-        """Those that meet all criteria, see :func:`discovery.core.consul_names.dns_instance`."""
+        """Return the instances that match all criteria. :mod:`discovery.core.consul_names` derives the criteria."""
         if self._by_criteria is None or len(self._by_criteria) >= CRITERIA_MAX:
             self._by_criteria = {}
-        known = self._by_criteria.get(criteria)
-        if known is not None:
-            return known
-        found = self._by_criteria[criteria] = InstanceGroup()
-        everybody = self._groups.get(b"")
-        for member in everybody.instances if everybody is not None else ():
-            if matches(member, criteria):
-                found.add(member)
-        return found
+        cached = self._by_criteria.get(criteria)
+        if cached is not None:
+            return cached
+        group = self._by_criteria[criteria] = InstanceGroup()
+        all_instances = self._groups.get(b"")
+        for instance in all_instances.instances if all_instances is not None else ():
+            if matches(instance, criteria):
+                group.add(instance)
+        return group
 
-    def add(self, member: PublishedInstance) -> None:
-        """An instance was published."""
+    def add(self, instance: PublishedInstance) -> None:
+        """Index an instance that was published."""
         for criteria, group in (self._by_criteria or {}).items():
-            if matches(member, criteria):
-                group.add(member)
-        for tag in _tags(member):
+            if matches(instance, criteria):
+                group.add(instance)
+        for tag in _tags(instance):
             if tag not in self._groups:
                 self._groups[tag] = InstanceGroup()
-            self._groups[tag].add(member)
+            self._groups[tag].add(instance)
 
-    def remove(self, member: PublishedInstance) -> None:
-        """It is published no longer."""
+    def remove(self, instance: PublishedInstance) -> None:
+        """Remove an instance that is no longer published."""
         for criteria, group in (self._by_criteria or {}).items():
-            if matches(member, criteria):
-                group.remove(member)
-        for tag in _tags(member):
+            if matches(instance, criteria):
+                group.remove(instance)
+        for tag in _tags(instance):
             group = self._groups[tag]
-            group.remove(member)
+            group.remove(instance)
             if not group.instances:
                 del self._groups[tag]
 
 
-def matches(member: PublishedInstance, criteria: Criteria) -> bool:
-    """Whether an instance has all tags, but none with a ``!``, and all metadata."""
-    tags = {tag.lower() for tag in member.spec.tags}
-    meta = {f"{name}={value}" for name, value in member.spec.meta}
+def matches(instance: PublishedInstance, criteria: Criteria) -> bool:
+    """Return whether an instance has all required tags and metadata, and none of the tags prefixed with ``!``."""
+    tags = {tag.lower() for tag in instance.spec.tags}
+    meta = {f"{name}={value}" for name, value in instance.spec.meta}
     return all(
-        wanted in meta if kind == "meta" else (wanted[1:] not in tags if wanted.startswith("!") else wanted in tags)
-        for kind, wanted in criteria
+        criterion in meta
+        if kind == "meta"
+        else (criterion[1:] not in tags if criterion.startswith("!") else criterion in tags)
+        for kind, criterion in criteria
     )
 
 
-def _tags(member: PublishedInstance) -> frozenset[bytes]:
-    return frozenset([b"", *(tag.encode().lower() for tag in member.spec.tags)])
+def _tags(instance: PublishedInstance) -> frozenset[bytes]:
+    return frozenset([b"", *(tag.encode().lower() for tag in instance.spec.tags)])

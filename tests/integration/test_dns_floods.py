@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from discovery import limits
-from harness.bench.dns_load import Generator, measure_latencies, quantile, rss_mib, median_round_latencies
+from harness.bench.dns_load import Generator, measure_latencies, median_round_latencies, quantile, rss_mib
 from harness.cluster.nodes import eventually
 from harness.fakes.dns_case import instance, instance_record, query_packet
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed

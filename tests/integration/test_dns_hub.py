@@ -7,7 +7,7 @@ from pathlib import Path
 
 import dnslib
 
-from discovery.command import Deregister, StartHistory, Meta, Register, encode
+from discovery.command import Deregister, Meta, Register, StartHistory, encode
 from discovery.dns.protocol import codes
 from discovery.feed.server import FeedHub
 from discovery.store import Store

@@ -1,4 +1,4 @@
-"""One DNS question, asked as a stub resolver does and answered in words."""
+"""A minimal stub resolver for tests: sends one query and returns the response as text."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import dnslib
 
 @dataclass(frozen=True)
 class DnsResponse:
-    """What came back: the response code in letters, and the records' data of the answer section, as text."""
+    """A DNS response: the RCODE mnemonic, the RDATA of the answer section as text, and the parsed message."""
 
     rcode: str
     answers: tuple[str, ...]
@@ -18,16 +18,18 @@ class DnsResponse:
 
     @property
     def addresses(self) -> list[str]:
-        """Sorted record data."""
+        """The RDATA of the answer section, sorted."""
         return sorted(self.answers)
 
 
-def query_dns(server: tuple[str, int], name: str, qtype: str = "A", timeout_s: float = 5.0, tcp: bool = False) -> DnsResponse:
-    """Ask ``server``. Raises :class:`TimeoutError` when nothing comes back in time."""
+def query_dns(
+    server: tuple[str, int], name: str, qtype: str = "A", timeout_s: float = 5.0, tcp: bool = False
+) -> DnsResponse:
+    """Send one query to ``server``. Raise :class:`TimeoutError` if no response arrives in time."""
     question = dnslib.DNSRecord.question(name, qtype)
     data = (_over_tcp if tcp else _over_udp)(server, question.pack(), timeout_s)
     message = dnslib.DNSRecord.parse(data)
-    assert message.header.id == question.header.id, "the answer to another question"
+    assert message.header.id == question.header.id, "the response ID does not match the query"
     answers = tuple(str(record.rdata) for record in message.rr)
     return DnsResponse(str(dnslib.RCODE.get(message.header.rcode)), answers, message)
 

@@ -1,4 +1,4 @@
-"""DNS answers as rows of zone-file text, and a small catalogue to ask: the language of the DNS tests."""
+"""Helpers for DNS tests: a fake registry, query packets, and expected responses written as zone-file text."""
 
 from __future__ import annotations
 
@@ -20,95 +20,101 @@ ZONE = "cluster.local"
 
 
 def instance(service: str, id: str, *addresses: str, ports: Mapping[str, int] | None = None, **fields: Any) -> Instance:
-    """An instance in namespace ``default`` unless said otherwise; ports by name, ``dns/udp`` for another protocol."""
-    made = []
+    """Build an instance, by default in the namespace ``default``. A port key is ``name`` or ``name/protocol``."""
+    port_list = []
     for name, number in (ports or {}).items():
         text, _, protocol = name.partition("/")
-        made.append(Port(text or None, number, protocol or "tcp"))  # type: ignore[arg-type]
+        port_list.append(Port(text or None, number, protocol or "tcp"))  # type: ignore[arg-type]
     namespace = fields.pop("namespace", "default")
-    return Instance(namespace, service, id, addresses, tuple(made), **fields)
+    return Instance(namespace, service, id, addresses, tuple(port_list), **fields)
 
 
 @dataclass
 class Registry:
-    """A naive catalogue: dictionaries, nothing incremental. Stands in for the store."""
+    """A fake store, built from plain dictionaries without incremental indexes."""
 
     specs: dict[tuple[str, str, str], Instance] = field(default_factory=dict)
     settings: dict[tuple[str, str], Service] = field(default_factory=dict)
     serial: int = 1
-    nodes: dict[str, str] = field(default_factory=dict)  # of Consul's API: addresses by name
-    queries: dict[str, dict[str, Any]] = field(default_factory=dict)  # of Consul's API: what they ask for, by name
+    nodes: dict[str, str] = field(default_factory=dict)  # Consul catalog nodes: address by name
+    queries: dict[str, dict[str, Any]] = field(default_factory=dict)  # Consul prepared queries: definition by name
 
-    def put(self, *things: Instance | Service) -> Registry:
-        """Put instances and settings of services."""
-        for thing in things:
-            if isinstance(thing, Instance):
-                self.specs[thing.namespace, thing.service, thing.id] = thing
+    def put(self, *specs: Instance | Service) -> Registry:
+        """Add instances and service settings."""
+        for spec in specs:
+            if isinstance(spec, Instance):
+                self.specs[spec.namespace, spec.service, spec.id] = spec
             else:
-                self.settings[thing.namespace, thing.name] = thing
+                self.settings[spec.namespace, spec.name] = spec
         return self
 
     def zone(self, settings: Settings | None = None, zone: str = ZONE) -> Zone:
-        """A worker's view of it, built anew."""
-        made = Zone(Origin(zone, settings or Settings()))
-        made.serial = self.serial
+        """Build a new worker zone from the current contents."""
+        result = Zone(Origin(zone, settings or Settings()))
+        result.serial = self.serial
         for service in self.settings.values():
-            made.put_service(service)
+            result.put_service(service)
         for spec in self.specs.values():
-            made.put_instance(spec)
-        for key, record in [one for prefix in consul_names.DNS_LOCATIONS for one in self.keys(prefix)]:
-            shown = consul_names.dns_instance(key, record.value)
-            if shown is not None:
-                made.put_instance(shown)
-        return made
+            result.put_instance(spec)
+        for key, record in [item for prefix in consul_names.DNS_LOCATIONS for item in self.keys(prefix)]:
+            derived = consul_names.dns_instance(key, record.value)
+            if derived is not None:
+                result.put_instance(derived)
+        return result
 
-    # What a resolver reads
+    # The resolver's Source protocol
 
     def instances(self, namespace: str, service: str) -> Mapping[str, InstanceRecord]:
-        """The service's instances by id."""
+        """Return the service's instances by ID."""
         return {
             r.spec.id: r for r in self.all_instances() if (r.spec.namespace, r.spec.service) == (namespace, service)
         }
 
     def service(self, namespace: str, service: str) -> ServiceRecord | None:
-        """The service's settings."""
-        found = self.settings.get((namespace, service))
-        return None if found is None else service_record(found)
+        """Return the service's settings."""
+        spec = self.settings.get((namespace, service))
+        return None if spec is None else service_record(spec)
 
     def services(self, namespace: str) -> Sequence[str]:
-        """The namespace's services."""
+        """Return the names of the namespace's services."""
         return sorted({key[1] for key in (*self.specs, *self.settings) if key[0] == namespace})
 
     def keys(self, prefix: str) -> Sequence[tuple[str, KeyRecord]]:
-        """Keys of these nodes and queries."""
+        """Return the keys that hold the Consul nodes and prepared queries."""
         values: dict[str, dict[str, Any]] = {
-            **{f"{consul_names.NODES}{name}": {"name": name, "address": at} for name, at in self.nodes.items()},
-            **{f"{consul_names.QUERIES}{name}": {"name": name, **asked} for name, asked in self.queries.items()},
+            **{
+                f"{consul_names.NODES}{name}": {"name": name, "address": address}
+                for name, address in self.nodes.items()
+            },
+            **{
+                f"{consul_names.QUERIES}{name}": {"name": name, **definition}
+                for name, definition in self.queries.items()
+            },
         }
-        found = [(key, value) for key, value in values.items() if key.startswith(prefix)]
-        return [(key, KeyRecord(json.dumps(value).encode(), 0, 1, 1, 1)) for key, value in found]
+        matches = [(key, value) for key, value in values.items() if key.startswith(prefix)]
+        return [(key, KeyRecord(json.dumps(value).encode(), 0, 1, 1, 1)) for key, value in matches]
 
     def all_instances(self) -> Iterator[InstanceRecord]:
-        """Every instance."""
+        """Iterate over all instances."""
         return map(instance_record, self.specs.values())
 
     def all_services(self) -> Iterator[ServiceRecord]:
-        """The settings of every service that has some."""
+        """Iterate over the settings of all services that have any."""
         return map(service_record, self.settings.values())
 
 
 def instance_record(spec: Instance) -> InstanceRecord:
-    """The record of an instance, with revisions that do not matter."""
+    """Wrap an instance in a record with arbitrary revisions."""
     return InstanceRecord(spec, 0, 1, 1, 1)
 
 
 def service_record(spec: Service) -> ServiceRecord:
-    """The record of settings, with revisions that do not matter."""
+    """Wrap service settings in a record with arbitrary revisions."""
     return ServiceRecord(spec, 1, 1, 1)
 
 
 def query_packet(name: str, rtype: str = "A", *, edns: int | None = None, rd: bool = False, ident: int = 4711) -> bytes:
-    """A question's bytes; ``edns``: the UDP size of its OPT record."""
+    """Return an encoded query. If ``edns`` is set, it has an OPT record with that UDP size."""
     packet = dnslib.DNSRecord.question(name, rtype)
     packet.header.id = ident
     packet.header.rd = rd
@@ -118,7 +124,7 @@ def query_packet(name: str, rtype: str = "A", *, edns: int | None = None, rd: bo
 
 
 class Case(NamedTuple):
-    """A question, and the answer's response code and sections in zone-file text, a record a line, in any order."""
+    """A question and its expected response. Each section is zone-file text, one record per line in any order."""
 
     question: str
     answer: str = ""
@@ -129,12 +135,12 @@ class Case(NamedTuple):
 
 
 def check(responder: Responder, case: Case) -> None:
-    """Ask and compare."""
+    """Send the case's query and assert that the response matches."""
     name, rtype = case.question.split()
     reply = responder.handle_message(query_packet(name, rtype))
-    assert reply is not None, "no answer"
+    assert reply is not None, "no response"
     message = dnslib.DNSRecord.parse(reply)
-    found = {
+    actual = {
         "rcode": dnslib.RCODE.get(message.header.rcode),
         "aa": bool(message.header.aa),
         "answer": lines(message.rr),
@@ -148,11 +154,11 @@ def check(responder: Responder, case: Case) -> None:
         "authority": rows(case.authority),
         "extra": rows(case.extra),
     }
-    assert found == expected, f"{case.question}\n  found    {found}\n  expected {expected}"
+    assert actual == expected, f"{case.question}\n  actual   {actual}\n  expected {expected}"
 
 
 def content(reply: bytes | None) -> tuple[int, list[str], list[str], list[str]]:
-    """A reply without the order of its records and what was left out of ADDITIONAL."""
+    """Return the RCODE and the sorted records of each section, to compare responses regardless of rotation."""
     assert reply is not None
     message = dnslib.DNSRecord.parse(reply)
     return (
@@ -164,7 +170,7 @@ def content(reply: bytes | None) -> tuple[int, list[str], list[str], list[str]]:
 
 
 def lines(records: Iterable[Any]) -> list[str]:
-    """Records as sorted lines of zone-file text, one blank between fields."""
+    """Return records as sorted lines of zone-file text, with one space between fields."""
     return sorted(_line(record) for record in records)
 
 
@@ -174,12 +180,12 @@ def _line(record: Any) -> str:
 
 
 def rows(text: str) -> list[str]:
-    """Lines of zone-file text in the same form."""
+    """Normalize zone-file text to the form that :func:`lines` returns."""
     return sorted(" ".join(line.split()) for line in text.strip().splitlines() if line.strip())
 
 
 def responder(registry: Registry, settings: Settings | None = None, zone: str = ZONE) -> Responder:
-    """A server of a worker's view of ``registry``."""
-    made = network_responder.make_responder(settings or Settings(), "0.1.0")
-    made.install(registry.zone(settings, zone))
-    return made
+    """Return a responder that serves the contents of ``registry``."""
+    server = network_responder.make_responder(settings or Settings(), "0.1.0")
+    server.install(registry.zone(settings, zone))
+    return server

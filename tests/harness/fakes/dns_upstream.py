@@ -1,4 +1,4 @@
-"""A name server of the world outside, as well or ill behaved as a test wants it."""
+"""A fake upstream DNS server with scripted behavior."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ Behavior = Callable[["Upstream", bytes, bool], list[bytes]]
 
 
 class Upstream:
-    """Listens on a loopback address, UDP and TCP, and does what it is told with each question.
+    """A DNS server on a loopback address, over UDP and TCP.
 
     Args:
-        behave: from the server, a question and whether it came by TCP to the messages sent back.
-        port: 0 picks a free one.
+        behavior: takes the server, a query and whether it came over TCP, and returns the messages to send.
+        port: 0 picks a free port.
 
     Attributes:
-        asked: names in the order they were asked for, letter case as it came.
-        packets: the questions.
-        senders: where the UDP questions came from.
+        names: the query names received, in order and in their original case.
+        packets: the queries received.
+        senders: the source addresses of the UDP queries.
     """
 
     def __init__(self, behave: Behavior, host: str = "127.0.0.1", port: int = 0) -> None:
@@ -76,15 +76,16 @@ class Upstream:
             self.names.append(str(dnslib.DNSRecord.parse(packet).q.qname))
 
     def send_from_other_port(self, reply: bytes, to: Sender) -> None:
-        """Send from another port than the one that was asked."""
+        """Send ``reply`` from a different port than the one that received the query."""
         with socket.socket(self._udp.family, socket.SOCK_DGRAM) as other:
             other.bind((self.host, 0))
             other.sendto(reply, to)
 
     def close(self) -> None:
-        """Be gone: nothing listens there any more."""
+        """Stop listening."""
         with contextlib.suppress(OSError):
-            self._udp.sendto(b"", self._udp.getsockname())  # wakes the thread: a closed socket lives on while it waits
+            # Wake the thread. A closed socket stays bound while a thread is blocked on it.
+            self._udp.sendto(b"", self._udp.getsockname())
         with contextlib.suppress(OSError):
             self._tcp.shutdown(socket.SHUT_RDWR)
         for thread in self._threads:
@@ -94,7 +95,7 @@ class Upstream:
 
 
 def _sockets(host: str, port: int) -> tuple[socket.socket, socket.socket]:
-    """A TCP listener and a UDP socket on one port."""
+    """Return a TCP listener and a UDP socket on the same port."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     while True:
         tcp, udp = socket.socket(family, socket.SOCK_STREAM), socket.socket(family, socket.SOCK_DGRAM)
@@ -114,7 +115,7 @@ def _sockets(host: str, port: int) -> tuple[socket.socket, socket.socket]:
 
 @contextlib.contextmanager
 def upstream(behave: Behavior, host: str = "127.0.0.1", port: int = 0) -> Iterator[Upstream]:
-    """An :class:`Upstream` that is gone afterwards."""
+    """Run an :class:`Upstream` for the duration of the context."""
     server = Upstream(behave, host, port)
     try:
         yield server
@@ -123,7 +124,10 @@ def upstream(behave: Behavior, host: str = "127.0.0.1", port: int = 0) -> Iterat
 
 
 def reply_to(packet: bytes, *records: str, rcode: str = "NOERROR", authority: str = "", **flags: int) -> Any:
-    """An answer to a question, records in zone-file text; flags of dnslib's header such as ``tc=1``."""
+    """Return a dnslib response to a query.
+
+    ``records`` are zone-file text; ``flags`` are header fields like ``tc=1``.
+    """
     question = dnslib.DNSRecord.parse(packet)
     answer = question.reply()
     answer.rr = []
@@ -141,7 +145,7 @@ def reply_to(packet: bytes, *records: str, rcode: str = "NOERROR", authority: st
 
 
 def answering(*records: str, **fields: Any) -> Behavior:
-    """Answers every question with the same records."""
+    """Return a behavior that responds to every query with the same records."""
 
     def behave(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
         return [bytes(reply_to(packet, *records, **fields).pack())]
@@ -150,5 +154,5 @@ def answering(*records: str, **fields: Any) -> Behavior:
 
 
 def silent(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
-    """Takes questions and says nothing."""
+    """Ignore every query."""
     return []

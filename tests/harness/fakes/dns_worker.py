@@ -1,4 +1,4 @@
-"""A DNS worker as a real process, fed by a stand-in for the node: what tests and drills of the DNS rooms use."""
+"""Runs a real DNS worker process against a fake node, for tests and benchmarks."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, TypeVar
 
-from discovery.feed import frames as feed
+from discovery.feed import frames
 from discovery.model import InstanceRecord, ServiceRecord
 from discovery.security.server_tls import TlsFiles
 from harness.cluster.nodes import POLL_S, free_port
 
 WAIT_S_MAX: Final = 10.0
-_Frame = TypeVar("_Frame", bound=feed.FromWorker)
+_Frame = TypeVar("_Frame", bound=frames.FromWorker)
 
 
 class FeedNode:
-    """The node's side of the feed, by hand: accepts one worker, sends what it is told, takes what comes."""
+    """A fake of the node's side of the feed. It accepts one worker and exchanges frames under the test's control."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -36,29 +36,29 @@ class FeedNode:
         self._listener.listen(8)
         self._listener.settimeout(WAIT_S_MAX)
         self._sock: socket.socket | None = None
-        self._splitter = feed.Splitter()
-        self._frames: list[feed.FromWorker] = []
+        self._splitter = frames.Splitter()
+        self._frames: list[frames.FromWorker] = []
 
-    def accept(self) -> feed.Hello:
-        """Wait for a worker; what it says of itself."""
+    def accept(self) -> frames.Hello:
+        """Wait for a worker to connect, and return its Hello."""
         self.hang_up()
         self._sock, _ = self._listener.accept()
         self._sock.settimeout(WAIT_S_MAX)
-        self._splitter = feed.Splitter()
+        self._splitter = frames.Splitter()
         self._frames.clear()
-        return self.receive(feed.Hello)
+        return self.receive(frames.Hello)
 
-    def send(self, *frames: feed.FromNode) -> None:
-        """Send frames, in one go."""
-        self.send_bytes(b"".join(map(feed.encode, frames)))
+    def send(self, *items: frames.FromNode) -> None:
+        """Send frames in a single write."""
+        self.send_bytes(b"".join(map(frames.encode, items)))
 
     def send_bytes(self, data: bytes) -> None:
-        """Send bytes as they are."""
+        """Send raw bytes."""
         assert self._sock is not None
         self._sock.sendall(data)
 
     def receive(self, kind: type[_Frame]) -> _Frame:
-        """Wait for the next frame of a kind; others before it are dropped."""
+        """Wait for the next frame of type ``kind``, discarding others."""
         assert self._sock is not None
         while True:
             while self._frames:
@@ -68,17 +68,17 @@ class FeedNode:
             data = self._sock.recv(65536)
             if not data:
                 raise ConnectionResetError("the worker closed the feed")
-            self._frames += map(feed.decode_from_worker, self._splitter.push(data))
+            self._frames += map(frames.decode_from_worker, self._splitter.push(data))
 
     def has_acknowledged(self, revision: int) -> bool:
-        """Whether the worker has said by now that it serves ``revision``; does not wait."""
+        """Return whether the worker has acknowledged ``revision``. Does not block."""
         assert self._sock is not None
         while select.select([self._sock], [], [], 0)[0] and (data := self._sock.recv(65536)):
-            self._frames += map(feed.decode_from_worker, self._splitter.push(data))
-        return any(isinstance(frame, feed.Ack) and frame.revision >= revision for frame in self._frames)
+            self._frames += map(frames.decode_from_worker, self._splitter.push(data))
+        return any(isinstance(frame, frames.Ack) and frame.revision >= revision for frame in self._frames)
 
     def discard_frames(self) -> None:
-        """Drop what has come and was not taken."""
+        """Discard the frames received so far."""
         self._frames.clear()
 
     def sync(
@@ -90,36 +90,36 @@ class FeedNode:
         revision: int = 1,
         serial: int = 1,
     ) -> None:
-        """Send a whole view and a known leader; wait until the worker serves it."""
-        self.send(feed.State(leader=True, stale_ms=0))
-        for frame in feed.full_view(feed.Begin(history, revision, serial), instances, services):
+        """Report a leader and send a full sync, then wait for the acknowledgment."""
+        self.send(frames.State(leader=True, stale_ms=0))
+        for frame in frames.full_view(frames.Begin(history, revision, serial), instances, services):
             self.send_bytes(frame)
-        assert self.receive(feed.Ack).revision == revision
+        assert self.receive(frames.Ack).revision == revision
 
-    def change(self, revision: int, *changes: feed.ViewChange, serial: int | None = None) -> None:
-        """Send one revision; wait until the worker serves it."""
-        self.send(feed.Changes(revision, revision if serial is None else serial, changes))
-        while self.receive(feed.Ack).revision < revision:
+    def change(self, revision: int, *changes: frames.ViewChange, serial: int | None = None) -> None:
+        """Send one revision and wait for the acknowledgment."""
+        self.send(frames.Changes(revision, revision if serial is None else serial, changes))
+        while self.receive(frames.Ack).revision < revision:
             pass
 
     def hang_up(self) -> None:
-        """End the connection, as a node that dies does."""
+        """Close the connection, as if the node process had died."""
         if self._sock is not None:
             self._sock.close()
             self._sock = None
 
     def close(self) -> None:
-        """Be gone altogether."""
+        """Close the connection and stop listening."""
         self.hang_up()
         self._listener.close()
         self.path.unlink(missing_ok=True)
 
 
 class DnsWorker:
-    """``python -m discovery.dns.worker`` on a free port of a loopback address, with the TCP listener it inherits.
+    """``python -m discovery.dns.worker`` on a free loopback port, with an inherited TCP listener.
 
     Args:
-        certificate: for DNS over TLS and HTTPS, on ports of their own; without one there are none.
+        certificate: if set, the worker also serves DNS over TLS and HTTPS on separate ports.
     """
 
     def __init__(
@@ -135,7 +135,7 @@ class DnsWorker:
         certificate: TlsFiles | None = None,
     ) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        # No port of those that the kernel hands out: while it is closed a client could get it, and hear himself.
+        # Avoid ephemeral ports. While the UDP port is closed, a client could be assigned it and receive its own query.
         self.listener = listener or socket.create_server((host, free_port()), family=family, backlog=1024)
         self.host = host
         self.port: int = self.listener.getsockname()[1]
@@ -151,7 +151,7 @@ class DnsWorker:
             arguments += ["--tls-fd", str(fds[1]), "--https-fd", str(fds[2])]
         arguments += ["--zone", zone, "--settings", json.dumps(settings or {}), "--join", join]
         command = [sys.executable, "-P", "-m", "discovery.dns.worker", *arguments]
-        self.process = subprocess.Popen(command, pass_fds=fds, stderr=subprocess.PIPE)  # noqa: S603 -- ourselves
+        self.process = subprocess.Popen(command, pass_fds=fds, stderr=subprocess.PIPE)  # noqa: S603 -- runs our own module
 
     def __enter__(self) -> DnsWorker:
         return self
@@ -162,7 +162,7 @@ class DnsWorker:
         self.stop()
 
     def stop(self, number: int = signal.SIGTERM) -> int:
-        """Signal the worker, wait for its end; its exit code."""
+        """Signal the worker, wait for it to exit, and return its exit code."""
         if self.process.poll() is None:
             self.process.send_signal(number)
         try:
@@ -177,61 +177,61 @@ class DnsWorker:
         return code
 
     def query(self, packet: bytes, timeout_s: float = 5.0) -> bytes:
-        """Send a datagram from a new socket; the reply. Raises ``TimeoutError``."""
+        """Send a query from a new UDP socket and return the response. Raise ``TimeoutError`` if none arrives."""
         with self.udp() as sock:
             sock.settimeout(timeout_s)
             sock.send(packet)
             return sock.recv(65535)
 
     def query_tcp(self, packet: bytes) -> bytes:
-        """Send a message over a new connection; the reply."""
+        """Send a query on a new TCP connection and return the response."""
         with self.tcp() as sock:
             sock.sendall(framed(packet))
             return read_framed(sock)
 
-    def query_until(self, packet: bytes, good: Callable[[bytes], bool]) -> bytes:
-        """Ask again until a reply is good; it is returned."""
+    def query_until(self, packet: bytes, accept: Callable[[bytes], bool]) -> bytes:
+        """Repeat a query until ``accept`` returns true for the response, and return that response."""
         end = time.monotonic() + WAIT_S_MAX
         while True:
             try:
                 reply = self.query(packet, timeout_s=0.1)
             except (TimeoutError, ConnectionRefusedError):
                 reply = b""
-            if reply and good(reply):
+            if reply and accept(reply):
                 return reply
             if time.monotonic() > end:
-                raise TimeoutError(f"no good reply; the last was {reply.hex()}")
+                raise TimeoutError(f"no acceptable response; the last was {reply.hex()}")
             time.sleep(POLL_S)
 
     def udp(self) -> socket.socket:
-        """A socket connected to the worker's port."""
+        """Return a UDP socket connected to the worker."""
         sock = socket.socket(self.listener.family, socket.SOCK_DGRAM)
         sock.connect((self.host, self.port))
         return sock
 
     def tcp(self) -> socket.socket:
-        """A TCP connection to the worker."""
+        """Open a TCP connection to the worker."""
         sock = socket.create_connection((self.host, self.port), WAIT_S_MAX)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         return sock
 
 
 def framed(message: bytes) -> bytes:
-    """A DNS message as TCP carries it (RFC 1035 section 4.2.2)."""
+    """Prefix a message with its length, for TCP (RFC 1035 section 4.2.2)."""
     return struct.pack("!H", len(message)) + message
 
 
 def read_framed(sock: socket.socket) -> bytes:
-    """The next DNS message of a TCP connection. Raises ``EOFError`` at its end."""
+    """Read the next DNS message from a TCP connection. Raise ``EOFError`` if the connection ends first."""
     return _read_exactly(sock, struct.unpack("!H", _read_exactly(sock, 2))[0])
 
 
 def _read_exactly(sock: socket.socket, count: int) -> bytes:
     data = b""
     while len(data) < count:
-        poll = select.poll()  # also for a descriptor above 1,023
+        poll = select.poll()  # unlike select, poll supports descriptors above 1,023
         poll.register(sock, select.POLLIN)
-        decrypted = isinstance(sock, ssl.SSLSocket) and sock.pending()  # which no descriptor tells of
+        decrypted = isinstance(sock, ssl.SSLSocket) and sock.pending()  # poll cannot see data buffered in OpenSSL
         part = sock.recv(count - len(data)) if decrypted or poll.poll(1000 * WAIT_S_MAX) else b""
         if not part:
             raise EOFError(f"{len(data)} of {count} bytes")

@@ -12,9 +12,8 @@ from hypothesis import strategies as st
 
 from discovery import limits
 from discovery.dns.forward import message
-from discovery.dns.forward.cache import ForwardCache, CacheKey
-from discovery.dns.forward.forward_flight import SERVE_STALE_AFTER_S, Attempt
-from discovery.dns.forward.forwarder import MISMATCHES_MAX, RETRY_S, STAGGER_S, Forwarder
+from discovery.dns.forward.cache import CacheKey, ForwardCache
+from discovery.dns.forward.forwarder import MISMATCHES_MAX, RETRY_S, SERVE_STALE_AFTER_S, STAGGER_S, Attempt, Forwarder
 from discovery.dns.forward.upstreams import FAILURES_MAX, Pool, Upstream
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.sections import Response

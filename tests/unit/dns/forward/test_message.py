@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from discovery.dns.forward import message
 from discovery.dns.forward.message import MalformedResponse, UpstreamQuery
 from discovery.dns.protocol import codes, name
-from discovery.dns.protocol import message as wire
+from discovery.dns.protocol.message import CD, RD, parse_query
 from discovery.dns.protocol.name import Labels
 from harness.fakes.dns_upstream import reply_to
 
@@ -35,11 +35,11 @@ def test_a_question_is_one_that_we_would_answer_ourselves(
     labels: Labels, bits: int, dnssec_ok: bool, checking_off: bool, edns: bool
 ) -> None:
     asked = sent(labels, bits=bits, dnssec_ok=dnssec_ok, checking_off=checking_off, edns=edns)
-    query = wire.read(asked.packet)
+    query = parse_query(asked.packet)
     assert query is not None
     assert (query.labels, query.rtype, query.question) == (labels, codes.A, asked.question)
-    assert query.flags & wire.RD
-    assert bool(query.flags & wire.CD) == checking_off
+    assert query.flags & RD
+    assert bool(query.flags & CD) == checking_off
     assert (query.edns is not None) == edns
     assert message.read_path(asked.packet) == (PATH if edns else [])
     if query.edns is not None:
@@ -193,7 +193,7 @@ def test_whatever_a_client_says_its_path_is_we_ask_well_formed_questions(made_up
     asked.add_ar(dnslib.EDNS0(opts=[dnslib.EDNSOption(message.PATH_OPTION, made_up)]))
     path = message.read_path(bytes(asked.pack()))
     ours = sent(path=[*path, b"12345678"]).packet
-    assert wire.read(ours) is not None
+    assert parse_query(ours) is not None
     assert message.read_path(ours) == [*path, b"12345678"]
 
 

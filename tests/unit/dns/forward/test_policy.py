@@ -6,9 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.dns.forward import policy as forward_policy
-from discovery.dns.forward.policy import ForwardPolicy, Routes
-from discovery.dns.lookup import answer as answers
+from discovery.dns.forward.policy import ForwardPolicy, Routes, is_special_use, quota_key, special_use_response
+from discovery.dns.lookup.answer import is_in_zone, resolve
 from discovery.dns.protocol import codes, message, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.server.responder import Responder
@@ -38,7 +37,7 @@ def policy(*zones: str, suffix: str = "cluster.local") -> ForwardPolicy:
 
 def target(asked: ForwardPolicy, text: str, rtype: int = codes.A, suffix: str = "cluster.local") -> str | None:
     labels = name.from_text(text)
-    found = asked.target(labels, rtype, answers.resolve(zone(suffix), labels, rtype))
+    found = asked.target(labels, rtype, resolve(zone(suffix), labels, rtype))
     return None if found is None else name.to_text(found)
 
 
@@ -101,7 +100,7 @@ def test_what_stands_above_our_zone_is_asked_for_elsewhere_but_not_denied() -> N
 )
 def test_before_the_first_sync_no_reverse_name_is_denied(text: str, wanted: str | None) -> None:
     host = Responder(Settings(), "")  # has no catalogue yet
-    query = message.read(query_packet(text, "PTR", rd=True))
+    query = message.parse_query(query_packet(text, "PTR", rd=True))
     assert query is not None
     own = host.resolve_locally(query)
     assert (own.rcode, own.ede) == (codes.SERVFAIL, codes.EDE_NOT_READY)
@@ -134,26 +133,26 @@ def test_names_that_only_look_special_have_them(text: str) -> None:
 
 
 def test_localhost_is_this_host_and_other_special_names_are_nowhere() -> None:
-    assert forward_policy.special_use_response(name.from_text("a.localhost"), codes.A).answer[0].data == [b"\0\4\x7f\0\0\1"]
-    assert forward_policy.special_use_response((b"localhost",), codes.AAAA).answer[0].data == [b"\0\x10" + bytes(15) + b"\1"]
-    assert forward_policy.special_use_response((b"localhost",), codes.TXT).answer == []
-    assert forward_policy.special_use_response(name.from_text("a.onion"), codes.A).rcode == codes.NXDOMAIN
+    assert special_use_response(name.from_text("a.localhost"), codes.A).answer[0].data == [b"\0\4\x7f\0\0\1"]
+    assert special_use_response((b"localhost",), codes.AAAA).answer[0].data == [b"\0\x10" + bytes(15) + b"\1"]
+    assert special_use_response((b"localhost",), codes.TXT).answer == []
+    assert special_use_response(name.from_text("a.onion"), codes.A).rcode == codes.NXDOMAIN
 
 
 @given(st.lists(LABEL, max_size=6).map(tuple), st.sets(st.lists(LABEL, max_size=4).map(tuple)))
 def test_the_longest_zone_wins(labels: Labels, zones: set[Labels]) -> None:
     holding = [one for one in zones if labels[len(labels) - len(one) :] == one and len(one) <= len(labels)]
     longest = max(holding, key=len, default=None)
-    expected = None if longest == () and forward_policy.is_special_use(labels) else longest
+    expected = None if longest == () and is_special_use(labels) else longest
     assert Routes(zones).zone(labels) == expected
 
 
 @given(st.lists(LABEL, max_size=4).map(tuple), st.sampled_from([codes.A, codes.PTR, codes.CNAME, codes.ANY]))
 def test_no_name_of_the_zone_ever_leaves(below: Labels, rtype: int) -> None:
     labels = (*below, b"cluster", b"local")
-    answer = answers.resolve(zone(), labels, rtype)
+    answer = resolve(zone(), labels, rtype)
     found = policy(".", "com", "10.in-addr.arpa").target(labels, rtype, answer)
-    assert found is None or not answers.is_in_zone(zone().origin, found)
+    assert found is None or not is_in_zone(zone().origin, found)
 
 
 @pytest.mark.parametrize(
@@ -171,9 +170,9 @@ def test_only_loopback_and_private_networks_may_ask(host: str, may: bool) -> Non
 
 
 def test_what_one_host_may_ask_is_counted_together() -> None:
-    assert forward_policy.quota_key("10.0.0.1") != forward_policy.quota_key("10.0.0.2")
-    assert forward_policy.quota_key("fd00::1") == forward_policy.quota_key("fd00::2:3%eth0")
-    assert forward_policy.quota_key("fd00::1") != forward_policy.quota_key("fd00:0:0:1::1")
+    assert quota_key("10.0.0.1") != quota_key("10.0.0.2")
+    assert quota_key("fd00::1") == quota_key("fd00::2:3%eth0")
+    assert quota_key("fd00::1") != quota_key("fd00:0:0:1::1")
 
 
 def test_the_settings_of_a_worker_without_forwarding_name_nobody() -> None:

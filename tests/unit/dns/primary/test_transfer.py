@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from discovery import limits
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.primary import records, transfer
-from discovery.dns.primary.journal import JournalOverrun, JournaledZone
+from discovery.dns.primary.journal import JournaledZone, JournalOverrun
 from discovery.dns.protocol import codes, name
-from discovery.dns.protocol import message as wire
+from discovery.dns.protocol.message import TC, TCP_BYTES_MAX, parse_query
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import Origin
 from discovery.dns.zone.settings import Settings
@@ -237,7 +237,7 @@ def test_many_records_a_message_and_none_too_long() -> None:
     for spec in specs[1:]:
         made.put_instance(spec)
     made.serial += 1
-    query = wire.read(query_packet("cluster.local", "AXFR"))
+    query = parse_query(query_packet("cluster.local", "AXFR"))
     assert query is not None
     found = [message for message in transfer.messages(query, transfer.axfr(made, WHOLE)) if message is not None]
     parsed = [dnslib.DNSRecord.parse(message) for message in found]
@@ -255,8 +255,8 @@ def test_the_longest_records_there_are_fit_with_a_signature() -> None:
     for number in range(70):
         made.put_instance(instance("w" * 63, f"i{number}", *addresses, ports={"https": 443}, meta=(("alpn", alpn),)))
     made.serial += 1
-    query = wire.read(query_packet("cluster.local", "AXFR"))
+    query = parse_query(query_packet("cluster.local", "AXFR"))
     assert query is not None
     found = [message for message in transfer.messages(query, transfer.axfr(made, WHOLE)) if message is not None]
-    assert not any(message[2] & wire.TC >> 8 for message in found), "records were left out"
-    assert max(map(len, found)) < wire.TCP_BYTES_MAX - 1024
+    assert not any(message[2] & TC >> 8 for message in found), "records were left out"
+    assert max(map(len, found)) < TCP_BYTES_MAX - 1024

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.dns.protocol.cookies import AGE_S_MAX, AHEAD_S_MAX, KEY_LIFETIME_S, RENEW_AFTER_S, FULL_BYTES, Cookies
+from discovery.dns.protocol.cookies import AGE_S_MAX, AHEAD_S_MAX, FULL_BYTES, KEY_LIFETIME_S, RENEW_AFTER_S, Cookies
 from discovery.dns.protocol.siphash import siphash24
 
 OWN = bytes.fromhex("2464c4abcf10c957")

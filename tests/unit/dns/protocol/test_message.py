@@ -60,7 +60,7 @@ REFUSED = [
 @pytest.mark.parametrize(("data", "rcode"), [row[1:] for row in REFUSED], ids=[row[0] for row in REFUSED])
 def test_what_is_no_question_of_ours_gets_a_bare_code(data: bytes, rcode: int) -> None:
     with pytest.raises(message.QueryRejected) as refused:
-        message.read(data)
+        message.parse_query(data)
     assert refused.value.rcode == rcode
     reply = message.error_response(data, rcode)
     assert len(reply) == 12
@@ -71,13 +71,13 @@ def test_what_is_no_question_of_ours_gets_a_bare_code(data: bytes, rcode: int) -
 
 @pytest.mark.parametrize("data", [b"", b"\0", packet()[:11], packet(flags=0x8000), packet(flags=0x8580), b"\xff" * 600])
 def test_a_response_or_less_than_a_header_is_dropped(data: bytes) -> None:
-    assert message.read(data) is None
+    assert message.parse_query(data) is None
 
 
 def test_ixfr_may_bring_its_soa() -> None:
     record = dnslib.DNSRecord.question("cluster.local", "IXFR")
     record.add_auth(dnslib.RR("cluster.local", dnslib.QTYPE.SOA, rdata=dnslib.SOA("a.", "b.", (1, 2, 3, 4, 5))))
-    query = message.read(bytes(record.pack()))
+    query = message.parse_query(bytes(record.pack()))
     assert query is not None
     assert query.rtype == codes.IXFR
 
@@ -85,7 +85,7 @@ def test_ixfr_may_bring_its_soa() -> None:
 def test_lowering_a_name_leaves_type_and_size_alone() -> None:
     """Type 65 is HTTPS, its byte the letter A; lowered it would be 97. An OPT size of 0x4141 must stay too."""
     body = WEB.upper() + b"\0\x41\0\1" + b"\0\0\x29\x41\x41\0\0\0\0\0\0"
-    query = message.read(packet(counts=(1, 0, 0, 1), body=body))
+    query = message.parse_query(packet(counts=(1, 0, 0, 1), body=body))
     assert query is not None
     assert query.edns is not None
     assert (query.rtype, query.edns.size) == (65, 0x4141)
@@ -97,7 +97,7 @@ def test_lowering_a_name_leaves_type_and_size_alone() -> None:
 @given(st.binary(max_size=600))
 def test_any_bytes_are_read_refused_or_dropped(data: bytes) -> None:
     with contextlib.suppress(message.QueryRejected):
-        message.read(data)
+        message.parse_query(data)
 
 
 def test_a_hundred_thousand_random_and_mutated_packets_never_raise() -> None:
@@ -157,10 +157,12 @@ SECTION = st.lists(SETS, max_size=4).map(distinct)
 def test_an_answer_fits_is_whole_and_two_libraries_read_it(
     answer: list[RRSet], authority: list[RRSet], additional: list[RRSet], size: int, with_opt: bool
 ) -> None:
-    query = message.read(packet(flags=0x0100))
+    query = message.parse_query(packet(flags=0x0100))
     assert query is not None
     opt = OPT if with_opt else b""
-    reply = message.encode(query, Response(answer=answer, authority=authority, additional=additional), size, opt)
+    reply = message.encode_response(
+        query, Response(answer=answer, authority=authority, additional=additional), size, opt
+    )
     assert len(reply) <= size
     ours = dnslib.DNSRecord.parse(reply)
     theirs = dns.message.from_wire(reply, raise_on_truncation=False)
@@ -184,13 +186,13 @@ def test_an_answer_fits_is_whole_and_two_libraries_read_it(
 @pytest.mark.parametrize("complete", [True, False], ids=["in ADDITIONAL", "in ANSWER"])
 def test_an_answer_fits_where_no_pointer_reaches_its_names(records: int, complete: bool) -> None:
     """A pointer has 14 bits: behind 16 KiB every record of a set repeats the whole name."""
-    query = message.read(packet())
+    query = message.parse_query(packet())
     assert query is not None
     before = RRSet(codes.A, 5, [b"\0\4" + number.to_bytes(4, "big") for number in range(1100)])
     owner = (b"\x3c" + b"h" * 60) * 4 + b"\0"
     behind = RRSet(codes.AAAA, 5, [b"\0\x10" + number.to_bytes(16, "big") for number in range(records)], owner)
     answer = Response(answer=[before], additional=[behind]) if complete else Response(answer=[before, behind])
-    reply = message.encode(query, answer, message.TCP_BYTES_MAX)
+    reply = message.encode_response(query, answer, message.TCP_BYTES_MAX)
     assert len(reply) <= message.TCP_BYTES_MAX
     parsed = dnslib.DNSRecord.parse(reply)
     fits = records <= 150

@@ -9,8 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.dns.protocol import codes, edns, padding
-from discovery.dns.protocol import message as wire
-from discovery.dns.protocol.message import Query
+from discovery.dns.protocol.message import TCP_BYTES_MAX, Query, encode_response, parse_query
 from discovery.dns.protocol.sections import Response, RRSet
 from harness.fakes.dns_case import query_packet
 
@@ -26,10 +25,10 @@ def soa(ttl: int, minimum: int) -> RRSet:
 
 
 def reply(answer: Response, *, with_opt: bool = True, options: bytes = b"") -> bytes:
-    query = wire.read(QUESTION)
+    query = parse_query(QUESTION)
     assert isinstance(query, Query)
     opt = edns.write(1232, answer.rcode, False, None, options) if with_opt else b""
-    return wire.encode(query, answer, wire.TCP_BYTES_MAX, opt)
+    return encode_response(query, answer, TCP_BYTES_MAX, opt)
 
 
 @given(st.integers(1, 250), st.binary(max_size=600))
@@ -51,7 +50,7 @@ def test_no_reply_is_padded_beyond_what_a_frame_holds(size: int) -> None:
     plain = reply(Response(), options=edns.option(edns.NSID, bytes(size - bare - 4)))
     assert len(plain) == size
     padded = padding.pad(plain)
-    assert len(plain) <= len(padded) <= wire.TCP_BYTES_MAX
+    assert len(plain) <= len(padded) <= TCP_BYTES_MAX
     dnslib.DNSRecord.parse(padded)
 
 

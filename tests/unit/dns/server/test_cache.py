@@ -210,7 +210,10 @@ def test_a_change_leaves_alone_what_was_made_from_other_parts_of_the_service() -
         query_packet(f"w0.{WEB}", "AAAA"),
         query_packet(f"_http._tcp.{WEB}", "SRV"),
     ]
-    alone = [query_packet(WEB, "AAAA"), *(query_packet(f"w{n}.{WEB}", rtype) for n in (1, 2) for rtype in ("A", "AAAA"))]
+    alone = [
+        query_packet(WEB, "AAAA"),
+        *(query_packet(f"w{n}.{WEB}", rtype) for n in (1, 2) for rtype in ("A", "AAAA")),
+    ]
     for packet in (touched + alone) * 2:
         server.handle_datagram(packet)
     assert len(server._cache) == len(touched + alone)
@@ -271,9 +274,9 @@ def test_bits_of_the_opt_record_without_meaning_make_no_entry_each() -> None:
 
 
 def test_questions_that_many_ask() -> None:
-    common = message.read(query_packet(WEB, rd=True))
+    common = message.parse_query(query_packet(WEB, rd=True))
     assert common is not None
     assert cache.is_cacheable(common)
-    odd = message.read(query_packet(WEB, edns=1231))
+    odd = message.parse_query(query_packet(WEB, edns=1231))
     assert odd is not None
     assert not cache.is_cacheable(odd)

@@ -15,9 +15,9 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
 from discovery.dns.zone.catalog import Origin
 from discovery.dns.zone.settings import Settings
-from discovery.feed import frames as feed
+from discovery.feed import frames
 from discovery.model import InstanceRecord, Service
-from harness.fakes.dns_case import Registry, content, instance, instance_record, query_packet, service_record, responder
+from harness.fakes.dns_case import Registry, content, instance, instance_record, query_packet, responder, service_record
 from harness.fakes.dns_worker import FeedNode
 
 NAME = "web.default.svc.cluster.local"
@@ -54,21 +54,21 @@ class Bench:
             self.loop.poll(0)
             self.view.work()
 
-    def connect(self) -> feed.Hello:
+    def connect(self) -> frames.Hello:
         self.pump()
         return self.node.accept()
 
     def sync(self, *specs: InstanceRecord, history: str = "h", revision: int = 10) -> None:
         self.say(
-            feed.State(leader=True, stale_ms=0),
-            feed.Begin(history, revision, revision),
-            feed.Items(specs),
-            feed.End(revision),
+            frames.State(leader=True, stale_ms=0),
+            frames.Begin(history, revision, revision),
+            frames.Items(specs),
+            frames.End(revision),
         )
-        assert self.node.receive(feed.Ack).revision == revision
+        assert self.node.receive(frames.Ack).revision == revision
 
-    def say(self, *frames: feed.FromNode) -> None:
-        self.node.send(*frames)
+    def say(self, *items: frames.FromNode) -> None:
+        self.node.send(*items)
         self.pump()
 
     def addresses(self, service: str = "web") -> set[str]:
@@ -96,30 +96,34 @@ def test_a_worker_says_who_it_is_and_serves_what_it_is_told(bench: Bench) -> Non
     bench.sync(WEB)
     assert bench.view.synced
     assert bench.addresses() == {"10.0.0.1"}
-    bench.say(feed.Changes(11, 12, (feed.PutInstance(WEB_B),)))
-    assert bench.node.take(feed.Ack).revision == 11
+    bench.say(frames.Changes(11, 12, (frames.PutInstance(WEB_B),)))
+    assert bench.node.take(frames.Ack).revision == 11
     assert bench.addresses() == {"10.0.0.1", "10.0.0.2"}
-    bench.say(feed.Changes(12, 13, (feed.DropInstance("default", "web", "a"),)))
-    assert bench.node.take(feed.Ack).revision == 12
+    bench.say(frames.Changes(12, 13, (frames.DropInstance("default", "web", "a"),)))
+    assert bench.node.take(frames.Ack).revision == 12
     assert bench.addresses() == {"10.0.0.2"}
 
 
 def test_settings_of_services_come_and_go(bench: Bench) -> None:
     bench.connect()
     bench.sync()
-    bench.say(feed.Changes(11, 11, (feed.PutService(service_record(Service("default", "vip", "virtual", ("10.9.0.1",)))),)))
+    bench.say(
+        frames.Changes(
+            11, 11, (frames.PutService(service_record(Service("default", "vip", "virtual", ("10.9.0.1",)))),)
+        )
+    )
     assert bench.addresses("vip") == {"10.9.0.1"}
-    bench.say(feed.Changes(12, 12, (feed.DropService("default", "vip"),)))
+    bench.say(frames.Changes(12, 12, (frames.DropService("default", "vip"),)))
     assert bench.addresses("vip") == set()
 
 
 def test_a_whole_view_takes_the_place_of_the_present_one_at_its_end_and_not_before(bench: Bench) -> None:
     bench.connect()
     bench.sync(WEB)
-    bench.say(feed.Begin("h", 20, 20), feed.Items((WEB_B,)))
+    bench.say(frames.Begin("h", 20, 20), frames.Items((WEB_B,)))
     assert bench.addresses() == {"10.0.0.1"}
-    bench.say(feed.End(20))
-    assert bench.node.receive(feed.Ack).revision == 20
+    bench.say(frames.End(20))
+    assert bench.node.receive(frames.Ack).revision == 20
     assert bench.addresses() == {"10.0.0.2"}
 
 
@@ -134,10 +138,10 @@ def test_a_worker_resumes_after_the_node_came_back(bench: Bench) -> None:
     bench.clock.now += 0.06
     hello = bench.connect()
     assert (hello.history, hello.revision, hello.bound) == ("h", 10, True)
-    bench.say(feed.Resume("h", 10))
-    assert bench.node.receive(feed.Ack).revision == 10
-    bench.say(feed.Changes(11, 11, (feed.PutInstance(WEB_B),)))
-    assert bench.node.receive(feed.Ack).revision == 11
+    bench.say(frames.Resume("h", 10))
+    assert bench.node.receive(frames.Ack).revision == 10
+    bench.say(frames.Changes(11, 11, (frames.PutInstance(WEB_B),)))
+    assert bench.node.receive(frames.Ack).revision == 11
     assert bench.addresses() == {"10.0.0.1", "10.0.0.2"}
 
 
@@ -153,10 +157,10 @@ def test_a_node_that_is_not_there_is_tried_again_every_50_ms(bench: Bench) -> No
     again.close()
 
 
-def refused(bench: Bench, *frames: feed.FromNode) -> None:
+def refused(bench: Bench, *items: frames.FromNode) -> None:
     """The frames end the connection and change nothing."""
     before = bench.addresses(), bench.view.revision, bench.view.history
-    bench.say(*frames)
+    bench.say(*items)
     assert not bench.view.connected
     assert (bench.addresses(), bench.view.revision, bench.view.history) == before
 
@@ -164,7 +168,7 @@ def refused(bench: Bench, *frames: feed.FromNode) -> None:
 def test_a_view_behind_ours_in_one_history_is_never_taken(bench: Bench) -> None:
     bench.connect()
     bench.sync(WEB, revision=10)
-    refused(bench, feed.Begin("h", 9, 9), feed.Items(()), feed.End(9))
+    refused(bench, frames.Begin("h", 9, 9), frames.Items(()), frames.End(9))
 
 
 def test_another_history_may_begin_lower(bench: Bench) -> None:
@@ -176,25 +180,25 @@ def test_another_history_may_begin_lower(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize(
-    "frames",
+    "items",
     [
-        [feed.Items((WEB_B,))],
-        [feed.End(10)],
-        [feed.Begin("h", 20, 20), feed.End(21)],
-        [feed.Resume("other", 10)],
-        [feed.Resume("h", 9)],
-        [feed.Begin("h", 20, 20), feed.Changes(21, 21, (feed.PutInstance(WEB_B),))],
+        [frames.Items((WEB_B,))],
+        [frames.End(10)],
+        [frames.Begin("h", 20, 20), frames.End(21)],
+        [frames.Resume("other", 10)],
+        [frames.Resume("h", 9)],
+        [frames.Begin("h", 20, 20), frames.Changes(21, 21, (frames.PutInstance(WEB_B),))],
     ],
 )
-def test_frames_out_of_order_end_the_connection(bench: Bench, frames: list[feed.FromNode]) -> None:
+def test_frames_out_of_order_end_the_connection(bench: Bench, items: list[frames.FromNode]) -> None:
     bench.connect()
     bench.sync(WEB)
-    refused(bench, *frames)
+    refused(bench, *items)
 
 
 def test_changes_before_any_view_end_the_connection(bench: Bench) -> None:
     bench.connect()
-    bench.say(feed.Changes(1, 1, (feed.PutInstance(WEB),)))
+    bench.say(frames.Changes(1, 1, (frames.PutInstance(WEB),)))
     assert not bench.view.connected
     assert not bench.view.synced
 
@@ -212,16 +216,16 @@ def test_bytes_that_are_no_frame_end_the_connection(bench: Bench, data: bytes) -
 def test_changes_that_came_before_are_acknowledged_and_left_alone(bench: Bench) -> None:
     bench.connect()
     bench.sync(WEB)
-    bench.say(feed.Changes(10, 10, (feed.DropInstance("default", "web", "a"),)))
-    assert bench.node.receive(feed.Ack).revision == 10
+    bench.say(frames.Changes(10, 10, (frames.DropInstance("default", "web", "a"),)))
+    assert bench.node.receive(frames.Ack).revision == 10
     assert bench.addresses() == {"10.0.0.1"}
 
 
 def test_a_half_applied_revision_is_applied_again_after_a_cut(bench: Bench) -> None:
     bench.connect()
     bench.sync(WEB)
-    many = tuple(feed.PutInstance(instance_record(instance("big", f"i{n}", f"10.1.0.{n}"))) for n in range(200))
-    bench.node.send(feed.Changes(11, 11, many))
+    many = tuple(frames.PutInstance(instance_record(instance("big", f"i{n}", f"10.1.0.{n}"))) for n in range(200))
+    bench.node.send(frames.Changes(11, 11, many))
     bench.clock.per_look = 0.0006
     bench.view.tick()
     bench.loop.poll(0)
@@ -231,7 +235,7 @@ def test_a_half_applied_revision_is_applied_again_after_a_cut(bench: Bench) -> N
     assert bench.view.revision == 10
     bench.clock.now += 0.06
     assert bench.connect().revision == 10
-    bench.say(feed.Resume("h", 10), feed.Changes(11, 11, many))
+    bench.say(frames.Resume("h", 10), frames.Changes(11, 11, many))
     assert len(bench.addresses("big")) == 29, "as many as 512 bytes hold"
     assert bench.view.revision == 11
 
@@ -249,16 +253,16 @@ def test_no_answer_is_older_than_the_last_acknowledged_change(bench: Bench) -> N
         number = draw.randrange(4)
         if draw.random() < 0.3:
             registry.specs.pop(("default", "web", f"w{number}"), None)
-            change: feed.ViewChange = feed.DropInstance("default", "web", f"w{number}")
+            change: frames.ViewChange = frames.DropInstance("default", "web", f"w{number}")
         else:
             where = draw.sample(["10.0.0.1", "10.0.0.2", "10.0.0.3", "fd00::1", "fd00::2"], draw.randint(1, 2))
             host, ports = draw.choice([None, None, "same"]), draw.choice([{}, {"http": 80}, {"http": 81}])
             status = draw.choice(["ready", "ready", "ready", "not_ready"])
             spec = instance("web", f"w{number}", *where, ports=ports, hostname=host, status=status)
             registry.put(spec)
-            change = feed.PutInstance(instance_record(spec))
+            change = frames.PutInstance(instance_record(spec))
         registry.serial = revision
-        bench.say(feed.Changes(revision, revision, (change,)))
+        bench.say(frames.Changes(revision, revision, (change,)))
         assert bench.node.has_acknowledged(revision)
         fresh = responder(registry)
         for packet in asked:
@@ -271,8 +275,8 @@ def test_a_big_change_is_applied_in_slices_and_shown_to_be_pending_between_them(
     """20,000 instances that die at once must not keep questions waiting: a slice ends after about a millisecond."""
     bench.connect()
     bench.sync()
-    many = tuple(feed.PutInstance(instance_record(instance("big", f"i{n}", "10.1.0.1"))) for n in range(2000))
-    bench.node.send(feed.Changes(11, 11, many))
+    many = tuple(frames.PutInstance(instance_record(instance("big", f"i{n}", "10.1.0.1"))) for n in range(2000))
+    bench.node.send(frames.Changes(11, 11, many))
     bench.clock.per_look = 0.0002  # pretend that eight changes take this long
     slices = 0
     bench.view.tick()
@@ -285,20 +289,20 @@ def test_a_big_change_is_applied_in_slices_and_shown_to_be_pending_between_them(
         slices += 1
     assert slices > 40
     bench.clock.per_look = 0.0
-    assert bench.node.take(feed.Ack).revision == 11
+    assert bench.node.take(frames.Ack).revision == 11
 
 
 def test_a_worker_that_has_much_to_apply_lets_the_socket_wait(bench: Bench) -> None:
     bench.connect()
     bench.sync()
     bench.clock.per_look = 10.0  # every slice ends at once
-    many = tuple(feed.PutInstance(instance_record(instance("big", f"i{n}", "10.1.0.1"))) for n in range(80))
+    many = tuple(frames.PutInstance(instance_record(instance("big", f"i{n}", "10.1.0.1"))) for n in range(80))
     revision = 10
     while len(bench.view._bodies) < 64:
         revision += 1
-        bench.node.send(feed.Changes(revision, revision, many))
+        bench.node.send(frames.Changes(revision, revision, many))
         bench.loop.poll(0)
-    bench.node.send(feed.Changes(revision + 1, revision + 1, many))
+    bench.node.send(frames.Changes(revision + 1, revision + 1, many))
     bench.loop.poll(0)
     assert len(bench.view._bodies) == 64
     bench.clock.per_look = 0.0
@@ -312,20 +316,20 @@ def test_a_worker_that_has_much_to_apply_lets_the_socket_wait(bench: Bench) -> N
 def test_stale_after_two_seconds_without_a_leader(bench: Bench) -> None:
     bench.connect()
     bench.sync(WEB)
-    bench.say(feed.State(leader=False, stale_ms=0))
+    bench.say(frames.State(leader=False, stale_ms=0))
     bench.clock.now += 1.9
     assert not bench.view.stale()
     bench.clock.now += 0.2
     bench.pump()
     assert bench.responder.stale
-    bench.say(feed.State(leader=True, stale_ms=0))
+    bench.say(frames.State(leader=True, stale_ms=0))
     assert not bench.responder.stale
 
 
 def test_the_node_may_know_of_a_longer_time_than_we_saw(bench: Bench) -> None:
     bench.connect()
     bench.sync(WEB)
-    bench.say(feed.State(leader=False, stale_ms=60_000))
+    bench.say(frames.State(leader=False, stale_ms=60_000))
     assert bench.responder.stale
 
 
@@ -357,7 +361,7 @@ def test_changes_show_that_a_node_with_a_leader_lives(bench: Bench) -> None:
     bench.connect()
     bench.sync(WEB)
     bench.clock.now += 1.5
-    bench.say(feed.Changes(11, 11, (feed.PutInstance(WEB_B),)))
+    bench.say(frames.Changes(11, 11, (frames.PutInstance(WEB_B),)))
     bench.clock.now += 1.5
     bench.pump()
     assert not bench.responder.stale
@@ -370,34 +374,34 @@ def test_a_node_that_comes_back_without_a_leader_does_not_make_us_fresh(bench: B
     bench.pump()
     bench.clock.now += 30
     bench.connect()
-    bench.say(feed.State(leader=False, stale_ms=100))
+    bench.say(frames.State(leader=False, stale_ms=100))
     assert bench.responder.stale
 
 
 def test_revisions_that_touch_no_service_move_ours_by_the_state(bench: Bench) -> None:
     bench.connect()
     bench.sync(WEB)
-    bench.say(feed.State(leader=True, stale_ms=0, revision=15))
+    bench.say(frames.State(leader=True, stale_ms=0, revision=15))
     assert bench.view.revision == 15
-    bench.say(feed.State(leader=True, stale_ms=0, revision=0))
+    bench.say(frames.State(leader=True, stale_ms=0, revision=0))
     assert bench.view.revision == 15
-    bench.say(feed.Changes(16, 16, (feed.PutInstance(WEB_B),)))
-    assert bench.node.receive(feed.Ack).revision == 16
+    bench.say(frames.Changes(16, 16, (frames.PutInstance(WEB_B),)))
+    assert bench.node.receive(frames.Ack).revision == 16
 
 
 def test_joining_the_port_and_counters_are_told(bench: Bench) -> None:
     bench.connect()
     bench.sync(WEB)
     bench.view.mark_bound()
-    bench.node.receive(feed.Bound)
-    bench.view.report((feed.Sample("dns_queries_total", (), 5),))
-    assert bench.node.receive(feed.Stats).samples[0].value == 5
+    bench.node.receive(frames.Bound)
+    bench.view.report((frames.Sample("dns_queries_total", (), 5),))
+    assert bench.node.receive(frames.Stats).samples[0].value == 5
 
 
 def test_a_node_that_takes_nothing_is_left(bench: Bench) -> None:
     bench.connect()
     bench.sync(WEB)
-    samples = tuple(feed.Sample(f"dns_{'x' * 200}_{n}", (), n) for n in range(500))
+    samples = tuple(frames.Sample(f"dns_{'x' * 200}_{n}", (), n) for n in range(500))
     for _ in range(40):
         bench.view.report(samples)
         if not bench.view.connected:
@@ -412,7 +416,7 @@ def test_who_cannot_be_told_what_became_of_his_update_ends_nothing(bench: Bench)
     bench.connect()
     bench.sync(WEB)
     bench.view.update(b"x", b"mac", "key", fail)
-    bench.say(feed.Updated(bench.node.receive(feed.Update).id, codes.NOERROR))
+    bench.say(frames.Updated(bench.node.receive(frames.Update).id, codes.NOERROR))
     assert bench.view.connected
 
 

@@ -16,11 +16,10 @@ from hypothesis import strategies as st
 
 from discovery import limits
 from discovery.dns.protocol import codes
-from discovery.dns.protocol import message as wire
 from discovery.dns.protocol.cookies import Cookies
-from discovery.dns.protocol.message import Query
-from discovery.dns.server import rate_limit as limiter_module
-from discovery.dns.server.rate_limit import RateLimitedServer, RateLimiter, Action
+from discovery.dns.protocol.message import RA, Query
+from discovery.dns.server import rate_limit
+from discovery.dns.server.rate_limit import Action, RateLimitedServer, RateLimiter
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import RATE_EXEMPT, Settings
 from harness.fakes.dns_case import Registry, instance, query_packet
@@ -133,7 +132,7 @@ def test_a_brief_answer_repeats_the_question_and_is_no_longer_than_it(serve: Ser
 
 def test_who_asks_too_much_learns_too_that_others_are_asked_here(serve: Serve) -> None:
     host, _ = server(rate=1, slip=1)
-    host._responder.ra_flag = wire.RA
+    host._responder.ra_flag = RA
     for asked in (ASKED, PLAIN):
         *_, (reply, _) = serve(host, [(asked, FAR)] * 3)
         brief = dns.message.from_wire(reply)
@@ -252,13 +251,13 @@ def test_what_is_beyond_the_limit_is_parsed_once_and_only_when_something_may_com
 ) -> None:
     host, _ = server(rate=10, slip=slip)
     seen: list[bytes] = []
-    read = limiter_module._parse
+    read = rate_limit._parse
 
     def counting(packet: bytes) -> Query | None:
         seen.append(packet)
         return read(packet)
 
-    monkeypatch.setattr(limiter_module, "_parse", counting)
+    monkeypatch.setattr(rate_limit, "_parse", counting)
     serve(host, [(asked, FAR)] * 30)
     assert len(seen) == parsed
 

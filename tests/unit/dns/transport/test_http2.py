@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from discovery import limits
 from discovery.dns.transport import doh, http2
 from discovery.dns.transport.doh import HttpResponse
-from discovery.dns.transport.http2 import Http2Session, ConnectionEnded
+from discovery.dns.transport.http2 import ConnectionEnded, Http2Session
 
 POST = [(":method", "POST"), (":scheme", "https"), (":authority", "a"), (":path", doh.PATH)]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from discovery.dns.transport.loop import READ, SLICE_S, NestedLoop, Loop
+from discovery.dns.transport.loop import READ, SLICE_S, Loop, NestedLoop
 from discovery.dns.transport.tls import Certificate
 from harness.cluster.certificates import Authority
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from discovery import limits
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol import codes, name
-from discovery.dns.protocol import message as wire
+from discovery.dns.protocol.message import parse_query
 from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.network_responder import NetworkResponder, make_responder
 from discovery.dns.server.responder import Responder
@@ -196,7 +196,7 @@ def test_the_hints_of_a_binding_are_those_addresses() -> None:
 
 def test_a_question_that_may_be_sent_on_is_its_clients() -> None:
     host, _ = server(Registry().put(on("web", "w1", *BOTH)))
-    query = wire.read(query_packet(WEB))
+    query = parse_query(query_packet(WEB))
     assert query is not None
     for client, data in (("10.1.0.20", b"\0\4\x0a\1\0\7"), ("10.2.0.20", b"\0\4\x0a\2\0\7")):
         query.client = packed_address((client,))
@@ -276,7 +276,10 @@ def test_what_is_not_ready_when_networks_come_is_shown_as_they_see_it_once_it_is
     zone.drop_instance("default", "web", "w2")
     zone.put_service(Service("default", "web", publish_not_ready=True))
     assert ask(host, "10.1.0.20", WEB) == ["10.1.0.7"]
-    zone, host = Registry().put(on("web", "w1", "10.0.0.1", status="not_ready")).zone(SETTINGS), make_responder(SETTINGS, "")
+    zone, host = (
+        Registry().put(on("web", "w1", "10.0.0.1", status="not_ready")).zone(SETTINGS),
+        make_responder(SETTINGS, ""),
+    )
     host.install(zone)
     zone.put_instance(on("web", "w2", *BOTH))
     zone.put_service(Service("default", "web", publish_not_ready=True))

@@ -10,7 +10,7 @@ import dns.message
 import pytest
 
 from discovery import limits
-from discovery.dns.protocol import message as wire
+from discovery.dns.protocol.message import TCP_BYTES_MAX, parse_query
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance
@@ -94,11 +94,11 @@ def test_highest_answer_limit_fills_a_tcp_message_without_truncation() -> None:
         packet = query_packet(name, rtype)
         reply = server.handle_message(packet)
         assert reply is not None
-        assert wire.TCP_BYTES_MAX - 100 < len(reply) <= wire.TCP_BYTES_MAX
+        assert TCP_BYTES_MAX - 100 < len(reply) <= TCP_BYTES_MAX
         message = dns.message.from_wire(reply)
         assert not message.flags & dns.flags.TC
         assert primary in message.answer[0][0].to_text()
         assert primary in records(server, name, rtype, "udp")[0]
-        query = wire.read(packet)
+        query = parse_query(packet)
         assert query is not None
-        assert 65_000 < len(server.respond_locally(query, 10.0, spare=200)) <= wire.TCP_BYTES_MAX - 200, "room for TSIG"
+        assert 65_000 < len(server.respond_locally(query, 10.0, spare=200)) <= TCP_BYTES_MAX - 200, "room for TSIG"

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from discovery.dns.protocol.name import from_text
 from discovery.dns.zone import reverse
-from discovery.dns.zone.reverse import AddressSet, PtrNames, Prefix
+from discovery.dns.zone.reverse import AddressSet, Prefix, PtrNames
 
 
 @given(st.ip_addresses())

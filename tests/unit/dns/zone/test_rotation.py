@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.dns.zone.rotation import SMALL_SET_MAX, LINEAR_SEARCH_MAX, RoundRobin, TtlSet
+from discovery.dns.zone.rotation import LINEAR_SEARCH_MAX, SMALL_SET_MAX, RoundRobin, TtlSet
 
 TTL = st.none() | st.integers(0, 5)
 KINDS = ["add", "add", "add", "remove", "replace"]  # few elements and many: they are found in two ways
