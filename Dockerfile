@@ -1,18 +1,18 @@
-# The image of a node. From an unpacked source distribution, or a checkout:
+# The image of a node. Build it from a checkout or an unpacked source distribution:
 #
 #     docker build --tag discovery .
 #
-# BASE is any image with Python 3.11 or newer as python3, with pip and a shell; what pip must know to reach another index,
-# or a folder of wheels, belongs in that image's /etc/pip.conf. docs/deploy/docker.md says how the image is run.
+# BASE is any image with a shell, pip and Python 3.11 or newer as python3. To use another package index or a directory
+# of wheels, configure it in that image's /etc/pip.conf. See docs/deploy/docker.md.
 ARG BASE=python:3.13-slim
 
 FROM ${BASE} AS build
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore
 COPY requirements/image.txt requirements/run.txt /build/
-# Every byte from outside by its hash: the tools, then what the daemon needs. No package builds with tools of its own choice.
+# Every download is verified by hash. --no-build-isolation keeps packages from fetching their own build tools.
 RUN python3 -m pip install --quiet --no-deps --no-compile --require-hashes -r /build/image.txt \
  && python3 -m pip wheel --quiet --no-deps --no-build-isolation --require-hashes -r /build/run.txt -w /build/wheels
-# As an index would get it: first the source distribution, from that the wheel.
+# Build the sdist and then the wheel from it, as for a release.
 COPY . /build/source
 RUN python3 -m build --no-isolation --outdir /build/dist /build/source >/build/log || { cat /build/log; exit 1; } \
  && python3 -m venv --without-pip /opt/discovery \
@@ -22,7 +22,7 @@ RUN python3 -m build --no-isolation --outdir /build/dist /build/source >/build/l
 FROM ${BASE}
 COPY --from=build /opt/discovery /opt/discovery
 RUN mkdir -p /var/lib/discovery && chown 65532:65532 /var/lib/discovery && chmod 0700 /var/lib/discovery
-# The private directory of the feed's socket lies in memory that every container has: the root file system may be read-only.
+# The feed socket goes in /dev/shm, which every container has, so the root file system can be read-only.
 ENV PATH=/opt/discovery/bin:/usr/local/bin:/usr/bin:/bin \
     STATE_DIRECTORY=/var/lib/discovery \
     RUNTIME_DIRECTORY=/dev/shm \
@@ -32,7 +32,7 @@ WORKDIR /var/lib/discovery
 VOLUME /var/lib/discovery
 EXPOSE 53/udp 53/tcp 8300/tcp 8500/tcp
 STOPSIGNAL SIGTERM
-# Whether the process lives, not whether it has a quorum: one that waits for the others must not be taken for dead.
+# Check liveness, not quorum: a node that waits for its peers must not be restarted.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["discovery", "health"]
 ENTRYPOINT ["discovery"]
 CMD ["serve"]

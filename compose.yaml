@@ -1,25 +1,25 @@
-# Three nodes on one host, to try things and to rehearse failures; three hosts: docs/deploy/docker.md.
+# Three nodes on one host, for trials and drills. For three hosts, see docs/deploy/docker.md.
 #
 #     openssl rand -hex 32 >cluster-secret && chmod 0444 cluster-secret
 #     docker compose up --detach
 #     docker run --rm --network discovery --dns 172.28.53.11 --dns-search svc.cluster.local busybox nslookup n1.discovery.system
 #
-# The addresses are fixed: a name server is asked by address, and so are the members of a cluster.
+# The addresses are fixed, because DNS clients and cluster members connect by address.
 x-node: &node
   image: ${DISCOVERY_IMAGE:-discovery}
   build: .
-  read_only: true # all that is written goes to the volume and to /dev/shm
+  read_only: true # the daemon writes only to the volume and /dev/shm
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  sysctls: { net.ipv4.ip_unprivileged_port_start: "53" } # Docker allows it anyway, Podman does not
+  sysctls: { net.ipv4.ip_unprivileged_port_start: "53" } # needed for Podman; Docker allows it by default
   secrets: [cluster-secret]
   restart: unless-stopped
-  stop_grace_period: 30s # a drain takes 23 s at most, most often less than one
+  stop_grace_period: 30s # shutdown takes at most 23 s, usually under one
 
 x-environment: &environment
   DISCOVERY_PEERS: n1=172.28.53.11:8300,n2=172.28.53.12:8300,n3=172.28.53.13:8300
   DISCOVERY_RAFT_SECRET_FILE: /run/secrets/cluster-secret
-  DISCOVERY_HTTP_INSECURE: "true" # no tokens: whoever is on this network may register
+  DISCOVERY_HTTP_INSECURE: "true" # no tokens: any client on this network can write
 
 services:
   n1:

@@ -1,5 +1,5 @@
-# Alerts for the nodes of a cluster; docs/operations.md says how to load them and what each metric means.
-# `job` tells clusters apart. What an alert asks for stands in its `action`, the page with more in `page`.
+# Alerts for a discovery cluster. docs/operations.md shows how to load them. Use one `job` per cluster.
+# Each alert has an `action` to take and a `page` of the manual with details.
 groups:
   - name: discovery
     rules:
@@ -10,8 +10,8 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.job }} has no leader: no writes, and nothing expires; DNS answers what it last knew"
-          action: discovery status names the nodes to look after; start those that are down.
+          summary: "{{ $labels.job }} has no leader: writes fail, nothing expires, and DNS serves the last known state"
+          action: Run `discovery status` and start the nodes that are down.
           page: docs/recovery.md
 
       - alert: DiscoveryNextLossStopsWrites
@@ -24,8 +24,8 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.job }} has just a majority left: without one more node there are no writes"
-          action: Start the members that are down, or replace them; two nodes outlive no loss at all, three do.
+          summary: "{{ $labels.job }} will lose its quorum if one more node fails"
+          action: Start or replace the members that are down. A cluster needs three nodes to tolerate one failure.
           page: docs/recovery.md#a-minority-is-lost
 
       - alert: DiscoveryMemberAway
@@ -33,8 +33,8 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.member }} of {{ $labels.job }} is not in touch with all others"
-          action: Start it; if it runs, look at its log and at the network of the Raft port.
+          summary: "Member {{ $labels.member }} of {{ $labels.job }} is unreachable from at least one node"
+          action: Start it. If it is running, check its log and access to its Raft port.
           page: docs/recovery.md#a-minority-is-lost
 
       - alert: DiscoveryNodeWithoutLeader
@@ -42,26 +42,26 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} knows no leader while others do: its answers grow old, it takes no writes"
-          action: discovery status at this node says why; often its network, disk or certificate.
+          summary: "{{ $labels.instance }} has no leader although other nodes do: it serves stale data and accepts no writes"
+          action: Run `discovery status` against this node. The usual cause is its network, disk or certificate.
           page: docs/recovery.md
 
       - alert: DiscoveryElectionsAgainAndAgain
         expr: max by (job) (changes(discovery_raft_term[15m])) > 4
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.job }} elected {{ $value }} times within 15 minutes; each costs some 0.2 s of writes"
-          action: Look for a host without CPU, a slow disk, or a network that loses packets.
-          page: docs/operations.md#times
+          summary: "{{ $labels.job }} had {{ $value }} elections in 15 minutes; writes pause during each"
+          action: Look for CPU starvation, a slow disk or packet loss.
+          page: docs/operations.md#timing
 
       - alert: DiscoveryNodeBehind
         expr: discovery_raft_commit_index - discovery_raft_applied_index > 1000
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} is {{ $value }} entries behind what it knows committed"
-          action: This host lacks CPU, or its process stands still.
-          page: docs/operations.md#metrics
+          summary: "{{ $labels.instance }} has {{ $value }} committed log entries that it has not applied"
+          action: Check whether the host lacks CPU or the process is paused.
+          page: docs/reference/metrics.md#cluster
 
       # Disks
 
@@ -69,8 +69,8 @@ groups:
         expr: discovery_disk_full == 1
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has no room on its disk: it takes no writes and does not vote"
-          action: Make room, but not in the data directory; the node goes on by itself.
+          summary: "The disk of {{ $labels.instance }} is full: the node accepts no writes and does not vote"
+          action: Free space outside the data directory. The node resumes automatically.
           page: docs/recovery.md#the-disk-is-full
 
       - alert: DiscoveryDiskHangs
@@ -78,8 +78,8 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "The disk of {{ $labels.instance }} has not taken a write for {{ $value }} s"
-          action: Look at the disk (dmesg); the node goes on when it answers.
+          summary: "A disk write on {{ $labels.instance }} has been blocked for {{ $value }} s"
+          action: Check the disk (dmesg). The node resumes when the write completes.
           page: docs/internals/storage.md#a-disk-that-hangs
 
       - alert: DiscoveryDiskSlow
@@ -87,9 +87,9 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "A write to the disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }}"
-          action: Every write waits for a majority of disks. Find out who else uses this one, or give the node another.
-          page: docs/operations.md#size
+          summary: "A disk sync on {{ $labels.instance }} takes {{ $value | humanizeDuration }}"
+          action: Every write waits for a quorum of disks. Find what else uses this disk, or give the node another.
+          page: docs/operations.md#sizing
 
       # Certificates
 
@@ -97,16 +97,16 @@ groups:
         expr: discovery_tls_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: { severity: warning }
         annotations:
-          summary: "The certificate of {{ $labels.instance }}, or its authority, ends within 30 days"
-          action: discovery certs renew, and put the files in the place of the old ones; no restart is needed.
+          summary: "The certificate of {{ $labels.instance }} or its CA expires within 30 days"
+          action: Run `discovery certs renew` and replace the files. No restart is needed.
           page: docs/security.md#making-certificates
 
       - alert: DiscoveryCertificateEnds
         expr: discovery_tls_certificate_expiry_timestamp_seconds - time() < 3 * 86400
         labels: { severity: critical }
         annotations:
-          summary: "The certificate of {{ $labels.instance }}, or its authority, has ended or does within 3 days"
-          action: As above, today. Nodes refuse each other's new connections when it has ended.
+          summary: "The certificate of {{ $labels.instance }} or its CA has expired or expires within 3 days"
+          action: Run `discovery certs renew` and replace the files today. After expiry, new connections are refused.
           page: docs/recovery.md#certificates-have-expired
 
       - alert: DiscoveryCertificateUnfit
@@ -114,8 +114,8 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "New certificate files of {{ $labels.instance }} do not fit; the old ones stay in use"
-          action: Its log and `discovery certs verify` say what is wrong with them.
+          summary: "The new certificate files of {{ $labels.instance }} are invalid; the previous ones are still in use"
+          action: Check the node's log, or run `discovery certs verify`.
           page: docs/security.md#making-certificates
 
       # Quotas
@@ -147,8 +147,8 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value | humanize }} leases of {{ $labels.job }} expired within 5 minutes"
-          action: discovery events says which; a host, a network or a release that went wrong.
-          page: docs/operations.md#times
+          action: Run `discovery events` to see which. Look for a failed host, network or release.
+          page: docs/operations.md#timing
 
       - alert: DiscoveryHeldBack
         expr: max by (job) (discovery_lease_braked) > 0
@@ -156,8 +156,8 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} leases of {{ $labels.job }} have expired and are held back by min_healthy"
-          action: discovery services says whose. See whether they are dead, before brake_timeout ends.
-          page: docs/reference/api.md
+          action: Run `discovery services`. Check whether the instances are dead before brake_timeout ends.
+          page: docs/guarantees.md#9-eviction-brake
 
       # DNS
 
@@ -168,8 +168,8 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} answers {{ $value | humanizePercentage }} of all questions with SERVFAIL"
-          action: It has no state yet, or the servers for names outside the zone do not answer.
+          summary: "{{ $labels.instance }} answers {{ $value | humanizePercentage }} of all queries with SERVFAIL"
+          action: Check whether the node has received the cluster's state and whether its upstreams respond.
           page: docs/guides/dns-forwarding.md
 
       - alert: DiscoveryUpstreamAway
@@ -177,34 +177,34 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.upstream }}, which {{ $labels.instance }} asks for names outside the zone, is silent"
-          action: Look at that server, or take it out of dns.forward.
+          summary: "DNS upstream {{ $labels.upstream }} does not respond to {{ $labels.instance }}"
+          action: Check that server, or remove it from dns.forward.
           page: docs/guides/dns-forwarding.md
 
       - alert: DiscoveryDnsDefect
         expr: sum by (job, instance) (increase(discovery_dns_errors_total[15m])) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} met a defect of ours in a question"
-          action: Report it with the lines of its log.
-          page: docs/operations.md#dns
+          summary: "{{ $labels.instance }} had an internal error while answering a DNS query"
+          action: Report a bug and include the node's log.
+          page: docs/reference/log-messages.md#dns
 
       # Processes
 
       - alert: DiscoveryNotScraped
-        # A cluster that told something within a week and is still asked; or there is none at all.
+        # Fires for a job that had metrics within the last week and is still scraped, or if there is no such job.
         expr: |
           max by (job) (up) == 0 and on (job) count by (job) (last_over_time(discovery_build_info[7d]))
             or on () absent(discovery_build_info)
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "No node of {{ or $labels.job `any cluster` }} tells its metrics"
-          action: Are the nodes up, and does the scrape configuration name them?
-          page: docs/operations.md#alerts-and-a-dashboard
+          summary: "No node of {{ or $labels.job `any cluster` }} can be scraped"
+          action: Check that the nodes are running and that the scrape configuration lists them.
+          page: docs/operations.md#alerts-and-dashboard
 
       - alert: DiscoveryProcessEndsAgainAndAgain
-        # When the supervisor ends too, its counter begins anew each time.
+        # A restart of the supervisor resets the counter, so also watch the process start time.
         expr: |
           increase(discovery_process_starts_total[15m]) > 3
             or on (job, instance) label_replace(
@@ -214,17 +214,17 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.process }} of {{ $labels.instance }} was started {{ $value | humanize }} times"
-          action: Its log says what ended it; SIGKILL is often a want of memory (dmesg).
-          page: docs/operations.md#starting-ending-restarting
+          action: The log says why it exited. SIGKILL often means that the host ran out of memory (dmesg).
+          page: docs/reference/log-messages.md
 
       - alert: DiscoveryFilesRunOut
         expr: process_open_fds / process_max_fds > 0.8 and on (job, instance) discovery_build_info
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of the files that it may open"
-          action: Raise LimitNOFILE of the unit (ulimit -n), or find the client with so many connections.
-          page: docs/operations.md#metrics
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its open file limit"
+          action: Raise LimitNOFILE in the unit (ulimit -n), or find the client that opens too many connections.
+          page: docs/reference/metrics.md
 
       - alert: DiscoveryBackupFails
         expr: discovery_backup_failing == 1 or discovery_backup_overdue_seconds > 600
@@ -243,8 +243,8 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} answers {{ $value | humanizePercentage }} of all requests with 5xx"
-          action: The answers name the cause; discovery status at this node as well.
-          page: docs/operations.md#metrics
+          action: The responses name the cause. Also run `discovery status` against this node.
+          page: docs/reference/metrics.md#http-and-xds
 
       - alert: DiscoveryVersionsMixed
         expr: count by (job) (count by (job, version) (discovery_build_info)) > 1
@@ -252,5 +252,5 @@ groups:
         labels: { severity: info }
         annotations:
           summary: "{{ $labels.job }} has run {{ $value }} versions for a day"
-          action: Go on with the upgrade; what only the newest understands waits for it.
+          action: Finish the upgrade. New features stay off until all members support them.
           page: docs/upgrade.md
