@@ -1,1 +1,1 @@
-"""Consul's HTTP API, as far as its clients need it, over the same registry: see ``docs/guides/consul.md``."""
+"""Consul-compatible HTTP API on top of the registry. See ``docs/guides/consul.md``."""

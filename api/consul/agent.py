@@ -1,4 +1,4 @@
-"""``/v1/agent``: services and checks of the one agent that Consul's clients see, whichever of our nodes they ask."""
+"""Handlers for ``/v1/agent``. Consul clients see the whole cluster as one agent, whichever node they connect to."""
 
 from __future__ import annotations
 
@@ -33,101 +33,105 @@ from discovery.api.consul.protocol.request import (
 )
 from discovery.api.request.pagination import in_slices
 
-OUTPUT_CHARS_MAX: Final = 4096  # Consul's own for the output of a check
+OUTPUT_CHARS_MAX: Final = 4096  # same limit as Consul
 
 
-def catalog_writer(ask: ConsulRequest) -> CatalogWriter:
+def catalog_writer(request: ConsulRequest) -> CatalogWriter:
     """Return a writer with the identity and permissions of the client."""
-    return CatalogWriter(ask.call.registry, ask.call.actor, ask.call.access)
+    return CatalogWriter(request.call.registry, request.call.actor, request.call.access)
 
 
-def client_address(ask: ConsulRequest) -> str:
-    """The address of who asks, ours where that is loopback: a service that names no address runs there."""
-    remote = ask.call.request.remote or ""
-    return local_address(ask) if remote.startswith("127.") or remote in ("", "::1") else remote.removeprefix("::ffff:")
+def client_address(request: ConsulRequest) -> str:
+    """Return the default address of a service: the client's address, or this node's if the client is on loopback."""
+    remote = request.call.request.remote or ""
+    if remote.startswith("127.") or remote in ("", "::1"):
+        return local_address(request)
+    return remote.removeprefix("::ffff:")
 
 
-def _agent_entries(directory: CatalogReader) -> Iterator[ServiceEntry | None]:
-    return (entry if entry and entry.record else None for entry in directory.node_entries(names.NODE))
+def _agent_entries(reader: CatalogReader) -> Iterator[ServiceEntry | None]:
+    return (entry if entry and entry.record else None for entry in reader.node_entries(names.NODE))
 
 
 def _agent_service_json(entry: ServiceEntry) -> dict[str, Any]:
-    """Without the indexes, as agents show it: those move with its checks, too."""
-    shown = {**service_json(entry), "Datacenter": DATACENTER}
-    return {name: value for name, value in shown.items() if name not in ("CreateIndex", "ModifyIndex")}
+    """Format a service as a Consul agent does. The indexes are omitted because they also change with its checks."""
+    fields = {**service_json(entry), "Datacenter": DATACENTER}
+    return {name: value for name, value in fields.items() if name not in ("CreateIndex", "ModifyIndex")}
 
 
 # Services
 
 
-async def services(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/agent/services``: by id."""
-    await ask.wait(*SERVICE_TOPICS)
-    wanted = parse(ask.param("filter"), SERVICE)
-    directory = CatalogReader.for_request(ask)
-    found = (
-        (entry.id, one) if entry and wanted(one := _agent_service_json(entry)) else None
-        for entry in _agent_entries(directory)
+async def services(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/agent/services``: the agent's services by ID."""
+    await request.wait(*SERVICE_TOPICS)
+    predicate = parse(request.param("filter"), SERVICE)
+    reader = CatalogReader.for_request(request)
+    items = (
+        (entry.id, fields) if entry and predicate(fields := _agent_service_json(entry)) else None
+        for entry in _agent_entries(reader)
     )
-    return await ask.respond_map(found, *SERVICE_TOPICS)
+    return await request.respond_map(items, *SERVICE_TOPICS)
 
 
-async def service(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/agent/service/{id}``; with ``?hash=``, the ``ContentHash`` that a client knows, once it is another."""
-    about = service_topics(ask, _service_in_path(ask).name)
-    await ask.wait(*about)
+async def service(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/agent/service/{id}``. With ``?hash=``, block until the ``ContentHash`` differs from it."""
+    watched = service_topics(request, _service_in_path(request).name)
+    await request.wait(*watched)
 
-    def look() -> tuple[str, dict[str, Any]]:
-        shown = _agent_service_json(_service_in_path(ask))
-        return hashlib.blake2b(encode(shown), digest_size=8).hexdigest(), shown
+    def read() -> tuple[str, dict[str, Any]]:
+        fields = _agent_service_json(_service_in_path(request))
+        return hashlib.blake2b(encode(fields), digest_size=8).hexdigest(), fields
 
-    known, shown = await ask.wait_until_differs(ask.param("hash"), look, *about)
-    response = ask.respond({**shown, "ContentHash": known}, *about)
-    response.headers["X-Consul-ContentHash"] = known
+    content_hash, fields = await request.wait_until_differs(request.param("hash"), read, *watched)
+    response = request.respond({**fields, "ContentHash": content_hash}, *watched)
+    response.headers["X-Consul-ContentHash"] = content_hash
     return response
 
 
-def _service_in_path(ask: ConsulRequest) -> ServiceEntry:
-    """The one in the path. Raises :class:`Refusal`."""
-    directory, id = CatalogReader.for_request(ask), ask.call.parameters["id"]
-    record = directory.find(names.NODE, id)
-    entry = None if record is None else directory.entry(record)
+def _service_in_path(request: ConsulRequest) -> ServiceEntry:
+    """Return the service whose ID is in the path, or reject the request with 404."""
+    reader, id = CatalogReader.for_request(request), request.call.parameters["id"]
+    record = reader.find(names.NODE, id)
+    entry = None if record is None else reader.entry(record)
     return entry or reject(_unknown_service(id), 404)
 
 
-async def register_service(ask: ConsulRequest) -> web.Response:
-    """``PUT /v1/agent/service/register``; ``?replace-existing-checks``: those that it does not name go."""
-    alone = ask.flag("replace-existing-checks")
-    form = parsing.service(names.NODE, await ask.body(), client_address(ask))
-    await catalog_writer(ask).request(lambda book: book.put_service(form, replace_checks=alone))
-    return ask.respond_empty()
+async def register_service(request: ConsulRequest) -> web.Response:
+    """Handle ``PUT /v1/agent/service/register``. ``?replace-existing-checks`` removes checks that are not listed."""
+    replace_checks = request.flag("replace-existing-checks")
+    registration = parsing.service(names.NODE, await request.body(), client_address(request))
+    await catalog_writer(request).request(
+        lambda catalog: catalog.put_service(registration, replace_checks=replace_checks)
+    )
+    return request.respond_empty()
 
 
 def _unknown_service(id: str) -> str:
     return f'Unknown service ID "{id}". Ensure that the service ID is passed, not the service name.'
 
 
-async def deregister_service(ask: ConsulRequest) -> web.Response:
-    """``PUT /v1/agent/service/deregister/{id}``."""
-    id = ask.call.parameters["id"]
+async def deregister_service(request: ConsulRequest) -> web.Response:
+    """Handle ``PUT /v1/agent/service/deregister/{id}``."""
+    id = request.call.parameters["id"]
 
-    def operation(book: CatalogPlan) -> None:
-        book.remove_service(book.service(names.NODE, id) or reject(_unknown_service(id), 404))
+    def operation(catalog: CatalogPlan) -> None:
+        catalog.remove_service(catalog.service(names.NODE, id) or reject(_unknown_service(id), 404))
 
-    await catalog_writer(ask).request(operation)
-    return ask.respond_empty()
+    await catalog_writer(request).request(operation)
+    return request.respond_empty()
 
 
-async def service_maintenance(ask: ConsulRequest) -> web.Response:
-    """``PUT /v1/agent/service/maintenance/{id}?enable=true&reason=``: out of DNS for as long as it lasts."""
-    id = ask.call.parameters["id"]
-    if not ask.has("enable"):
+async def service_maintenance(request: ConsulRequest) -> web.Response:
+    """Handle ``PUT /v1/agent/service/maintenance/{id}?enable=&reason=``. Maintenance removes a service from DNS."""
+    id = request.call.parameters["id"]
+    if not request.has("enable"):
         reject("Missing value for enable")
-    enable, reason = ask.flag("enable"), ask.param("reason")
+    enable, reason = request.flag("enable"), request.param("reason")
 
-    def operation(book: CatalogPlan) -> None:
-        record = book.service(names.NODE, id) or reject(_unknown_service(id), 404)
-        book.authorize_service(record)
+    def operation(catalog: CatalogPlan) -> None:
+        record = catalog.service(names.NODE, id) or reject(_unknown_service(id), 404)
+        catalog.authorize_service(record)
         check = CheckRecord(
             names.NODE, f"_service_maintenance:{id}", record.label, names.instance_id(names.NODE, id),
             "Service Maintenance Mode", "critical", notes=reason or "Maintenance mode is enabled for this service, "
@@ -135,140 +139,147 @@ async def service_maintenance(ask: ConsulRequest) -> web.Response:
             kind=MAINTENANCE,
         )  # fmt: skip
         if enable:
-            book.put_check(check)
+            catalog.put_check(check)
         else:
-            book.remove_check(check)
+            catalog.remove_check(check)
 
-    await catalog_writer(ask).request(operation)
-    return ask.respond_empty()
+    await catalog_writer(request).request(operation)
+    return request.respond_empty()
 
 
-async def maintenance(ask: ConsulRequest) -> web.Response:
-    """``PUT /v1/agent/maintenance``: refused, as the agent is the cluster."""
-    reject("Maintenance of the agent is not supported: it is the whole cluster. Use agent/service/maintenance/ID")
+async def maintenance(request: ConsulRequest) -> web.Response:
+    """Reject ``PUT /v1/agent/maintenance``, because the agent stands for the whole cluster."""
+    reject(
+        "Maintenance of the agent is not supported, because it stands for the cluster: use agent/service/maintenance/ID"
+    )
 
 
 # Checks
 
 
-async def checks(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/agent/checks``: by id."""
-    await ask.wait(*CHECK_TOPICS)
-    wanted = parse(ask.param("filter"), CHECK)
-    shown = ((one["CheckID"], one) if one and wanted(one) else None for one in _checks(CatalogReader.for_request(ask)))
-    return await ask.respond_map(shown, *CHECK_TOPICS)
+async def checks(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/agent/checks``: the agent's checks by ID."""
+    await request.wait(*CHECK_TOPICS)
+    predicate = parse(request.param("filter"), CHECK)
+    items = (
+        (check["CheckID"], check) if check and predicate(check) else None
+        for check in _checks(CatalogReader.for_request(request))
+    )
+    return await request.respond_map(items, *CHECK_TOPICS)
 
 
-def _checks(directory: CatalogReader) -> Iterator[dict[str, Any] | None]:
-    yield from map(check_json, directory.checks_of_node(directory.agent())[1:])
-    for entry in _agent_entries(directory):
+def _checks(reader: CatalogReader) -> Iterator[dict[str, Any] | None]:
+    yield from map(check_json, reader.checks_of_node(reader.agent())[1:])
+    for entry in _agent_entries(reader):
         yield None
         if entry is not None:
-            yield from (check_json(check, entry.tags) for check in directory.checks_of(entry))
+            yield from (check_json(check, entry.tags) for check in reader.checks_of(entry))
 
 
-async def register_check(ask: ConsulRequest) -> web.Response:
-    """``PUT /v1/agent/check/register``."""
-    fields = await ask.body()
+async def register_check(request: ConsulRequest) -> web.Response:
+    """Handle ``PUT /v1/agent/check/register``."""
+    fields = await request.body()
     id = fields.get("serviceid")
 
-    def operation(book: CatalogPlan) -> None:
-        record = book.service(names.NODE, id) if isinstance(id, str) and id else None
+    def operation(catalog: CatalogPlan) -> None:
+        record = catalog.service(names.NODE, id) if isinstance(id, str) and id else None
         if id and record is None:
             reject(f'ServiceID "{id}" does not exist', 404)
-        book.put_check(parsing.check(names.NODE, fields, record))
+        catalog.put_check(parsing.check(names.NODE, fields, record))
 
-    await catalog_writer(ask).request(operation)
-    return ask.respond_empty()
+    await catalog_writer(request).request(operation)
+    return request.respond_empty()
 
 
 def _unknown_check(id: str) -> str:
     return f'Unknown check ID "{id}". Ensure that the check ID is passed, not the check name.'
 
 
-async def deregister_check(ask: ConsulRequest) -> web.Response:
-    """``PUT /v1/agent/check/deregister/{id}``."""
-    id = ask.call.parameters["id"]
+async def deregister_check(request: ConsulRequest) -> web.Response:
+    """Handle ``PUT /v1/agent/check/deregister/{id}``."""
+    id = request.call.parameters["id"]
 
-    def operation(book: CatalogPlan) -> None:
-        book.remove_check(book.check(names.NODE, id) or reject(_unknown_check(id), 404))
+    def operation(catalog: CatalogPlan) -> None:
+        catalog.remove_check(catalog.check(names.NODE, id) or reject(_unknown_check(id), 404))
 
-    await catalog_writer(ask).request(operation)
-    return ask.respond_empty()
-
-
-async def _report(ask: ConsulRequest, status: Status, output: str) -> web.Response:
-    """The same again only renews: no index moves."""
-    id = ask.call.parameters["id"]
-
-    def operation(book: CatalogPlan) -> None:
-        check = book.check(names.NODE, id) or reject(_unknown_check(id), 404)
-        book.report(check, status, output[:OUTPUT_CHARS_MAX])
-
-    await catalog_writer(ask).heartbeat(operation)
-    return ask.respond_empty()
+    await catalog_writer(request).request(operation)
+    return request.respond_empty()
 
 
-async def pass_check(ask: ConsulRequest) -> web.Response:
-    """``PUT /v1/agent/check/pass/{id}?note=``."""
-    return await _report(ask, "passing", ask.param("note"))
+async def _report(request: ConsulRequest, status: Status, output: str) -> web.Response:
+    """Record the result of a TTL check. Repeating the same result only renews the TTL and changes no index."""
+    id = request.call.parameters["id"]
+
+    def operation(catalog: CatalogPlan) -> None:
+        check = catalog.check(names.NODE, id) or reject(_unknown_check(id), 404)
+        catalog.report(check, status, output[:OUTPUT_CHARS_MAX])
+
+    await catalog_writer(request).heartbeat(operation)
+    return request.respond_empty()
 
 
-async def warn_check(ask: ConsulRequest) -> web.Response:
-    """``PUT /v1/agent/check/warn/{id}?note=``."""
-    return await _report(ask, "warning", ask.param("note"))
+async def pass_check(request: ConsulRequest) -> web.Response:
+    """Handle ``PUT /v1/agent/check/pass/{id}?note=``."""
+    return await _report(request, "passing", request.param("note"))
 
 
-async def fail_check(ask: ConsulRequest) -> web.Response:
-    """``PUT /v1/agent/check/fail/{id}?note=``."""
-    return await _report(ask, "critical", ask.param("note"))
+async def warn_check(request: ConsulRequest) -> web.Response:
+    """Handle ``PUT /v1/agent/check/warn/{id}?note=``."""
+    return await _report(request, "warning", request.param("note"))
 
 
-async def update_check(ask: ConsulRequest) -> web.Response:
-    """``PUT /v1/agent/check/update/{id}`` ``{"Status", "Output"}``."""
-    fields = decode_object(await ask.raw_body())
+async def fail_check(request: ConsulRequest) -> web.Response:
+    """Handle ``PUT /v1/agent/check/fail/{id}?note=``."""
+    return await _report(request, "critical", request.param("note"))
+
+
+async def update_check(request: ConsulRequest) -> web.Response:
+    """Handle ``PUT /v1/agent/check/update/{id}`` with the body ``{"Status", "Output"}``."""
+    fields = decode_object(await request.raw_body())
     output = fields.get("output") or ""
     if not isinstance(output, str):
         reject("Request decode failed: Output must be a string")
-    return await _report(ask, parsing.status(string_field(fields, "Status")), output)
+    return await _report(request, parsing.status(string_field(fields, "Status")), output)
 
 
-# Health of the agent's services, for load balancers: the status code says it
+# Service health for load balancers, reported in the HTTP status
 
 _HTTP_STATUS: Final = {"passing": 200, "warning": 429, "critical": 503}
 
 
-async def health_by_id(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/agent/health/service/id/{id}``."""
-    await ask.admit()
-    directory = CatalogReader.for_request(ask)
-    record = directory.find(names.NODE, ask.call.parameters["id"])
-    entry = None if record is None else directory.entry(record)
+async def health_by_id(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/agent/health/service/id/{id}``."""
+    await request.admit()
+    reader = CatalogReader.for_request(request)
+    record = reader.find(names.NODE, request.call.parameters["id"])
+    entry = None if record is None else reader.entry(record)
     if entry is None:
-        reject(f"ServiceId {ask.call.parameters['id']} not found", 404)
-    return _health_response(ask, directory, entry, directory.status_of(entry))
+        reject(f"ServiceId {request.call.parameters['id']} not found", 404)
+    return _health_response(request, reader, entry, reader.status_of(entry))
 
 
-def _health_response(ask: ConsulRequest, directory: CatalogReader, entry: ServiceEntry, status: Status) -> web.Response:
+def _health_response(
+    request: ConsulRequest, reader: CatalogReader, entry: ServiceEntry, status: Status
+) -> web.Response:
     tags = entry.tags
-    shown = {
+    body = {
         "AggregatedStatus": status,
         "Service": service_json(entry),
-        "Checks": [check_json(one, tags) for one in directory.checks_of(entry)],
+        "Checks": [check_json(check, tags) for check in reader.checks_of(entry)],
     }
-    return ask.respond(shown, *service_topics(ask, entry.name), status=_HTTP_STATUS[status])
+    return request.respond(body, *service_topics(request, entry.name), status=_HTTP_STATUS[status])
 
 
-async def health_by_name(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/agent/health/service/name/{name}``: the worst of all."""
-    await ask.admit()
-    directory = CatalogReader.for_request(ask)
-    name = ask.call.parameters["name"]
-    index = ask.index(*service_topics(ask, name))
-    shown: list[dict[str, Any]] = [
-        {"AggregatedStatus": directory.status_of(entry), "Service": service_json(entry),
-         "Checks": [check_json(one, entry.tags) for one in directory.checks_of(entry)]}
-        async for entry in in_slices(directory.entries(name)) if entry.node.name == names.NODE
+async def health_by_name(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/agent/health/service/name/{name}``. The HTTP status is that of the worst instance."""
+    await request.admit()
+    reader = CatalogReader.for_request(request)
+    name = request.call.parameters["name"]
+    index = request.index(*service_topics(request, name))
+    items: list[dict[str, Any]] = [
+        {"AggregatedStatus": reader.status_of(entry), "Service": service_json(entry),
+         "Checks": [check_json(check, entry.tags) for check in reader.checks_of(entry)]}
+        async for entry in in_slices(reader.entries(name)) if entry.node.name == names.NODE
     ]  # fmt: skip
-    status = _HTTP_STATUS[worst([one["AggregatedStatus"] for one in shown])] if shown else 404
-    return ask.respond(shown, status=status, index=index)
+    status = _HTTP_STATUS[worst([item["AggregatedStatus"] for item in items])] if items else 404
+    return request.respond(items, status=status, index=index)

@@ -1,4 +1,4 @@
-"""``/v1/catalog``: nodes and services, and registering both from outside."""
+"""Handlers for ``/v1/catalog``: list nodes and services, and register external ones."""
 
 from __future__ import annotations
 
@@ -34,123 +34,133 @@ from discovery.registry import topics
 from discovery.registry.topics import Topic
 
 
-def server_entries(directory: CatalogReader) -> list[ServiceEntry]:
-    """Our nodes as the service that Consul's servers are."""
-    found = []
-    for node in directory.servers():
+def server_entries(reader: CatalogReader) -> list[ServiceEntry]:
+    """Return the cluster members as instances of the ``consul`` service, which lists the servers in Consul."""
+    entries = []
+    for node in reader.servers():
         spec = Instance(names.NAMESPACE, SERVERS, SERVERS, (node.address,), (Port(None, SERVER_PORT),))
         record = ServiceRecord(node.name, SERVERS, SERVERS, SERVERS)
-        found.append(ServiceEntry(node, InstanceRecord(spec, 0, 1, 1, 1), record))
-    return found
+        entries.append(ServiceEntry(node, InstanceRecord(spec, 0, 1, 1, 1), record))
+    return entries
 
 
-def service_entries(directory: CatalogReader, name: str) -> Iterator[ServiceEntry]:
-    """The instances of a service, or of the servers."""
-    return itertools.chain(server_entries(directory) if name == SERVERS else (), directory.entries(name))
+def service_entries(reader: CatalogReader, name: str) -> Iterator[ServiceEntry]:
+    """Return the instances of a service. The ``consul`` service also includes the cluster members."""
+    return itertools.chain(server_entries(reader) if name == SERVERS else (), reader.entries(name))
 
 
-def entry_matches(ask: ConsulRequest, entry: ServiceEntry) -> bool:
-    """Whether an entry has every ``tag=`` and every ``node-meta=key:value``."""
-    return set(map(str.lower, ask.params("tag"))) <= set(map(str.lower, entry.tags)) and node_matches(ask, entry.node)
+def entry_matches(request: ConsulRequest, entry: ServiceEntry) -> bool:
+    """Return whether an entry matches every ``tag=`` and ``node-meta=key:value`` parameter."""
+    required_tags = set(map(str.lower, request.params("tag")))
+    return required_tags <= set(map(str.lower, entry.tags)) and node_matches(request, entry.node)
 
 
-def node_matches(ask: ConsulRequest, node: NodeRecord) -> bool:
-    """Whether a node has every ``node-meta=key:value``."""
-    pairs = (pair.partition(":")[::2] for pair in ask.params("node-meta"))
+def node_matches(request: ConsulRequest, node: NodeRecord) -> bool:
+    """Return whether a node matches every ``node-meta=key:value`` parameter."""
+    pairs = (pair.partition(":")[::2] for pair in request.params("node-meta"))
     return all(node.meta.get(key) == value for key, value in pairs)
 
 
-async def services(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/catalog/services``: names with the tags of all their instances."""
-    await ask.wait(*SERVICE_TOPICS)
-    wanted = parse(ask.param("filter"), CATALOG)
-    directory = CatalogReader.for_request(ask)
-    index = ask.index(*SERVICE_TOPICS)
-    found: dict[str, set[str]] = {}
-    async for entry in in_slices(itertools.chain(server_entries(directory), directory.all_entries())):
-        if node_matches(ask, entry.node) and (not ask.has("filter") or wanted(catalog_json(entry))):
-            found.setdefault(entry.name, set()).update(entry.tags)
-    return await ask.respond_map(((name, sorted(found[name])) for name in sorted(found)), index=index)
+async def services(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/catalog/services``: each service name with the tags of all its instances."""
+    await request.wait(*SERVICE_TOPICS)
+    predicate = parse(request.param("filter"), CATALOG)
+    reader = CatalogReader.for_request(request)
+    index = request.index(*SERVICE_TOPICS)
+    tags: dict[str, set[str]] = {}
+    async for entry in in_slices(itertools.chain(server_entries(reader), reader.all_entries())):
+        if node_matches(request, entry.node) and (not request.has("filter") or predicate(catalog_json(entry))):
+            tags.setdefault(entry.name, set()).update(entry.tags)
+    return await request.respond_map(((name, sorted(tags[name])) for name in sorted(tags)), index=index)
 
 
-async def service(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/catalog/service/{name}``."""
-    name = ask.call.parameters["name"]
-    about = service_topics(ask, name)
-    await ask.wait(*about)
-    wanted = parse(ask.param("filter"), CATALOG)
-    found = service_entries(CatalogReader.for_request(ask), name)
-    shown = (catalog_json(entry) if entry_matches(ask, entry) else None for entry in found)
-    return await ask.respond_list(filter_items(wanted, shown), *about)
+async def service(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/catalog/service/{name}``."""
+    name = request.call.parameters["name"]
+    watched = service_topics(request, name)
+    await request.wait(*watched)
+    predicate = parse(request.param("filter"), CATALOG)
+    entries = service_entries(CatalogReader.for_request(request), name)
+    items = (catalog_json(entry) if entry_matches(request, entry) else None for entry in entries)
+    return await request.respond_list(filter_items(predicate, items), *watched)
 
 
-async def nodes(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/catalog/nodes``."""
-    await ask.wait(*NODE_TOPICS)
-    wanted = parse(ask.param("filter"), NODE)
-    shown = (node_json(node) if node_matches(ask, node) else None for node in CatalogReader.for_request(ask).nodes())
-    return await ask.respond_list(filter_items(wanted, shown), *NODE_TOPICS)
+async def nodes(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/catalog/nodes``."""
+    await request.wait(*NODE_TOPICS)
+    predicate = parse(request.param("filter"), NODE)
+    items = (
+        node_json(node) if node_matches(request, node) else None for node in CatalogReader.for_request(request).nodes()
+    )
+    return await request.respond_list(filter_items(predicate, items), *NODE_TOPICS)
 
 
-def _node_entries(directory: CatalogReader, name: str) -> Iterator[ServiceEntry | None]:
-    own = (one for one in server_entries(directory) if one.node.name == name)
-    return itertools.chain(own, directory.node_entries(name))
+def _node_entries(reader: CatalogReader, name: str) -> Iterator[ServiceEntry | None]:
+    servers = (entry for entry in server_entries(reader) if entry.node.name == name)
+    return itertools.chain(servers, reader.node_entries(name))
 
 
 def _node_topics(name: str) -> tuple[Topic, ...]:
     return (topics.key(names.key(names.NODES, name)), *SERVICE_TOPICS)
 
 
-async def node(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/catalog/node/{name}``: a node with its services by id; ``null`` for an unknown one."""
-    return await _node_response(ask, by_id=True)
+async def node(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/catalog/node/{name}``: a node with its services by ID, or ``null`` if it is unknown."""
+    return await _node_response(request, by_id=True)
 
 
-async def node_services(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/catalog/node-services/{name}``: the same as a list."""
-    return await _node_response(ask, by_id=False)
+async def node_services(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/catalog/node-services/{name}``: a node with its services as a list."""
+    return await _node_response(request, by_id=False)
 
 
-async def _node_response(ask: ConsulRequest, by_id: bool) -> web.Response:
-    name = ask.call.parameters["name"]
-    about = _node_topics(name)
-    await ask.wait(*about)
-    wanted = parse(ask.param("filter"), SERVICE)
-    directory = CatalogReader.for_request(ask)
-    found = directory.node(name)
-    if found is None:
-        return ask.respond(None, *about)
-    shown = filter_items(wanted, (service_json(entry) if entry else None for entry in _node_entries(directory, name)))
-    head = {"Node": node_json(found)}
+async def _node_response(request: ConsulRequest, by_id: bool) -> web.Response:
+    name = request.call.parameters["name"]
+    watched = _node_topics(name)
+    await request.wait(*watched)
+    predicate = parse(request.param("filter"), SERVICE)
+    reader = CatalogReader.for_request(request)
+    record = reader.node(name)
+    if record is None:
+        return request.respond(None, *watched)
+    items = filter_items(predicate, (service_json(entry) if entry else None for entry in _node_entries(reader, name)))
+    head = {"Node": node_json(record)}
     if by_id:
-        named = (None if one is None else (one["ID"], one) for one in shown)
-        return await ask.respond_map(named, *about, envelope=(head, "Services"))
-    return await ask.respond_list(shown, *about, envelope=(head, "Services"))
+        pairs = (None if item is None else (item["ID"], item) for item in items)
+        return await request.respond_map(pairs, *watched, envelope=(head, "Services"))
+    return await request.respond_list(items, *watched, envelope=(head, "Services"))
 
 
-async def register(ask: ConsulRequest) -> web.Response:
-    """``PUT /v1/catalog/register``: a node, and a service and checks on it."""
-    fields = await ask.body()
+async def register(request: ConsulRequest) -> web.Response:
+    """Handle ``PUT /v1/catalog/register``: register a node, and optionally a service and checks on it."""
+    fields = await request.body()
     node = parsing.node(fields)
-    if node.name == names.NODE or node.name in {one.name for one in CatalogReader.for_request(ask).servers()}:
-        reject(f"Node {node.name} is one of the registry's own: choose another name")
-    form = None
+    if node.name == names.NODE or node.name in {item.name for item in CatalogReader.for_request(request).servers()}:
+        reject(f"Node name {node.name} is reserved for the cluster: choose another name")
+    registration = None
     if fields.get("service"):
-        form = parsing.service(node.name, _require_object(fields["service"], "Service"), node.address, catalog=True)
-    given = [_check_fields(one) for one in (fields.get("check"), *parsing.list_field(fields, "Checks")) if one]
+        registration = parsing.service(
+            node.name, _require_object(fields["service"], "Service"), node.address, catalog=True
+        )
+    check_bodies = [
+        _check_fields(item) for item in (fields.get("check"), *parsing.list_field(fields, "Checks")) if item
+    ]
 
-    def operation(book: CatalogPlan) -> None:
-        book.put_node(node, update=not fields.get("skipnodeupdate"))
-        records = [parsing.check(node.name, one, _check_service(book, node.name, one, form)) for one in given]
-        checks = {check.id: check for check in (*(form.checks if form else ()), *records)}
-        if form is None:
+    def operation(catalog: CatalogPlan) -> None:
+        catalog.put_node(node, update=not fields.get("skipnodeupdate"))
+        records = [
+            parsing.check(node.name, item, _check_service(catalog, node.name, item, registration))
+            for item in check_bodies
+        ]
+        checks = {check.id: check for check in (*(registration.checks if registration else ()), *records)}
+        if registration is None:
             for check in checks.values():
-                book.put_check(check, keep=False)
+                catalog.put_check(check, keep=False)
         else:
-            book.put_service(msgspec.structs.replace(form, checks=tuple(checks.values())), keep=False)
+            catalog.put_service(msgspec.structs.replace(registration, checks=tuple(checks.values())), keep=False)
 
-    await catalog_writer(ask).request(operation)
-    return ask.respond_json(True)
+    await catalog_writer(request).request(operation)
+    return request.respond_json(True)
 
 
 def _require_object(value: object, name: str) -> Mapping[str, Any]:
@@ -164,48 +174,50 @@ def _check_fields(value: object) -> Mapping[str, Any]:
 
 
 def _check_service(
-    book: CatalogPlan, node: str, check: Mapping[str, Any], form: parsing.ServiceRegistration | None
+    catalog: CatalogPlan, node: str, check: Mapping[str, Any], registration: parsing.ServiceRegistration | None
 ) -> ServiceRecord | None:
-    """The service that a check is of: the one registered with it, or one that is there."""
+    """Return the service of a check: the one in the same request, or an existing one. A node check has none."""
     id = string_field(check, "ServiceID")
     if not id:
         return None
-    if form is not None and form.record.id == id:
-        return form.record
-    record = book.service(node, id)
+    if registration is not None and registration.record.id == id:
+        return registration.record
+    record = catalog.service(node, id)
     if record is None:
         reject(f'ServiceID "{id}" does not exist', 404)
     return record
 
 
-async def deregister(ask: ConsulRequest) -> web.Response:
-    """``PUT /v1/catalog/deregister``: a service, a check, or a node with all it has."""
-    fields = await ask.body()
+async def deregister(request: ConsulRequest) -> web.Response:
+    """Handle ``PUT /v1/catalog/deregister``: remove a service, a check, or a node with its services and checks."""
+    fields = await request.body()
     node, service, check = (string_field(fields, name) for name in ("Node", "ServiceID", "CheckID"))
     if not node:
         reject("Must provide node")
     if node == names.NODE and not (service or check):
-        reject(f"Node {node} is the registry's own: deregister its services")
+        reject(f"Node {node} stands for the cluster and cannot be removed: deregister its services instead")
 
-    def operation(book: CatalogPlan) -> None:
+    def operation(catalog: CatalogPlan) -> None:
         if service:
-            if record := book.service(node, service):
-                book.remove_service(record)
+            if record := catalog.service(node, service):
+                catalog.remove_service(record)
             else:
-                book.confirm_absent(f'service ID "{service}"')
+                catalog.confirm_absent(f'service ID "{service}"')
                 if node == names.NODE:
-                    book.reject_native(service)
+                    catalog.reject_native(service)
         elif check:
-            if found := book.check(node, check):
-                book.remove_check(found)
+            if check_record := catalog.check(node, check):
+                catalog.remove_check(check_record)
             else:
-                book.confirm_absent(f'check ID "{check}"')
+                catalog.confirm_absent(f'check ID "{check}"')
                 if node == names.NODE and check.startswith("service:"):
-                    book.reject_native(check.removeprefix("service:"))
+                    catalog.reject_native(check.removeprefix("service:"))
         else:
-            book.remove_node(node)
-            if book.plan.empty and any(server.name == node for server in CatalogReader.for_request(ask).servers()):
+            catalog.remove_node(node)
+            if catalog.plan.empty and any(
+                server.name == node for server in CatalogReader.for_request(request).servers()
+            ):
                 reject(f"Node {node} is a member of the cluster: remove it with `discovery members remove`")
 
-    await catalog_writer(ask).request(operation)
-    return ask.respond_json(True)
+    await catalog_writer(request).request(operation)
+    return request.respond_json(True)

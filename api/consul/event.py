@@ -1,4 +1,4 @@
-"""``/v1/event``: user events, the last ones of which are kept."""
+"""Handlers for ``/v1/event``: user events. The most recent ones are stored in a ring of keys."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ _PATTERN_CHARS_MAX: Final = 128
 
 
 def _events(store: Store) -> list[EventRecord]:
-    """The oldest first."""
-    found = (decode(record.value, EventRecord) for _, record in store.keys(names.EVENTS))
-    return sorted((event for event in found if event is not None), key=lambda event: event.number)
+    """Return the stored events, oldest first."""
+    events = (decode(record.value, EventRecord) for _, record in store.keys(names.EVENTS))
+    return sorted((event for event in events if event is not None), key=lambda event: event.number)
 
 
 def _event_json(event: EventRecord) -> dict[str, Any]:
@@ -42,57 +42,59 @@ def _event_json(event: EventRecord) -> dict[str, Any]:
     }
 
 
-async def fire(ask: ConsulRequest) -> web.Response:
-    """``PUT /v1/event/fire/{name}``: the body is the payload."""
-    ask.check_datacenter()
-    name = ask.call.parameters["name"]
+async def fire(request: ConsulRequest) -> web.Response:
+    """Handle ``PUT /v1/event/fire/{name}``. The body is the payload."""
+    request.check_datacenter()
+    name = request.call.parameters["name"]
     if not 1 <= len(name) <= limits.CONSUL_NAME_CHARS_MAX or not name.isprintable():
         reject(f"Invalid event name: must be 1..{limits.CONSUL_NAME_CHARS_MAX} printable characters")
-    filters = [_filter_pattern(ask, what) for what in ("node", "service", "tag")]
-    payload = await ask.raw_body(limits.CONSUL_EVENT_BYTES_MAX)
+    filters = [_filter_pattern(request, kind) for kind in ("node", "service", "tag")]
+    payload = await request.raw_body(limits.CONSUL_EVENT_BYTES_MAX)
     id = uuid.uuid4()
     for _ in range(ATTEMPTS_MAX):
-        last = max((event.number for event in _events(ask.call.store)), default=0)
+        last = max((event.number for event in _events(request.call.store)), default=0)
         event = EventRecord(id, name, last + 1, payload, *filters)
-        if await _try_store(ask, event):
-            return ask.respond_json(_event_json(event))
-        await ask.call.registry.barrier()
-    reject("Others fire events all the time; try again", 500)
+        if await _try_store(request, event):
+            return request.respond_json(_event_json(event))
+        await request.call.registry.barrier()
+    reject("Cannot fire the event because of too many concurrent events; try again", 500)
 
 
-def _filter_pattern(ask: ConsulRequest, what: str) -> str:
-    """A pattern, which is kept for who reads the event; here nobody is left out by it."""
-    text = ask.param(what)
+def _filter_pattern(request: ConsulRequest, kind: str) -> str:
+    """Return a filter pattern. It is stored for the readers of the event; the server does not apply it."""
+    text = request.param(kind)
     if len(text) > _PATTERN_CHARS_MAX:
-        reject(f"Invalid {what} filter: must be at most {_PATTERN_CHARS_MAX} characters")
+        reject(f"Invalid {kind} filter: must be at most {_PATTERN_CHARS_MAX} characters")
     return text
 
 
-async def _try_store(ask: ConsulRequest, event: EventRecord) -> bool:
-    """Whether it came to stand in its place, that of the oldest."""
+async def _try_store(request: ConsulRequest, event: EventRecord) -> bool:
+    """Store an event in the slot of the oldest one. Return false if a concurrent write changed that slot."""
     key = f"{names.EVENTS}{event.number % RETAINED_EVENTS:03}"
-    old = ask.call.store.key(key)
-    seen = Compare(key, "revision", "==", 0 if old is None else old.mod_revision)
-    result = await ask.call.registry.write(Txn((seen,), (Put(key, encode(event)),), ()), actor=ask.call.actor)
+    old = request.call.store.key(key)
+    unchanged = Compare(key, "revision", "==", 0 if old is None else old.mod_revision)
+    result = await request.call.registry.write(
+        Txn((unchanged,), (Put(key, encode(event)),), ()), actor=request.call.actor
+    )
     assert isinstance(result, TxnDone)
     return result.succeeded
 
 
-async def list_all(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/event/list``, of one ``name=`` or all, once the last one is not that of ``?index=``."""
-    ask.check_datacenter()
-    if not ask.flag("stale"):  # of a list without the event that he knows, a client takes all for new
-        await ask.call.registry.barrier()
-    name = ask.param("name")
+async def list_all(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/event/list?name=``. With ``?index=``, block until the latest event has a different index."""
+    request.check_datacenter()
+    if not request.flag("stale"):  # a client that does not find its last event in the list treats all events as new
+        await request.call.registry.barrier()
+    name = request.param("name")
 
-    def look() -> tuple[int, list[EventRecord]]:
-        found = [event for event in _events(ask.call.store) if name in ("", event.name)]
-        return _index(found[-1].id) if found else 1, found
+    def read() -> tuple[int, list[EventRecord]]:
+        events = [event for event in _events(request.call.store) if name in ("", event.name)]
+        return _index(events[-1].id) if events else 1, events
 
-    index, found = await ask.wait_until_differs(ask.number("index"), look, _TOPIC)
-    return ask.respond([_event_json(event) for event in found], index=index)
+    index, events = await request.wait_until_differs(request.number("index"), read, _TOPIC)
+    return request.respond([_event_json(event) for event in events], index=index)
 
 
 def _index(id: uuid.UUID) -> int:
-    """Both halves of an id as one: clients compute the same, and so find in the list what is new to them."""
+    """Return the XOR of both halves of an event ID. Consul clients compute the same to find their last event."""
     return (id.int >> 64) ^ (id.int & (2**64 - 1))

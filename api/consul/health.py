@@ -1,4 +1,4 @@
-"""``/v1/health``: services with their checks, the question that most of Consul's clients ask."""
+"""Handlers for ``/v1/health``: services with their checks, the query that most Consul clients use."""
 
 from __future__ import annotations
 
@@ -28,89 +28,89 @@ from discovery.registry.topics import Topic
 ANY: Final = "any"
 
 
-async def service(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/health/service/{name}``; ``?passing`` only those whose every check passes."""
-    name = ask.call.parameters["name"]
-    about = service_topics(ask, name)
-    await ask.wait(*about)
-    wanted, passing = parse(ask.param("filter"), HEALTH), ask.flag("passing")
-    directory = CatalogReader.for_request(ask)
-    shown = (
-        health_json(directory, entry)
-        if entry_matches(ask, entry) and (not passing or directory.status_of(entry) == "passing")
+async def service(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/health/service/{name}``. ``?passing`` selects the instances whose checks all pass."""
+    name = request.call.parameters["name"]
+    watched = service_topics(request, name)
+    await request.wait(*watched)
+    predicate, passing = parse(request.param("filter"), HEALTH), request.flag("passing")
+    reader = CatalogReader.for_request(request)
+    items = (
+        health_json(reader, entry)
+        if entry_matches(request, entry) and (not passing or reader.status_of(entry) == "passing")
         else None
-        for entry in service_entries(directory, name)
+        for entry in service_entries(reader, name)
     )
-    return await ask.respond_list(filter_items(wanted, shown), *about)
+    return await request.respond_list(filter_items(predicate, items), *watched)
 
 
-def health_json(directory: CatalogReader, entry: ServiceEntry) -> dict[str, Any]:
-    """An instance with its node and the checks that count for it."""
+def health_json(reader: CatalogReader, entry: ServiceEntry) -> dict[str, Any]:
+    """Format an instance with its node and the checks that determine its health."""
     tags = entry.tags
-    node = [check_json(one) for one in directory.effective_checks(entry) if not one.service_id]
-    own = [check_json(one, tags) for one in directory.effective_checks(entry) if one.service_id]
-    return {"Node": node_json(entry.node), "Service": service_json(entry), "Checks": [*node, *own]}
+    node_checks = [check_json(check) for check in reader.effective_checks(entry) if not check.service_id]
+    service_checks = [check_json(check, tags) for check in reader.effective_checks(entry) if check.service_id]
+    return {"Node": node_json(entry.node), "Service": service_json(entry), "Checks": [*node_checks, *service_checks]}
 
 
-async def checks(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/health/checks/{name}``: the checks of a service."""
-    name = ask.call.parameters["name"]
-    about = service_topics(ask, name)
-    await ask.wait(*about)
-    directory = CatalogReader.for_request(ask)
-    found = (
-        check_json(check, entry.tags) if check and check.service_id and node_matches(ask, entry.node) else None
-        for entry in service_entries(directory, name)
-        for check in (None, *directory.checks_of(entry))
+async def checks(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/health/checks/{name}``: the checks of a service."""
+    name = request.call.parameters["name"]
+    watched = service_topics(request, name)
+    await request.wait(*watched)
+    reader = CatalogReader.for_request(request)
+    items = (
+        check_json(check, entry.tags) if check and check.service_id and node_matches(request, entry.node) else None
+        for entry in service_entries(reader, name)
+        for check in (None, *reader.checks_of(entry))
     )
-    return await _checks_response(ask, found, about)
+    return await _checks_response(request, items, watched)
 
 
 async def _checks_response(
-    ask: ConsulRequest, found: Iterable[dict[str, Any] | None], about: tuple[Topic, ...]
+    request: ConsulRequest, items: Iterable[dict[str, Any] | None], watched: tuple[Topic, ...]
 ) -> web.Response:
-    wanted = parse(ask.param("filter"), CHECK)
-    return await ask.respond_list(filter_items(wanted, found), *about)
+    predicate = parse(request.param("filter"), CHECK)
+    return await request.respond_list(filter_items(predicate, items), *watched)
 
 
-async def node(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/health/node/{name}``: the checks of a node and of what is on it."""
-    name = ask.call.parameters["name"]
-    about = (*CHECK_TOPICS, topics.key(names.key(names.NODES, name)))
-    await ask.wait(*about)
-    directory = CatalogReader.for_request(ask)
-    found = directory.node(name)
-    if found is None:
-        return ask.respond([], *about)
-    return await _checks_response(ask, _node_checks(directory, found), about)
+async def node(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/health/node/{name}``: the checks of a node and of its services."""
+    name = request.call.parameters["name"]
+    watched = (*CHECK_TOPICS, topics.key(names.key(names.NODES, name)))
+    await request.wait(*watched)
+    reader = CatalogReader.for_request(request)
+    record = reader.node(name)
+    if record is None:
+        return request.respond([], *watched)
+    return await _checks_response(request, _node_checks(reader, record), watched)
 
 
-def _node_checks(directory: CatalogReader, node: NodeRecord) -> Iterator[dict[str, Any] | None]:
-    yield from map(check_json, directory.checks_of_node(node))
-    for entry in directory.node_entries(node.name):
+def _node_checks(reader: CatalogReader, node: NodeRecord) -> Iterator[dict[str, Any] | None]:
+    yield from map(check_json, reader.checks_of_node(node))
+    for entry in reader.node_entries(node.name):
         yield None
         if entry is not None:
-            yield from (check_json(check, entry.tags) for check in directory.checks_of(entry))
+            yield from (check_json(check, entry.tags) for check in reader.checks_of(entry))
 
 
-async def state(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/health/state/{state}``: all checks that are so."""
-    state = ask.call.parameters["state"]
+async def state(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/health/state/{state}``: all checks with that status."""
+    state = request.call.parameters["state"]
     if state not in (ANY, *STATUSES):
         reject(f"Invalid state {state[:40]!r}: must be any, passing, warning or critical")
-    await ask.wait(*CHECK_TOPICS)
-    shown = (check_json(*one) if one and state in (ANY, one[0].status) else None for one in _all_checks(ask))
-    return await _checks_response(ask, shown, CHECK_TOPICS)
+    await request.wait(*CHECK_TOPICS)
+    items = (check_json(*item) if item and state in (ANY, item[0].status) else None for item in _all_checks(request))
+    return await _checks_response(request, items, CHECK_TOPICS)
 
 
-def _all_checks(ask: ConsulRequest) -> Iterator[tuple[CheckRecord, list[str]] | None]:
-    """Every check with the tags of its service, those of nodes first; ``None`` where the scan may pause."""
-    directory = CatalogReader.for_request(ask)
-    for node in directory.nodes():
+def _all_checks(request: ConsulRequest) -> Iterator[tuple[CheckRecord, list[str]] | None]:
+    """Yield every check with its service's tags, node checks first. ``None`` marks where the scan may pause."""
+    reader = CatalogReader.for_request(request)
+    for node in reader.nodes():
         yield None
-        if node_matches(ask, node):
-            yield from ((check, []) for check in directory.checks_of_node(node))
-    for entry in directory.all_entries():
+        if node_matches(request, node):
+            yield from ((check, []) for check in reader.checks_of_node(node))
+    for entry in reader.all_entries():
         yield None
-        if node_matches(ask, entry.node):
-            yield from ((check, entry.tags) for check in directory.checks_of(entry))
+        if node_matches(request, entry.node):
+            yield from ((check, entry.tags) for check in reader.checks_of(entry))

@@ -1,7 +1,7 @@
-"""``/v1/query``: prepared queries, a service to look for under an id or a name.
+"""Handlers for ``/v1/query``: prepared queries, which store a service lookup under an ID or a name.
 
-What they can name is what a look-up here can do: one service, by tags and metadata, passing or not critical. Templates,
-other datacenters and sessions are refused by name; ``Near`` is taken and does not sort, as elsewhere.
+A query selects the instances of one service by tags, metadata and health. Templates, other datacenters and sessions are
+rejected. ``Near`` is accepted but does not sort, like ``?near=`` on other endpoints.
 """
 
 from __future__ import annotations
@@ -38,34 +38,34 @@ def _key(id: str) -> str:
 
 
 def _queries(store: Store) -> list[QueryRecord]:
-    found = (decode(record.value, QueryRecord) for _, record in store.keys(names.QUERIES))
-    return [one for one in found if one is not None]
+    queries = (decode(record.value, QueryRecord) for _, record in store.keys(names.QUERIES))
+    return [query for query in queries if query is not None]
 
 
 def _find(store: Store, name: str) -> QueryRecord | None:
-    """By its id, else by its name."""
+    """Find a query by ID, or else by name."""
     record = store.key(_key(name))
-    found = None if record is None else decode(record.value, QueryRecord)
-    return found or next((one for one in _queries(store) if one.name == name), None)
+    by_id = None if record is None else decode(record.value, QueryRecord)
+    return by_id or next((query for query in _queries(store) if query.name == name), None)
 
 
 def parse_query(id: str, fields: Mapping[str, Any]) -> QueryRecord:
-    """The query of a folded body. Raises :class:`Refusal`."""
+    """Parse a query from a folded request body. Raises :class:`ConsulError`."""
     for name in _UNSUPPORTED_FIELDS:
         if not parsing.is_empty(fields.get(name)):
             reject(f"{name.capitalize()} is not supported")
     service = parsing.object_field(fields, "Service")
     for name in _UNSUPPORTED_SERVICE_FIELDS:
         if not parsing.is_empty(service.get(name)):
-            reject(f"Service.{name.capitalize()} is not supported: there is one datacenter")
-    wanted = string_field(service, "Service")
-    if not wanted:
+            reject(f"Service.{name.capitalize()} is not supported: there is only one datacenter")
+    service_name = string_field(service, "Service")
+    if not service_name:
         reject("Must provide a Service name to query.")
     ttl = parsing.object_field(fields, "DNS").get("ttl") or "0"
     return QueryRecord(
         id=id,
         name=_check_name("Name", string_field(fields, "Name")),
-        service=_check_name("Service.Service", wanted),
+        service=_check_name("Service.Service", service_name),
         only_passing=parsing.bool_field(service, "OnlyPassing"),
         tags=tuple(parsing.string_list(service, "Tags")),
         node_meta=parsing.string_map(service, "NodeMeta"),
@@ -83,7 +83,7 @@ def _check_name(name: str, text: str) -> str:
 
 
 def query_json(query: QueryRecord) -> dict[str, Any]:
-    """A query as Consul shows it."""
+    """Format a query as Consul does."""
     return {
         "ID": query.id,
         "Name": query.name,
@@ -104,29 +104,32 @@ def query_json(query: QueryRecord) -> dict[str, Any]:
     }
 
 
-async def create(ask: ConsulRequest) -> web.Response:
-    """``POST /v1/query``."""
-    ask.check_datacenter()
-    fields, key = await ask.body(), ask.call.idempotency_key()
-    # A repeated request gets the same id, so it does not create a second query.
-    id = uuid.uuid4() if key is None else uuid.uuid5(uuid.NAMESPACE_OID, repr((ask.call.access.name, key, fields)))
+async def create(request: ConsulRequest) -> web.Response:
+    """Handle ``POST /v1/query``."""
+    request.check_datacenter()
+    fields, key = await request.body(), request.call.idempotency_key()
+    # A repeated request gets the same ID, so it does not create a second query.
+    id = uuid.uuid4() if key is None else uuid.uuid5(uuid.NAMESPACE_OID, repr((request.call.access.name, key, fields)))
     query = parse_query(str(id), fields)
-    await _put(ask, query)
-    return ask.respond_json({"ID": query.id})
+    await _put(request, query)
+    return request.respond_json({"ID": query.id})
 
 
-async def update(ask: ConsulRequest) -> web.Response:
-    """``PUT /v1/query/{id}``."""
-    ask.check_datacenter()
-    id = ask.call.parameters["id"]
-    query = parse_query(id, await ask.body())
-    await _put(ask, query, must_exist=True)
-    return ask.respond_empty()
+async def update(request: ConsulRequest) -> web.Response:
+    """Handle ``PUT /v1/query/{id}``."""
+    request.check_datacenter()
+    id = request.call.parameters["id"]
+    query = parse_query(id, await request.body())
+    await _put(request, query, must_exist=True)
+    return request.respond_empty()
 
 
-async def _put(ask: ConsulRequest, query: QueryRecord, *, must_exist: bool = False) -> None:
-    """Put it, if its name is not another's: of all that was seen of queries nothing may have moved meanwhile."""
-    registry = ask.call.registry
+async def _put(request: ConsulRequest, query: QueryRecord, *, must_exist: bool = False) -> None:
+    """Store a query unless another one has its name.
+
+    Every write changes :data:`names.QUERY_COUNT` and is guarded by it, so concurrent writes cannot take the same name.
+    """
+    registry = request.call.registry
     await registry.barrier()
     for _ in range(ATTEMPTS_MAX):
         store, plan = registry.store, Plan(registry.store)
@@ -134,86 +137,88 @@ async def _put(ask: ConsulRequest, query: QueryRecord, *, must_exist: bool = Fal
             reject("Query not found", 404)
         if not must_exist and plan.key(_key(query.id)) is not None:
             return  # a repeated creation must not undo a later update
-        known = _queries(store)
-        if query.name and any(one.name == query.name and one.id != query.id for one in known):
-            reject(f"Query name {query.name!r} is taken already", 500)
-        if len(known) >= limits.CONSUL_QUERIES_MAX and store.key(_key(query.id)) is None:
-            reject(f"There are {limits.CONSUL_QUERIES_MAX} prepared queries already: delete some", 500)
+        queries = _queries(store)
+        if query.name and any(other.name == query.name and other.id != query.id for other in queries):
+            reject(f"Query name {query.name!r} is already in use", 500)
+        if len(queries) >= limits.CONSUL_QUERIES_MAX and store.key(_key(query.id)) is None:
+            reject(f"The limit of {limits.CONSUL_QUERIES_MAX} prepared queries is reached: delete some", 500)
         plan.key(names.QUERY_COUNT)
         plan.put(_key(query.id), encode(query))
         plan.put(names.QUERY_COUNT, str(uuid.uuid4()).encode())
-        if await commit_keys(plan, partial(registry.write, actor=ask.call.actor), registry.status().level):
+        if await commit_keys(plan, partial(registry.write, actor=request.call.actor), registry.status().level):
             return
-    reject("Others write queries all the time; try again", 500)
+    reject("Cannot store the query because of too many concurrent writes; try again", 500)
 
 
-async def delete(ask: ConsulRequest) -> web.Response:
-    """``DELETE /v1/query/{id}``: 200, also when it was gone."""
-    ask.check_datacenter()
-    await ask.write(Delete(_key(ask.call.parameters["id"])))
-    return ask.respond_empty()
+async def delete(request: ConsulRequest) -> web.Response:
+    """Handle ``DELETE /v1/query/{id}``. The response is 200 even if the query does not exist."""
+    request.check_datacenter()
+    await request.write(Delete(_key(request.call.parameters["id"])))
+    return request.respond_empty()
 
 
-async def list_all(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/query``."""
-    await ask.wait(_TOPIC)
-    return await ask.respond_list(map(query_json, _queries(ask.call.store)), _TOPIC)
+async def list_all(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/query``."""
+    await request.wait(_TOPIC)
+    return await request.respond_list(map(query_json, _queries(request.call.store)), _TOPIC)
 
 
-async def get(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/query/{id}``."""
-    await ask.wait(_TOPIC)
-    found = ask.call.store.key(_key(ask.call.parameters["id"]))
-    query = None if found is None else decode(found.value, QueryRecord)
+async def get(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/query/{id}``."""
+    await request.wait(_TOPIC)
+    record = request.call.store.key(_key(request.call.parameters["id"]))
+    query = None if record is None else decode(record.value, QueryRecord)
     if query is None:
         reject("Query not found", 404)
-    return ask.respond([query_json(query)], _TOPIC)
+    return request.respond([query_json(query)], _TOPIC)
 
 
-async def execute(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/query/{id}/execute``, by id or name; ``?limit=N``. Without ``OnlyPassing`` also what warns."""
-    ask.check_datacenter()
-    limit = ask.number("limit")
-    await ask.admit(consistent=ask.flag("consistent"))
-    query = _find(ask.call.store, ask.call.parameters["id"])
+async def execute(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/query/{id}/execute?limit=N`` by ID or name. Only ``OnlyPassing`` excludes warnings."""
+    request.check_datacenter()
+    limit = request.number("limit")
+    await request.admit(consistent=request.flag("consistent"))
+    query = _find(request.call.store, request.call.parameters["id"])
     if query is None or not (
-        query.service == SERVERS or ask.call.can_read(names.NAMESPACE, names.label(query.service))
+        query.service == SERVERS or request.call.can_read(names.NAMESPACE, names.label(query.service))
     ):
         reject("Query not found", 404)
     head = {"Service": query.service, "DNS": query_json(query)["DNS"], "Datacenter": DATACENTER, "Failovers": 0}
-    nodes = _results(query, CatalogReader.for_request(ask), limit)
-    return await ask.respond_list(nodes, *service_topics(ask, query.service), envelope=(head, "Nodes"))
+    nodes = _results(query, CatalogReader.for_request(request), limit)
+    return await request.respond_list(nodes, *service_topics(request, query.service), envelope=(head, "Nodes"))
 
 
-def _results(query: QueryRecord, directory: CatalogReader, limit: int | None) -> Iterator[dict[str, Any] | None]:
+def _results(query: QueryRecord, reader: CatalogReader, limit: int | None) -> Iterator[dict[str, Any] | None]:
     """Yield the first ``limit`` matching instances (0 or ``None``: all), and ``None`` for each one skipped."""
     count = 0
-    for entry in service_entries(directory, query.service):
-        if not _matches(query, directory, entry):
+    for entry in service_entries(reader, query.service):
+        if not _matches(query, reader, entry):
             yield None
             continue
-        yield health_json(directory, entry)
+        yield health_json(reader, entry)
         count += 1
         if count == limit:
             return
 
 
-def _matches(query: QueryRecord, directory: CatalogReader, entry: ServiceEntry) -> bool:
-    """Tags may be negated by ``!``; a service is out when a check that counts is critical, or does not pass."""
-    tags, wanted = set(map(str.lower, entry.tags)), map(str.lower, query.tags)
-    if not all((tag[1:] not in tags) if tag.startswith("!") else tag in tags for tag in wanted):
+def _matches(query: QueryRecord, reader: CatalogReader, entry: ServiceEntry) -> bool:
+    """Return whether an instance matches the query's tags, metadata and health. A leading ``!`` negates a tag."""
+    tags, query_tags = set(map(str.lower, entry.tags)), map(str.lower, query.tags)
+    if not all((tag[1:] not in tags) if tag.startswith("!") else tag in tags for tag in query_tags):
         return False
     if not query.node_meta.items() <= entry.node.meta.items() or not query.service_meta.items() <= entry.meta.items():
         return False
-    bad = {"critical", "warning"} if query.only_passing else {"critical"}
-    return not any(one.status in bad for one in directory.effective_checks(entry) if one.id not in query.ignored)
+    excluded = {"critical", "warning"} if query.only_passing else {"critical"}
+    return not any(
+        check.status in excluded for check in reader.effective_checks(entry) if check.id not in query.ignored
+    )
 
 
-async def explain(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/query/{id}/explain``: the query itself, as there are no templates."""
-    ask.check_datacenter()
-    await ask.admit()
-    query = _find(ask.call.store, ask.call.parameters["id"])
+async def explain(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/query/{id}/explain``. Without templates, the result is the query itself."""
+    request.check_datacenter()
+    await request.admit()
+    query = _find(request.call.store, request.call.parameters["id"])
     if query is None:
         reject("Query not found", 404)
-    return ask.respond({"Query": query_json(query)}, _TOPIC)
+    return request.respond({"Query": query_json(query)}, _TOPIC)

@@ -1,4 +1,4 @@
-"""The routes of Consul's API as data."""
+"""Route table of the Consul API."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from discovery.core.acl import Permission
 PREFIX: Final = "/v1/"
 
 
-def _route(path: str, over: Scope = "default", write: Permission = "register", **methods: Handler) -> Route:
-    """A path whose GET takes the right to read, all else ``write``."""
+def _route(path: str, scope: Scope = "default", write: Permission = "register", **methods: Handler) -> Route:
+    """Build a route. GET requires the ``read`` permission, and all other methods require ``write``."""
     name = f"consul_{path.partition('{')[0].strip('/').replace('/', '_').replace('-', '_')}"
     return Route(
         name,
         PREFIX + path,
         {
             method: Endpoint(
-                with_plain_errors(one), "plain", permission="read" if method == "GET" else write, scope=over
+                with_plain_errors(handler), "plain", permission="read" if method == "GET" else write, scope=scope
             )
-            for method, one in methods.items()
+            for method, handler in methods.items()
         },
     )
 

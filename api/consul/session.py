@@ -1,4 +1,4 @@
-"""``/v1/session``: who may hold locks, and for how long."""
+"""Handlers for ``/v1/session``: the sessions that hold locks on keys."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ from discovery.store import Store
 SERF: Final = "serfHealth"
 LOCK_DELAY_MS_DEFAULT: Final = 15_000
 TTL_MS_MAX: Final = limits.LEASE_TTL_MS_MAX
-TTL_MULTIPLIER: Final = 2  # as in Consul; Patroni relies on it and asks for half the time it needs
-_SECONDS_BELOW: Final = 1_000  # Go's clients mean seconds by a LockDelay below this, nanoseconds from it on
+TTL_MULTIPLIER: Final = 2  # as in Consul; Patroni relies on it and requests half the time it needs
+_SECONDS_BELOW: Final = 1_000  # a numeric LockDelay below this is in seconds, otherwise in nanoseconds
 _TOPIC: Final[Topic] = topics.prefix(names.SESSIONS)
 
 
 def find(store: Store, id: str) -> SessionRecord | None:
-    """A session that lives."""
+    """Return the session with this ID, if it exists."""
     key = names.key(names.SESSIONS, id)
     return session_at(key, store.key(key))
 
@@ -61,50 +61,50 @@ def _session_json(session: SessionRecord) -> dict[str, Any]:
 # Create
 
 
-async def create(ask: ConsulRequest) -> web.Response:
-    """``PUT /v1/session/create``: the body may be empty."""
-    ask.check_datacenter()
-    fields = await ask.body()
+async def create(request: ConsulRequest) -> web.Response:
+    """Handle ``PUT /v1/session/create``. The body may be empty."""
+    request.check_datacenter()
+    fields = await request.body()
     ttl_ms, session = _parse_ttl_ms(fields), _parse_session(fields)
-    await ask.call.registry.barrier()  # the node and the checks may just have been registered elsewhere
+    await request.call.registry.barrier()  # the node and the checks may just have been registered elsewhere
     for _ in range(ATTEMPTS_MAX):
-        watched = tuple(_watched_keys(CatalogReader.for_request(ask), session))
-        plan = Plan(ask.call.store)
+        watched = tuple(_watched_keys(CatalogReader.for_request(request), session))
+        plan = Plan(request.call.store)
         for key in watched:
             plan.key(key)
         value = encode(msgspec.structs.replace(session, watched=watched))
-        if await _put(ask, plan, session.id, value, _lifetime_ms(ask, ttl_ms)):
-            return ask.respond_json({"ID": session.id})
+        if await _put(request, plan, session.id, value, _lifetime_ms(request, ttl_ms)):
+            return request.respond_json({"ID": session.id})
     reject("Cannot create the session because its checks keep changing; try again", 500)
 
 
-def _lifetime_ms(ask: ConsulRequest, ttl_ms: int) -> int:
+def _lifetime_ms(request: ConsulRequest, ttl_ms: int) -> int:
     """Return how long a session lives without a renewal."""
     lifetime_ms = TTL_MULTIPLIER * ttl_ms
-    if lifetime_ms > limits.LEASE_TTL_MS_MAX and ask.call.registry.status().level < feature_levels.ATOMIC:
+    if lifetime_ms > limits.LEASE_TTL_MS_MAX and request.call.registry.status().level < feature_levels.ATOMIC:
         return limits.LEASE_TTL_MS_MAX
     return lifetime_ms
 
 
-async def _put(ask: ConsulRequest, plan: Plan, id: str, value: bytes, lifetime_ms: int) -> bool:
+async def _put(request: ConsulRequest, plan: Plan, id: str, value: bytes, lifetime_ms: int) -> bool:
     """Store a session on a new lease, or on none if its lifetime is 0. Return whether the plan's guards held."""
     lease = new_lease_id() if lifetime_ms else 0
     if lease:
         plan.grant(lease, lifetime_ms)
     plan.put(names.key(names.SESSIONS, id), value, lease)
-    return await commit_keys(plan, partial(_write, ask), ask.call.registry.status().level)
+    return await commit_keys(plan, partial(_write, request), request.call.registry.status().level)
 
 
-async def _write(ask: ConsulRequest, command: Command) -> Any:
-    return await ask.call.registry.write(command, actor=ask.call.actor)
+async def _write(request: ConsulRequest, command: Command) -> Any:
+    return await request.call.registry.write(command, actor=request.call.actor)
 
 
 def _parse_session(fields: Mapping[str, Any]) -> SessionRecord:
     behavior = string_field(fields, "Behavior") or "release"
     if behavior not in ("release", "delete"):
         reject(f"Invalid Behavior setting {behavior[:40]!r}: must be release or delete")
-    given = [name for name in ("Checks", "NodeChecks") if fields.get(fold(name)) is not None]
-    checks = [id for name in given for id in _check_ids(fields, name)] if given else [SERF]
+    present = [name for name in ("Checks", "NodeChecks") if fields.get(fold(name)) is not None]
+    checks = [id for name in present for id in _check_ids(fields, name)] if present else [SERF]
     return SessionRecord(
         id=str(uuid.uuid4()),
         node=_check_name("Node", string_field(fields, "Node")) or names.NODE,
@@ -124,19 +124,19 @@ def _check_name(name: str, text: str) -> str:
 
 
 def _check_ids(fields: Mapping[str, Any], name: str) -> list[str]:
-    """Ids of checks: texts, or objects with an ``ID``."""
-    found = fields.get(fold(name)) or []
-    if not isinstance(found, list) or len(found) > limits.CONSUL_LIST_MAX:
+    """Parse a list of check IDs. Each item is a string or an object with an ``ID``."""
+    items = fields.get(fold(name)) or []
+    if not isinstance(items, list) or len(items) > limits.CONSUL_LIST_MAX:
         reject(f"Request decode failed: {name} must be a list of at most {limits.CONSUL_LIST_MAX} items")
-    ids = [one.get("id") if isinstance(one, Mapping) else one for one in found]
-    known = [id for id in ids if isinstance(id, str) and id]
-    if len(known) < len(ids):
-        reject(f"Request decode failed: {name} must hold ids of checks")
-    return known
+    ids = [item.get("id") if isinstance(item, Mapping) else item for item in items]
+    valid_ids = [id for id in ids if isinstance(id, str) and id]
+    if len(valid_ids) < len(ids):
+        reject(f"Request decode failed: {name} must contain check IDs")
+    return valid_ids
 
 
 def _parse_ttl_ms(fields: Mapping[str, Any]) -> int:
-    """Milliseconds; 0 for none."""
+    """Return the session's TTL in milliseconds, or 0 if it has none."""
     text = string_field(fields, "TTL")
     ttl_ms = duration_ms("TTL", text) if text else 0
     if ttl_ms and not limits.LEASE_TTL_MS_MIN <= ttl_ms <= TTL_MS_MAX:
@@ -145,7 +145,10 @@ def _parse_ttl_ms(fields: Mapping[str, Any]) -> int:
 
 
 def _parse_lock_delay_ms(value: object) -> int:
-    """Milliseconds; Consul takes durations, seconds and nanoseconds, and a minute at most."""
+    """Return the lock delay in milliseconds, capped at one minute.
+
+    Consul accepts a duration, seconds or nanoseconds.
+    """
     if value is None:
         return LOCK_DELAY_MS_DEFAULT
     if isinstance(value, int | float) and not isinstance(value, bool) and 0 <= value < _SECONDS_BELOW:
@@ -153,98 +156,104 @@ def _parse_lock_delay_ms(value: object) -> int:
     return min(LOCK_DELAY_MS_MAX, duration_ms("LockDelay", value))
 
 
-def _watched_keys(directory: CatalogReader, session: SessionRecord) -> Sequence[str]:
-    """The keys whose trouble ends the session. Raises :class:`Refusal`: something is not there, or is critical."""
-    node = directory.node(session.node)
+def _watched_keys(reader: CatalogReader, session: SessionRecord) -> Sequence[str]:
+    """Return the keys of the node and the checks that the session depends on.
+
+    Raises:
+        ConsulError: if one of them is missing or critical.
+    """
+    node = reader.node(session.node)
     if node is None:
         reject("Missing node registration", 500)
-    own = {names.NODE, *(one.name for one in directory.servers())}
-    keys = [] if session.node in own else [names.key(names.NODES, session.node)]
-    if directory.serf_check(node).status == "critical" and SERF in session.node_checks:
+    cluster_nodes = {names.NODE, *(server.name for server in reader.servers())}
+    keys = [] if session.node in cluster_nodes else [names.key(names.NODES, session.node)]
+    if reader.serf_check(node).status == "critical" and SERF in session.node_checks:
         reject(f"Check '{SERF}' is in critical state", 500)
     for id in (*session.node_checks, *session.service_checks):
         if id == SERF and id in session.node_checks:
             continue
-        found = directory.check(session.node, id)
-        if found is None:
+        located = reader.check(session.node, id)
+        if located is None:
             reject(f"Missing check '{id}' registration", 500)
-        if found[1].status == "critical":
+        if located[1].status == "critical":
             reject(f"Check '{id}' is in critical state", 500)
-        keys.append(found[0])
+        keys.append(located[0])
     return keys
 
 
-# The rest
+# Renew, destroy and read
 
 
-def _id_in_path(ask: ConsulRequest) -> str:
-    return ask.call.parameters["id"]
+def _id_in_path(request: ConsulRequest) -> str:
+    return request.call.parameters["id"]
 
 
-async def renew(ask: ConsulRequest) -> web.Response:
-    """``PUT /v1/session/renew/{id}``: its time begins anew; a list of one."""
-    ask.check_datacenter()
-    key = names.key(names.SESSIONS, _id_in_path(ask))
+async def renew(request: ConsulRequest) -> web.Response:
+    """Handle ``PUT /v1/session/renew/{id}``: restart the TTL and return the session in a one-element list."""
+    request.check_datacenter()
+    key = names.key(names.SESSIONS, _id_in_path(request))
     for attempt in range(ATTEMPTS_MAX):
-        record = ask.call.store.key(key)
+        record = request.call.store.key(key)
         session = session_at(key, record)
         current = attempt > 0  # before a barrier, only the leader's renewal of the lease proves anything
         if record is not None and session is not None:
-            if await _renew_lease(ask, session, record) if record.lease else current:
-                return ask.respond_json([_session_json(session)])
+            if await _renew_lease(request, session, record) if record.lease else current:
+                return request.respond_json([_session_json(session)])
         elif current:
-            reject(f"Session id '{_id_in_path(ask)}' not found", 404)
-        await ask.call.registry.barrier()
+            reject(f"Session id '{_id_in_path(request)}' not found", 404)
+        await request.call.registry.barrier()
     reject("Cannot renew the session because it keeps changing; try again", 500)
 
 
-async def _renew_lease(ask: ConsulRequest, session: SessionRecord, record: KeyRecord) -> bool:
+async def _renew_lease(request: ConsulRequest, session: SessionRecord, record: KeyRecord) -> bool:
     """Renew the lease, and replace one that an older version made too short. Return false if the record is stale."""
-    lifetime_ms = _lifetime_ms(ask, duration_ms("TTL", session.ttl or "0"))
-    plan = Plan(ask.call.store)
+    lifetime_ms = _lifetime_ms(request, duration_ms("TTL", session.ttl or "0"))
+    plan = Plan(request.call.store)
     plan.key(names.key(names.SESSIONS, session.id))
     try:
-        lease = await ask.call.registry.renew_lease(record.lease)
+        lease = await request.call.registry.renew_lease(record.lease)
     except NotFound:
         return False
     try:
-        return lease.ttl_ms >= lifetime_ms or await _put(ask, plan, session.id, record.value, lifetime_ms)
+        return lease.ttl_ms >= lifetime_ms or await _put(request, plan, session.id, record.value, lifetime_ms)
     except (Overloaded, DiskFull):  # a full store must not end the session; the next renewal tries again
         return True
 
 
-async def destroy(ask: ConsulRequest) -> web.Response:
-    """``PUT /v1/session/destroy/{id}``: what it held is let go before the answer; the lock-delay begins then."""
-    ask.check_datacenter()
-    registry, id = ask.call.registry, _id_in_path(ask)
+async def destroy(request: ConsulRequest) -> web.Response:
+    """Handle ``PUT /v1/session/destroy/{id}``. Its locks are released, and their delays start, before the response."""
+    request.check_datacenter()
+    registry, id = request.call.registry, _id_in_path(request)
     await registry.barrier()
-    await SessionInvalidator(lambda: registry.store, partial(_write, ask), lambda: registry.status().level).destroy(id)
-    return ask.respond_json(True)
+    invalidator = SessionInvalidator(lambda: registry.store, partial(_write, request), lambda: registry.status().level)
+    await invalidator.destroy(id)
+    return request.respond_json(True)
 
 
-async def info(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/session/info/{id}``: a list of one, or of none."""
-    about = topics.key(names.key(names.SESSIONS, _id_in_path(ask)))
-    await wait_consistent(ask, about)
-    session = find(ask.call.store, _id_in_path(ask))
-    return ask.respond([] if session is None else [_session_json(session)], about)
+async def info(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/session/info/{id}``: a list with the session, or an empty list."""
+    watched = topics.key(names.key(names.SESSIONS, _id_in_path(request)))
+    await wait_consistent(request, watched)
+    session = find(request.call.store, _id_in_path(request))
+    return request.respond([] if session is None else [_session_json(session)], watched)
 
 
 def _all_sessions(store: Store) -> Iterator[SessionRecord]:
-    found = (session_at(key, record) for key, record in store.keys(names.SESSIONS))
-    return (session for session in found if session is not None)
+    sessions = (session_at(key, record) for key, record in store.keys(names.SESSIONS))
+    return (session for session in sessions if session is not None)
 
 
-async def list_all(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/session/list``."""
-    await wait_consistent(ask, _TOPIC)
-    return await ask.respond_list(map(_session_json, _all_sessions(ask.call.store)), _TOPIC)
+async def list_all(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/session/list``."""
+    await wait_consistent(request, _TOPIC)
+    return await request.respond_list(map(_session_json, _all_sessions(request.call.store)), _TOPIC)
 
 
-async def list_node(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/session/node/{node}``."""
-    await wait_consistent(ask, _TOPIC)
-    node = ask.call.parameters["node"]
-    return await ask.respond_list(
-        (_session_json(one) if one.node == node else None for one in _all_sessions(ask.call.store)), _TOPIC
+async def list_node(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/session/node/{node}``."""
+    await wait_consistent(request, _TOPIC)
+    node = request.call.parameters["node"]
+    return await request.respond_list(
+        (_session_json(session) if session.node == node else None for session in _all_sessions(request.call.store)),
+        _TOPIC,
     )

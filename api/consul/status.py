@@ -1,7 +1,7 @@
-"""Who answers: the agent, its members, leader and peers, and what there is one of (datacenters, coordinates, ACLs).
+"""Handlers that describe the cluster: agent, members, leader, peers, datacenters, coordinates and ACLs.
 
-The agent that Consul's clients talk to is the cluster as a whole, a node named :data:`discovery.api.consul.protocol.names.NODE`:
-what is registered, passed or locked at one of our nodes is known at each, and outlives it.
+Consul clients see the whole cluster as one agent, the node :data:`names.NODE`. A service, check result or lock written
+through one member is visible on every member, and survives the loss of that member.
 """
 
 from __future__ import annotations
@@ -20,32 +20,32 @@ from discovery.raft.protocol.types import MemberStatus
 from discovery.registry import topics
 
 VERSION: Final = "1.20.0"
-"""Consul's, whose API is meant: clients ask it before they use what is newer."""
+"""The Consul version whose API is implemented. Clients check it before they use newer features."""
 SERF_PORT: Final = 8301
 _SERF_VERSIONS: Final = {
     name: number
     for kind, numbers in (("Protocol", (1, 5, 2)), ("Delegate", (2, 5, 4)))
     for name, number in zip((f"{kind}Min", f"{kind}Max", f"{kind}Cur"), numbers, strict=True)
 }
-_ALIVE, _FAILED = 1, 4  # serf's numbers for the state of a member
+_ALIVE, _FAILED = 1, 4  # Serf member status codes
 
 
-def _leader_address(ask: ConsulRequest) -> str:
-    status = ask.call.registry.status()
+def _leader_address(request: ConsulRequest) -> str:
+    status = request.call.registry.status()
     return next((member.raft for member in status.members if member.id == status.leader), "")
 
 
-async def leader(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/status/leader``: HOST:PORT of Raft, empty when there is none."""
-    ask.check_datacenter()
-    return ask.respond_json(_leader_address(ask))
+async def leader(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/status/leader``: the leader's Raft address, or an empty string if there is no leader."""
+    request.check_datacenter()
+    return request.respond_json(_leader_address(request))
 
 
-async def peers(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/status/peers``."""
-    ask.check_datacenter()
-    members = ask.call.registry.status().members
-    return ask.respond_json([member.raft for member in members if member.role != "learner"])
+async def peers(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/status/peers``: the Raft addresses of all members except learners."""
+    request.check_datacenter()
+    members = request.call.registry.status().members
+    return request.respond_json([member.raft for member in members if member.role != "learner"])
 
 
 def _server_member(member: MemberStatus) -> dict[str, Any]:
@@ -55,26 +55,29 @@ def _server_member(member: MemberStatus) -> dict[str, Any]:
     return _member_json(member.id, host, port, tags, state)
 
 
-def _agent_member(ask: ConsulRequest) -> dict[str, Any]:
+def _agent_member(request: ConsulRequest) -> dict[str, Any]:
     tags = {"role": "node", "dc": DATACENTER, "id": node_id(names.NODE), "build": VERSION}
-    return _member_json(names.NODE, local_address(ask), SERF_PORT, tags, _ALIVE)
+    return _member_json(names.NODE, local_address(request), SERF_PORT, tags, _ALIVE)
 
 
 def _member_json(name: str, address: str, port: int, tags: Mapping[str, str], state: int) -> dict[str, Any]:
     return {"Name": name, "Addr": address, "Port": port, "Tags": tags, "Status": state, **_SERF_VERSIONS}
 
 
-async def members(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/agent/members``: our nodes as servers, and the one agent; ``?wan`` names them with the datacenter."""
-    found = [_server_member(member) for member in ask.call.registry.status().members]
-    if ask.flag("wan"):
-        return ask.respond_json([{**one, "Name": f"{one['Name']}.{DATACENTER}"} for one in found])
-    return ask.respond_json([*found, _agent_member(ask)])
+async def members(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/agent/members``: the cluster members as servers, plus the agent.
+
+    With ``?wan``, list only the servers, with the datacenter appended to their names.
+    """
+    servers = [_server_member(member) for member in request.call.registry.status().members]
+    if request.flag("wan"):
+        return request.respond_json([{**server, "Name": f"{server['Name']}.{DATACENTER}"} for server in servers])
+    return request.respond_json([*servers, _agent_member(request)])
 
 
-async def agent_self(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/agent/self``."""
-    registry = ask.call.registry
+async def agent_self(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/agent/self``."""
+    registry = request.call.registry
     config = {
         "Datacenter": DATACENTER,
         "PrimaryDatacenter": DATACENTER,
@@ -85,40 +88,40 @@ async def agent_self(ask: ConsulRequest) -> web.Response:
         "Version": VERSION,
     }
     status = registry.status()
-    known = {
+    stats = {
         "leader": str(status.leader == registry.node_id).lower(),
-        "leader_addr": _leader_address(ask),
+        "leader_addr": _leader_address(request),
         "server": "true",
     }
-    return ask.respond_json(
+    return request.respond_json(
         {
             "Config": config,
             "DebugConfig": {"Datacenter": DATACENTER, "NodeName": names.NODE},
             "Coord": {"Vec": [0.0] * 8, "Error": 1.5, "Adjustment": 0.0, "Height": 1e-05},
-            "Member": _agent_member(ask),
+            "Member": _agent_member(request),
             "Meta": {},
-            "Stats": {"consul": known, "agent": {"check_monitors": "0"}, "runtime": {}},
+            "Stats": {"consul": stats, "agent": {"check_monitors": "0"}, "runtime": {}},
             "xDS": {"SupportedProxies": {}},
         }
     )
 
 
-async def datacenters(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/catalog/datacenters``."""
-    return ask.respond_json([DATACENTER])
+async def datacenters(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/catalog/datacenters``."""
+    return request.respond_json([DATACENTER])
 
 
-async def coordinate_nodes(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/coordinate/nodes``: nobody has one."""
-    await ask.wait(topics.CATALOG)
-    return ask.respond([], topics.CATALOG)
+async def coordinate_nodes(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/coordinate/nodes``. The list is empty because nodes have no network coordinates."""
+    await request.wait(topics.CATALOG)
+    return request.respond([], topics.CATALOG)
 
 
-async def coordinate_datacenters(ask: ConsulRequest) -> web.Response:
-    """``GET /v1/coordinate/datacenters``."""
-    return ask.respond_json([{"Datacenter": DATACENTER, "AreaID": "wan", "Coordinates": []}])
+async def coordinate_datacenters(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/coordinate/datacenters``."""
+    return request.respond_json([{"Datacenter": DATACENTER, "AreaID": "wan", "Coordinates": []}])
 
 
-async def acl(ask: ConsulRequest) -> web.Response:
-    """``/v1/acl/…``: there are none; clients know this answer."""
+async def acl(request: ConsulRequest) -> web.Response:
+    """Reject ``/v1/acl/…`` with the response that clients expect from a Consul without ACLs."""
     reject("ACL support disabled", 401)

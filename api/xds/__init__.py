@@ -1,6 +1,6 @@
-"""xDS by gRPC streams: Envoy follows clusters and endpoints by push (``docs/guides/envoy.md``).
+"""An xDS server over gRPC streams, which pushes clusters and endpoints to Envoy. See ``docs/guides/envoy.md``.
 
-From the wire up: :mod:`.protobuf` and :mod:`.messages` (bytes), :mod:`.connection` (connections, flow control),
-:mod:`.server` (who may open a stream), :mod:`.stream` (one conversation), :mod:`.subscription` (what was asked for and
-told), :mod:`.book` (what is told, encoded once for all).
+From the wire up: :mod:`.protobuf`, :mod:`.messages` and :mod:`.grpc` (encoding), :mod:`.connection` (HTTP/2 and flow
+control), :mod:`.server` (admission and timeouts), :mod:`.stream` (requests and responses of one stream),
+:mod:`.subscription` (what a stream subscribes to and has received), :mod:`.resource_cache` (shared encoded resources).
 """

@@ -1,7 +1,7 @@
-"""HTTP/2 connections with gRPC calls on them: the library h2 speaks the protocol, here are sockets and flow control.
+"""HTTP/2 connections and the gRPC calls on them. The h2 library implements the protocol; this adds flow control.
 
-Nothing is written that the client does not take: a message waits, in pieces not yet cut, until its window and the
-socket have room. So a slow client costs what its messages share with others.
+A message is cut into chunks only when the stream's window and the socket can take them. Until then it refers to data
+shared with other clients, so a slow client costs almost no memory.
 """
 
 from __future__ import annotations
@@ -42,13 +42,14 @@ log: Final = logging.getLogger(__name__)
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 HTTP1_RESPONSE: Final = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n"
-    b"This port speaks xDS by gRPC, for Envoy. The HTTP API has a port of its own.\n"
+    b"This port serves xDS over gRPC for Envoy. The HTTP API is on a different port.\n"
 )
-CHUNK_BYTES: Final = 16_384  # what every client takes in one frame (RFC 9113 section 4.2)
-CHUNKS_PER_TURN: Final = 8  # written in one turn of the loop
-INPUT_BYTES_PER_TURN: Final = 512  # of what clients say, in one turn: some twenty new calls, a millisecond each in h2
-EVENTLESS_BYTES_MAX: Final = 256 * 1024  # a head in many frames, or what was under way for a call that is over
-_PING: Final = b"anybody?"
+CHUNK_BYTES: Final = 16_384  # the frame size that every client must accept (RFC 9113 section 4.2)
+CHUNKS_PER_TURN: Final = 8  # written per event loop iteration
+INPUT_BYTES_PER_TURN: Final = 512  # processed per event loop iteration: about 20 new calls, at 1 ms each in h2
+# allows for headers split over many frames, and for data in flight on a closed call
+EVENTLESS_BYTES_MAX: Final = 256 * 1024
+_PING: Final = b"liveness"
 _SETTINGS: Final[dict[SettingCodes, int]] = {
     SettingCodes.MAX_CONCURRENT_STREAMS: limits.XDS_STREAMS_PER_CLIENT_MAX,
     SettingCodes.MAX_HEADER_LIST_SIZE: limits.HTTP_HEADER_BYTES_MAX,
@@ -56,13 +57,13 @@ _SETTINGS: Final[dict[SettingCodes, int]] = {
 
 
 class GrpcCall:
-    """One call: an HTTP/2 stream.
+    """One gRPC call, carried by an HTTP/2 stream.
 
     Attributes:
-        headers: of the request.
-        finished: the client has said all, or the call is over.
-        woken: is called when there is something new of the client.
-        task: who answers it; cancelled when the call is over.
+        headers: the request headers.
+        finished: whether the client has closed its side, or the call has ended.
+        on_input: called when the client sends data or closes its side.
+        task: the task that serves the call. It is canceled when the call ends.
     """
 
     def __init__(self, connection: Connection, id: int, headers: dict[str, str]) -> None:
@@ -78,44 +79,44 @@ class GrpcCall:
 
     @property
     def peer(self) -> str:
-        """Address of the client."""
+        """The client's address."""
         return self._connection.peer
 
-    # In
+    # Receiving
 
     def received(self, data: bytes) -> None:
-        """Bytes of messages. Raises Ended: they are too many."""
+        """Buffer received bytes. Raises GrpcError if too much is buffered."""
         self._connection.server.unread_bytes += len(data)
         self._inbox.add(data)
         if self._connection.server.unread_bytes > limits.XDS_UNREAD_BYTES_MAX:
-            raise GrpcError(Code.RESOURCE_EXHAUSTED, "too many requests are under way")
+            raise GrpcError(Code.RESOURCE_EXHAUSTED, "too many unprocessed requests")
         self.on_input()
 
     def next_message(self) -> bytes | None:
-        """The next message, if one is there. Raises Ended."""
+        """Return the next complete message, if any. Raises GrpcError."""
         before = len(self._inbox)
         message = self._inbox.next()
         self._connection.server.unread_bytes -= before - len(self._inbox)
         return message
 
-    # Out
+    # Sending
 
     def accept(self) -> None:
-        """Let the client know that he is heard."""
+        """Send the response headers."""
         self._accepted = True
         self._connection.send_headers(self._id)
 
     async def send(self, parts: Sequence[bytes]) -> None:
-        """Send one message, at the pace at which the client takes it."""
+        """Send one message, no faster than the client reads it."""
         size = sum(map(len, parts))
-        for number, piece in enumerate(grpc.chunks([grpc.prefix(size), *parts], CHUNK_BYTES), 1):
-            rest = memoryview(piece)
+        for number, chunk in enumerate(grpc.chunks([grpc.prefix(size), *parts], CHUNK_BYTES), 1):
+            rest = memoryview(chunk)
             while rest:
                 await read_budget.checkpoint()
-                room = min(len(rest), self._connection.send_window(self._id))
-                if room > 0:
-                    self._connection.write(self._id, rest[:room])
-                    rest = rest[room:]
+                count = min(len(rest), self._connection.send_window(self._id))
+                if count > 0:
+                    self._connection.write(self._id, rest[:count])
+                    rest = rest[count:]
                 else:
                     await self._wait_writable()
             if number % CHUNKS_PER_TURN == 0:
@@ -127,25 +128,28 @@ class GrpcCall:
         self._writable = None
 
     def notify_writable(self) -> None:
-        """There may be room."""
+        """Wake the sender, because it may be able to write again."""
         if self._writable is not None and not self._writable.done():
             self._writable.set_result(None)
 
-    # The end
+    # Closing
 
-    def end(self, ended: GrpcError) -> None:
-        """Say why there is no more, and work no more for it."""
+    def end(self, status: GrpcError) -> None:
+        """Send the final status and close the call."""
         if not self._closed:
-            self._connection.send_trailers(self._id, ended, self._accepted)
-            self.close(ended.reason)
+            self._connection.send_trailers(self._id, status, self._accepted)
+            self.close(status.reason)
 
-    def abort(self, ended: GrpcError) -> None:
-        """End it although the client does not read; what else is on a connection that takes nothing ends with it."""
-        self.end(ended)
+    def abort(self, status: GrpcError) -> None:
+        """End the call of a client that does not read.
+
+        If the socket is full, abort the connection and its other calls.
+        """
+        self.end(status)
         self._connection.abort_if_full()
 
     def close(self, reason: str = "gone") -> None:
-        """The call is over, by default because the client left."""
+        """Release the call and cancel its task. The default reason means that the client left."""
         if self._closed:
             return
         self._closed = self.finished = True
@@ -160,13 +164,13 @@ class GrpcCall:
 
 
 class Connection(asyncio.Protocol):
-    """One connection of a client.
+    """One client connection.
 
     Attributes:
-        peer: whom it counts as.
-        calls: those under way, by the number of their HTTP/2 stream.
-        heard: monotonic time of the last bytes.
-        used: the same of the last call's end, or of the beginning.
+        peer: the client address that per-client limits apply to.
+        calls: the open calls by HTTP/2 stream ID.
+        last_received: monotonic time of the last received bytes.
+        last_used: monotonic time when the last call ended, or when the connection was opened.
     """
 
     def __init__(self, server: Server) -> None:
@@ -177,22 +181,22 @@ class Connection(asyncio.Protocol):
         self._h2: Final = H2Connection(H2Configuration(client_side=False, header_encoding="utf-8"))
         self._transport: asyncio.Transport | None = None
         self._paused = False
-        self._input: Final = bytearray()  # and not taken up yet
-        self._eventless = 0  # bytes since something came of them
-        self._preface: bytes | None = b""  # until the client's preface is whole
+        self._input: Final = bytearray()  # received but not yet processed
+        self._eventless = 0  # bytes processed since the last h2 event
+        self._preface: bytes | None = b""  # None once the client's preface is complete
 
-    # The socket
+    # Socket events
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin, unless there are too many."""
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is none by its class
+        """Admit the connection, or abort it if there are too many."""
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
         name = transport.get_extra_info("peername")
         self.peer = client_of(name[0]) if isinstance(name, tuple) else ""
         if not self.server.admit(self):
             self._transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """All its calls are over."""
+        """Close all calls."""
         self._transport = None
         self._input.clear()
         self.server.remove_connection(self)
@@ -201,25 +205,25 @@ class Connection(asyncio.Protocol):
         vars(self._h2).clear()  # H2Connection refers to itself; many uncollected ones would cause a long GC pause
 
     def pause_writing(self) -> None:
-        """The client takes no more for now: until then it has nothing to say that would make us answer."""
+        """Stop reading while the socket is full, because further requests would only produce more output."""
         self._paused = True
         self._update_reading()
 
     def resume_writing(self) -> None:
-        """It does again."""
+        """Resume reading and wake the senders."""
         self._paused = False
         self._update_reading()
         self._notify_writable()
 
     def data_received(self, data: bytes) -> None:
-        """What the client says: taken up when it is its turn."""
+        """Buffer the data until the server gives this connection its turn."""
         self.last_received = self.server.now()
         self._input.extend(data)
         self._update_reading()
         self.server.schedule_input(self)
 
     def _update_reading(self) -> None:
-        """Read on only while the client takes what it is answered, and what it has said is taken up."""
+        """Read only while the client consumes its responses and the input buffer is small."""
         transport = self._transport
         if transport is None or transport.is_closing():
             return
@@ -229,7 +233,7 @@ class Connection(asyncio.Protocol):
             transport.resume_reading()
 
     def process_input(self) -> bool:
-        """Take up some of what the client has said. Returns whether there is more."""
+        """Process one slice of the buffered input. Return whether more is left."""
         data = bytes(self._input[:INPUT_BYTES_PER_TURN])
         del self._input[:INPUT_BYTES_PER_TURN]
         self._receive(data)
@@ -247,18 +251,18 @@ class Connection(asyncio.Protocol):
                 self._notify_writable()
             self._limit_eventless(0 if events else self._eventless + len(data))
         except (H2Error, UnicodeDecodeError) as error:
-            log.info("a connection of %s to xDS is closed: %s", self.peer, error)
+            log.info("closing xDS connection from %s after a protocol error: %s", self.peer, error)
             self.close()
         self.flush()
 
     def _limit_eventless(self, eventless: int) -> None:
-        """Refuse a frame of many MiB before it is whole: h2 would gather it first."""
+        """Reject an oversized frame before it is complete. h2 would buffer all of it first."""
         self._eventless = eventless
         if eventless > EVENTLESS_BYTES_MAX:
-            raise ProtocolError(f"{eventless} bytes without a whole frame")
+            raise ProtocolError(f"{eventless} bytes without a complete frame")
 
     def _read_preface(self, data: bytes) -> bytes:
-        """The client's first bytes, once they are HTTP/2's; who speaks HTTP/1.1 here is told so in his manner."""
+        """Return the buffered bytes once they include the HTTP/2 preface. Send other clients an HTTP/1.1 error."""
         if data.startswith(PREFACE):
             self._preface = None
             self._h2.local_settings = Settings(client=False, initial_values=_SETTINGS)
@@ -271,24 +275,24 @@ class Connection(asyncio.Protocol):
         return b""
 
     def close(self) -> None:
-        """Say what is left to say, and close."""
+        """Flush pending output and close."""
         self._input.clear()
         self.flush()
         if self._transport is not None:
             self._transport.close()
 
     def abort(self) -> None:
-        """Close at once: the client does not take what is left."""
+        """Close immediately and discard pending output."""
         self._input.clear()
         if self._transport is not None:
             self._transport.abort()
 
     def abort_if_full(self) -> None:
-        """Close at once if the client takes nothing."""
+        """Abort the connection if its socket is full."""
         if self._paused:
             self.abort()
 
-    # Frames in
+    # Incoming frames
 
     def _on_event(self, event: Event) -> None:
         if isinstance(event, DataReceived):
@@ -301,16 +305,16 @@ class Connection(asyncio.Protocol):
         elif isinstance(event, StreamReset) and (call := self.calls.get(event.stream_id)) is not None:
             call.close()
         elif isinstance(event, ConnectionTerminated):
-            self.close()  # h2 says nothing more on it
+            self.close()  # h2 cannot send anything after GOAWAY
 
     def _on_request(self, event: RequestReceived) -> None:
         headers = {str(name): str(value) for name, value in event.headers}
         call = self.calls[event.stream_id] = GrpcCall(self, event.stream_id, headers)
         try:
             self.server.open(call)
-        except GrpcError as ended:
-            call.end(ended)
-        except H2Error:  # given up in the same breath
+        except GrpcError as error:
+            call.end(error)
+        except H2Error:  # the client reset the stream in the same batch of frames
             call.close()
 
     def _on_data(self, event: DataReceived) -> None:
@@ -319,58 +323,58 @@ class Connection(asyncio.Protocol):
         if call is not None:
             try:
                 call.received(event.data)
-            except GrpcError as ended:
-                call.end(ended)
+            except GrpcError as error:
+                call.end(error)
 
     def _notify_writable(self) -> None:
         for call in self.calls.values():
             call.notify_writable()
 
-    # Frames out
+    # Outgoing frames
 
     def send_headers(self, id: int) -> None:
-        """Accept a call."""
+        """Send the response headers of a call."""
         self._h2.send_headers(id, [(":status", "200"), ("content-type", grpc.CONTENT_TYPE)])
         self.flush()
 
     def send_window(self, id: int) -> int:
-        """How many bytes can be sent on a call now."""
+        """Return how many bytes can be sent on a call now."""
         return 0 if self._paused else self._h2.local_flow_control_window(id)
 
     def write(self, id: int, data: memoryview) -> None:
-        """Send bytes for which there is room."""
+        """Send data that fits into the send window."""
         self._h2.send_data(id, data)
         self.flush()
 
-    def send_trailers(self, id: int, ended: GrpcError, accepted: bool) -> None:
-        """Send the status of a call; what the client still says on it is not wanted."""
+    def send_trailers(self, id: int, status: GrpcError, accepted: bool) -> None:
+        """Send the final status of a call, and reset the stream if the client is still sending."""
         headers = [] if accepted else [(":status", "200"), ("content-type", grpc.CONTENT_TYPE)]
-        with contextlib.suppress(H2Error):  # the client has ended it, or the connection
-            self._h2.send_headers(id, [*headers, *grpc.trailers(ended)], end_stream=True)
+        with contextlib.suppress(H2Error):  # the client has already closed the stream or the connection
+            self._h2.send_headers(id, [*headers, *grpc.trailers(status)], end_stream=True)
             if not self.calls[id].finished:
                 self._h2.reset_stream(id, ErrorCodes.NO_ERROR)
         self.flush()
 
     def remove_call(self, id: int) -> None:
-        """A call is over."""
+        """Forget a closed call."""
         if self.calls.pop(id, None) is not None:
             self.last_used = self.server.now()
 
     def ping(self) -> None:
-        """Ask whether anybody is there."""
+        """Send a PING to check that the client is alive."""
         if self._preface is None:
-            with contextlib.suppress(H2Error):  # it is closing
+            with contextlib.suppress(H2Error):  # the connection is closing
                 self._h2.ping(_PING)
             self.flush()
 
     def go_away(self) -> None:
-        """Take no new calls; the client makes them on another connection."""
+        """Send GOAWAY and close, so that the client reconnects."""
         if self._preface is None:
             with contextlib.suppress(H2Error):
                 self._h2.close_connection()
         self.close()
 
     def flush(self) -> None:
-        """Write what the protocol has to say."""
+        """Write the frames that h2 has queued."""
         if self._transport is not None and (data := self._h2.data_to_send()):
             self._transport.write(data)

@@ -1,6 +1,6 @@
-"""gRPC over HTTP/2, as far as a stream of messages needs it. Pure.
+"""The gRPC framing needed for a stream of messages. No I/O.
 
-Source: "gRPC over HTTP2" (length-prefixed messages, trailers) and the list of status codes.
+See the specification "gRPC over HTTP2" (length-prefixed messages, trailers) and the list of gRPC status codes.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ Headers = list[tuple[str, str]]
 
 
 class Code(IntEnum):
-    """Status of a call."""
+    """A gRPC status code."""
 
     OK = 0
     INVALID_ARGUMENT = 3
@@ -31,11 +31,11 @@ class Code(IntEnum):
 
 
 class GrpcError(Exception):
-    """A call ends with this status.
+    """The final status of a call.
 
     Args:
-        detail: a sentence for who reads the client's log.
-        reason: for the metric, where it is another than the name of the code.
+        detail: the message for the client's log.
+        reason: the metric label, if it differs from the name of the code.
     """
 
     def __init__(self, code: Code, detail: str, reason: str = "") -> None:
@@ -45,35 +45,35 @@ class GrpcError(Exception):
         self.reason = reason or code.name.lower()
 
 
-def trailers(ended: GrpcError) -> Headers:
-    """What closes a call."""
-    message = quote(ended.detail, safe=" !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~")
-    return [("grpc-status", str(int(ended.code))), ("grpc-message", message)]
+def trailers(status: GrpcError) -> Headers:
+    """Return the trailers that end a call."""
+    message = quote(status.detail, safe=" !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~")
+    return [("grpc-status", str(int(status.code))), ("grpc-message", message)]
 
 
 def prefix(size: int) -> bytes:
-    """What stands before a message of so many bytes."""
+    """Return the length prefix of an uncompressed message."""
     return b"\0" + size.to_bytes(4)
 
 
 def chunks(parts: Iterable[bytes], size: int) -> Iterator[bytes]:
-    """The same bytes in pieces of ``size``, the last one shorter: nothing is copied before it is taken."""
-    gathered = bytearray()
+    """Yield the concatenated parts in chunks of ``size`` bytes, copying lazily. The last chunk may be shorter."""
+    chunk = bytearray()
     for part in parts:
         rest = memoryview(part)
         while rest:
-            room = size - len(gathered)
-            gathered += rest[:room]
-            rest = rest[room:]
-            if len(gathered) == size:
-                yield bytes(gathered)
-                gathered.clear()
-    if gathered:
-        yield bytes(gathered)
+            free = size - len(chunk)
+            chunk += rest[:free]
+            rest = rest[free:]
+            if len(chunk) == size:
+                yield bytes(chunk)
+                chunk.clear()
+    if chunk:
+        yield bytes(chunk)
 
 
 class MessageBuffer:
-    """Messages out of the bytes as they come."""
+    """A buffer that splits received bytes into gRPC messages."""
 
     __slots__ = ("_data",)
 
@@ -84,13 +84,13 @@ class MessageBuffer:
         return len(self._data)
 
     def add(self, data: bytes) -> None:
-        """More bytes. Raises Ended when they are more than may wait."""
+        """Append bytes. Raises GrpcError if the buffer exceeds its limit."""
         self._data += data
         if len(self._data) > limits.XDS_REQUEST_BYTES_MAX:
             raise GrpcError(Code.RESOURCE_EXHAUSTED, f"requests must be at most {limits.XDS_REQUEST_BYTES_MAX} bytes")
 
     def next(self) -> bytes | None:
-        """The next whole message, if there is one. Raises Ended: it is compressed."""
+        """Return the next complete message, if any. Raises GrpcError if it is compressed or too large."""
         if len(self._data) < PREFIX_BYTES:
             return None
         if self._data[0]:

@@ -1,7 +1,7 @@
-"""The messages of xDS v3 that are spoken here, each with the numbers of its fields. Pure.
+"""Encoders and decoders for the xDS v3 messages that the server uses. No I/O.
 
-Source: envoy.service.discovery.v3 (requests and responses), envoy.config.endpoint.v3, envoy.config.cluster.v3 and
-envoy.config.core.v3; google.protobuf (Any, UInt32Value); google.rpc.Status.
+The field numbers are from envoy.service.discovery.v3 (requests and responses), envoy.config.endpoint.v3,
+envoy.config.cluster.v3, envoy.config.core.v3, google.protobuf (Any, UInt32Value) and google.rpc.Status.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from discovery.api.xds.protobuf import (
 CLUSTER: Final = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
 ENDPOINTS: Final = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
 
-_NODE_FIELDS_MAX: Final = 8  # the id comes first; hundreds of extensions come after it
+_NODE_FIELDS_MAX: Final = 8  # the ID comes first, followed by hundreds of extensions
 _STATUS_FIELDS_MAX: Final = 64
-_OTHER_FIELDS_MAX: Final = 64  # of a request, besides the names
+_OTHER_FIELDS_MAX: Final = 64  # request fields other than resource names
 
 _socket: Final = message(
     {"protocol": enum(1, {"TCP": 0, "UDP": 1}), "address": string(2), "port_value": integer(3)},
@@ -45,7 +45,7 @@ _weight: Final = embedded(4, integer(1))
 endpoint: Final[Encoder] = embedded(
     2, message({"endpoint": embedded(1, _endpoint), "health_status": _health, "load_balancing_weight": _weight})
 )
-"""An LbEndpoint as part of its group."""
+"""Encodes an LbEndpoint as a field of its LocalityLbEndpoints."""
 _group: Final = message({"lb_endpoints": pre_encoded, "priority": integer(5)})
 _assignment: Final = message({"cluster_name": string(1), "endpoints": repeated(2, _group)})
 
@@ -73,14 +73,14 @@ _ENCODERS: Final[dict[str, Encoder]] = {ENDPOINTS: _assignment, CLUSTER: _cluste
 
 
 class EncodedResource(msgspec.Struct, frozen=True, gc=False):
-    """A resource as part of a response, and a digest of it: equal on all nodes for equal resources."""
+    """A resource encoded as a field of a response, with a digest that is the same on every node."""
 
     data: bytes
     digest: int
 
 
 def encode_resource(resource: dict[str, Any]) -> EncodedResource:
-    """A resource in its JSON form, ``@type`` included, as an ``Any`` of a response."""
+    """Encode a resource from its JSON form, which includes ``@type``, as an ``Any`` field of a response."""
     type_url = resource["@type"]
     body = _ENCODERS[type_url]({name: value for name, value in resource.items() if name != "@type"})
     digest = int.from_bytes(hashlib.blake2b(body, digest_size=8).digest())
@@ -104,19 +104,19 @@ _response: Final = message(
 
 
 def envelope(type_url: str, version: str, nonce: str, node: str) -> bytes:
-    """A DiscoveryResponse but for its resources, which stand beside it: fields may come in any order."""
+    """Encode a DiscoveryResponse without its resources. Fields may come in any order, so those can be appended."""
     return _response(
         {"version_info": version, "type_url": type_url, "nonce": nonce, "control_plane": {"identifier": node}}
     )
 
 
 class Request(msgspec.Struct, gc=False):
-    """A DiscoveryRequest as far as it is read.
+    """The fields of a DiscoveryRequest that the server uses.
 
     Args:
-        version: of the last response that was accepted.
-        node: id of who asks; only the first request of a stream says it.
-        error: why the response ``nonce`` was refused; ``None``: it was not.
+        version: the version of the last response that the client accepted.
+        node: the client's ID. Only the first request of a stream has it.
+        error: why the client rejected the response ``nonce`` (a NACK), or ``None``.
     """
 
     version: str = ""
@@ -128,32 +128,32 @@ class Request(msgspec.Struct, gc=False):
 
 
 def decode_request(data: bytes) -> Request:
-    """Read a DiscoveryRequest. Raises Malformed."""
-    found, names = Request(), []
+    """Decode a DiscoveryRequest. Raises Malformed."""
+    request, names = Request(), []
     for number, value in fields(data, limits.ENVOY_RESOURCES_MAX + _OTHER_FIELDS_MAX):
         if number == 3:
             names.append(decode_string(value))
         elif number == 1:
-            found.version = decode_string(value)
+            request.version = decode_string(value)
         elif number == 2:
-            found.node = _nested_string(value, 1, _NODE_FIELDS_MAX)
+            request.node = _nested_string(value, 1, _NODE_FIELDS_MAX)
         elif number == 4:
-            found.type_url = decode_string(value)
+            request.type_url = decode_string(value)
         elif number == 5:
-            found.nonce = decode_string(value)
+            request.nonce = decode_string(value)
         elif number == 6:
-            found.error = _nested_string(value, 2, _STATUS_FIELDS_MAX)
+            request.error = _nested_string(value, 2, _STATUS_FIELDS_MAX)
     if len(names) > limits.ENVOY_RESOURCES_MAX:
         raise Malformed(f"resource_names has more than {limits.ENVOY_RESOURCES_MAX} items")
-    found.names = tuple(names)
-    return found
+    request.names = tuple(names)
+    return request
 
 
-def _nested_string(value: int | bytes, number: int, most: int) -> str:
-    """One text of a nested message, which has it among its first fields or not at all."""
+def _nested_string(value: int | bytes, number: int, max_fields: int) -> str:
+    """Return a string field of a nested message. Only the first ``max_fields`` fields are searched."""
     if isinstance(value, int):
-        raise Malformed("a number stands where a message belongs")
-    for _, (at, inner) in zip(range(most), fields(value, len(value)), strict=False):
-        if at == number:
+        raise Malformed("expected a message, got a number")
+    for _, (field, inner) in zip(range(max_fields), fields(value, len(value)), strict=False):
+        if field == number:
             return decode_string(inner)
     return ""

@@ -1,7 +1,7 @@
-"""Protocol Buffers' wire format, as far as a few messages need it. Pure.
+"""The subset of the Protocol Buffers wire format that xDS needs ("Protocol Buffers: Encoding"). No I/O.
 
-Source: "Protocol Buffers: Encoding". A message is written from its JSON form, so that one value serves both: its type
-is a table of fields, each a function from the value to bytes with their tag. What is read is taken apart by fields.
+A message is encoded from its JSON form, so the same value also serves the REST API. A message type is a table that maps
+each field name to a function that encodes the tag and the value. Decoding yields the raw fields of a message.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 Encoder = Callable[[Any], bytes]
-"""A value to bytes."""
+"""A function that encodes a value."""
 
 VARINT: Final = 0
 FIXED64: Final = 1
@@ -20,14 +20,14 @@ _FIXED_BYTES: Final = {FIXED64: 8, FIXED32: 4}
 
 
 class Malformed(ValueError):
-    """Bytes that are no message, or one of too many parts."""
+    """The data is not a valid message, or has too many fields."""
 
 
-# Writing
+# Encoding
 
 
 def varint(value: int) -> bytes:
-    """A number that is not negative."""
+    """Encode a non-negative integer."""
     if value < 0x80:
         return bytes((value,))
     out = bytearray()
@@ -39,16 +39,16 @@ def varint(value: int) -> bytes:
 
 
 def message(fields: Mapping[str, Encoder]) -> Encoder:
-    """A message; what is empty or zero is left out, as proto3 has it. A field that the table lacks is a defect."""
+    """Return an encoder for a message. As in proto3, zero values are omitted. An unknown field raises KeyError."""
 
     def write(value: Mapping[str, Any]) -> bytes:
-        return b"".join([fields[name](given) for name, given in value.items() if given or given == {}])
+        return b"".join([fields[name](item) for name, item in value.items() if item or item == {}])
 
     return write
 
 
 def string(number: int) -> Encoder:
-    """A ``string``."""
+    """Return an encoder for a ``string`` field."""
     tag = varint(number << 3 | LENGTH)
 
     def write(value: str) -> bytes:
@@ -59,19 +59,19 @@ def string(number: int) -> Encoder:
 
 
 def integer(number: int) -> Encoder:
-    """A ``uint32``, ``uint64`` or ``bool``."""
+    """Return an encoder for a ``uint32``, ``uint64`` or ``bool`` field."""
     tag = varint(number << 3 | VARINT)
     return lambda value: tag + varint(value)
 
 
 def enum(number: int, values: Mapping[str, int]) -> Encoder:
-    """An ``enum``, by the names of its values."""
-    known = {name: varint(number << 3 | VARINT) + varint(value) for name, value in values.items()}
-    return known.__getitem__
+    """Return an encoder for an ``enum`` field, which takes the names of its values."""
+    encoded = {name: varint(number << 3 | VARINT) + varint(value) for name, value in values.items()}
+    return encoded.__getitem__
 
 
 def embedded(number: int, write: Encoder) -> Encoder:
-    """A message in a message."""
+    """Return an encoder for an embedded message field."""
     tag = varint(number << 3 | LENGTH)
 
     def nested(value: Any) -> bytes:
@@ -82,69 +82,69 @@ def embedded(number: int, write: Encoder) -> Encoder:
 
 
 def repeated(number: int, write: Encoder) -> Encoder:
-    """``repeated`` messages."""
+    """Return an encoder for a ``repeated`` message field."""
     each = embedded(number, write)
     return lambda values: b"".join(map(each, values))
 
 
 def pre_encoded(parts: Iterable[bytes]) -> bytes:
-    """``repeated`` messages that were written before, with their tags."""
+    """Join ``repeated`` messages that are already encoded with their tags."""
     return b"".join(parts)
 
 
-# Reading
+# Decoding
 
 
-def fields(data: bytes, most: int) -> Iterator[tuple[int, int | bytes]]:
-    """The fields of a message as they come: number and value. Nested messages and strings are left as bytes.
+def fields(data: bytes, max_fields: int) -> Iterator[tuple[int, int | bytes]]:
+    """Yield the number and value of each field. Embedded messages and strings stay bytes.
 
     Raises:
-        Malformed: it is none, or has more than ``most`` fields.
+        Malformed: if the data is invalid or has more than ``max_fields`` fields.
     """
-    at, end = 0, len(data)
-    for _ in range(most):
-        if at == end:
+    offset, end = 0, len(data)
+    for _ in range(max_fields):
+        if offset == end:
             return
-        key, at = _read_varint(data, at)
+        key, offset = _read_varint(data, offset)
         number, kind = key >> 3, key & 7
         if kind == VARINT:
-            value, at = _read_varint(data, at)
+            value, offset = _read_varint(data, offset)
             yield number, value
             continue
         size = _FIXED_BYTES.get(kind)
         if size is None:
             if kind != LENGTH:
-                raise Malformed(f"wire type {kind} is not known")
-            size, at = _read_varint(data, at)
-        if size > end - at:
-            raise Malformed("it ends in the middle of a field")
-        yield number, data[at : at + size]
-        at += size
-    if at != end:
-        raise Malformed(f"it has more than {most} fields")
+                raise Malformed(f"unknown wire type {kind}")
+            size, offset = _read_varint(data, offset)
+        if size > end - offset:
+            raise Malformed("truncated field")
+        yield number, data[offset : offset + size]
+        offset += size
+    if offset != end:
+        raise Malformed(f"message has more than {max_fields} fields")
 
 
-def _read_varint(data: bytes, at: int) -> tuple[int, int]:
-    """A number of at most 64 bits, and where the next thing begins."""
-    if at < len(data) and (value := data[at]) < 0x80:
-        return value, at + 1  # nearly all are
+def _read_varint(data: bytes, offset: int) -> tuple[int, int]:
+    """Read a varint of at most 64 bits. Return it with the offset of the next byte."""
+    if offset < len(data) and (value := data[offset]) < 0x80:
+        return value, offset + 1  # the common case
     value = 0
     for shift in range(0, 70, 7):
-        if at == len(data):
-            raise Malformed("it ends in the middle of a number")
-        byte = data[at]
-        at += 1
+        if offset == len(data):
+            raise Malformed("truncated varint")
+        byte = data[offset]
+        offset += 1
         value |= (byte & 0x7F) << shift
         if byte < 0x80:
-            return value & 0xFFFF_FFFF_FFFF_FFFF, at
-    raise Malformed("a number has more than 64 bits")
+            return value & 0xFFFF_FFFF_FFFF_FFFF, offset
+    raise Malformed("varint has more than 64 bits")
 
 
 def decode_string(value: int | bytes) -> str:
-    """A ``string`` that was read. Raises Malformed."""
+    """Decode the value of a ``string`` field. Raises Malformed."""
     if isinstance(value, int):
-        raise Malformed("a number stands where text belongs")
+        raise Malformed("expected a string, got a number")
     try:
         return value.decode()
     except UnicodeDecodeError:
-        raise Malformed("text is not UTF-8") from None
+        raise Malformed("string is not valid UTF-8") from None

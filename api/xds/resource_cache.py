@@ -1,8 +1,8 @@
-"""What is told to Envoys: services as endpoints and as clusters, encoded once for all who follow them.
+"""Cache of the endpoints and clusters that Envoy clients subscribe to, encoded once for all of them.
 
-Every revision notes which services it touched; in small turns after it what was encoded of them is forgotten, and who
-follows them is woken. Nothing is encoded before somebody asks for it, and then one thing at a time, in slices: however
-much is followed, the loop goes round.
+Each revision queues the services that it changed. Their cached encodings are then invalidated, and their subscribers
+woken, in small batches. Resources are encoded on demand, one at a time and in slices, so the event loop stays
+responsive however many subscriptions there are.
 """
 
 from __future__ import annotations
@@ -26,32 +26,32 @@ from discovery.store import Store
 Service = tuple[str, str]
 """Namespace and name."""
 
-SERVICES_PER_TURN: Final = 200  # services whose followers are woken in one turn of the loop
+SERVICES_PER_TURN: Final = 200  # services invalidated per event loop iteration
 
 
 class CatalogSource(Protocol):
-    """Whose catalogue is told: the registry."""
+    """The part of the registry that the cache uses."""
 
     node_id: str
 
     @property
     def store(self) -> Store:
-        """The state as it is now."""
+        """The current store."""
 
     @property
     def waiting(self) -> ChangeNotifier:
-        """Who tells of revisions."""
+        """The source of change notifications."""
 
 
 class Subscriber(Protocol):
-    """Who is told."""
+    """A subscription that is notified of changes."""
 
     def touch(self, resource: Resource | None) -> None:
-        """A resource that is followed may be another now; ``None``: the set of clusters is."""
+        """Note that a resource may have changed. ``None`` means that the set of clusters has changed."""
 
 
 class Resource:
-    """The endpoints of a service under one of its names, while somebody follows them."""
+    """The endpoints of a service under one resource name. It exists while it has subscribers."""
 
     __slots__ = ("changes", "encoded", "name", "query", "subscribers")
 
@@ -64,10 +64,11 @@ class Resource:
 
 
 class ClusterSet:
-    """One cluster for each service, for Envoys that fetch the endpoints in the same way.
+    """One cluster per service, shared by the clients that fetch endpoints from the same source.
 
     Attributes:
-        version: a digest of all, equal on all nodes.
+        version: the XOR of all digests, which is the same on every node.
+        complete: whether every service has been added.
     """
 
     __slots__ = ("_source", "complete", "parts", "subscribers", "version")
@@ -79,46 +80,47 @@ class ClusterSet:
         self.complete = False
         self.subscribers: Final[dict[Subscriber, None]] = {}
 
-    def set(self, service: Service, there: bool) -> bool:
-        """Let the service have a cluster or not. Returns whether that is new."""
-        if there == (service in self.parts):
+    def set(self, service: Service, present: bool) -> bool:
+        """Add or remove the cluster of a service. Return whether that changed the set."""
+        if present == (service in self.parts):
             return False
-        if there:
-            told = self.parts[service] = messages.encode_resource(cluster(f"{service[1]}.{service[0]}", self._source))
+        if present:
+            encoded = self.parts[service] = messages.encode_resource(
+                cluster(f"{service[1]}.{service[0]}", self._source)
+            )
         else:
-            told = self.parts.pop(service)
-        self.version ^= told.digest
+            encoded = self.parts.pop(service)
+        self.version ^= encoded.digest
         return True
 
     def reset(self) -> None:
-        """Begin anew."""
+        """Remove all clusters, so that the set is rebuilt."""
         self.parts.clear()
         self.version, self.complete = 0, False
 
 
 def cluster(name: str, source: str) -> dict[str, object]:
-    """A Cluster whose endpoints come by EDS.
+    """Return the JSON form of a Cluster whose endpoints come from EDS.
 
     Args:
-        source: the cluster by which Envoy reaches us; empty: it has an aggregated stream.
+        source: the name of the cluster through which Envoy reaches this node; empty for an aggregated stream.
     """
     service = {"envoy_grpc": {"cluster_name": source}}
     api = {"api_type": "GRPC", "transport_api_version": "V3", "grpc_services": [service]}
-    where: dict[str, object] = {"api_config_source": api} if source else {"ads": {}}
-    config = {"eds_config": where | {"resource_api_version": "V3"}}
+    config_source: dict[str, object] = {"api_config_source": api} if source else {"ads": {}}
+    config = {"eds_config": config_source | {"resource_api_version": "V3"}}
     return {
         "@type": CLUSTER,
         "name": name,
         "type": "EDS",
         "eds_cluster_config": config,
-        "common_lb_config": {
-            "healthy_panic_threshold": {}
-        },  # 0 %: who drains gets nothing, though all others do so too
+        # 0%: a draining endpoint gets no requests, even if all endpoints are draining
+        "common_lb_config": {"healthy_panic_threshold": {}},
     }
 
 
 class ResourceCache:
-    """All that is followed on this node.
+    """The subscribed resources of this node.
 
     Args:
         zone: the DNS suffix served.
@@ -138,33 +140,36 @@ class ResourceCache:
 
     @property
     def ready(self) -> bool:
-        """Whether this node knows a cluster; before that it says nothing: emptiness would take all endpoints away."""
+        """Whether this node has joined a cluster.
+
+        Until then it sends nothing: an empty update would remove endpoints.
+        """
         return bool(self._node.store.history)
 
     async def yield_turn(self) -> None:
         """Wait for the read budget, behind the other streams that have work to do."""
         await read_budget.wait_in_lane("xds")
 
-    # Who follows what
+    # Subscriptions
 
     def parse(self, name: str) -> ResourceName:
-        """What a resource name is about. Raises InvalidInput."""
-        known = self._resources.get(name)
-        return envoy_endpoints.parse("resource_names", name, self._zone) if known is None else known.query
+        """Parse a resource name. Raises InvalidInput."""
+        resource = self._resources.get(name)
+        return envoy_endpoints.parse("resource_names", name, self._zone) if resource is None else resource.query
 
-    def subscribe(self, name: str, wanted: ResourceName, follower: Subscriber) -> Resource:
-        """The resource of this name, which the follower is told of from now on."""
+    def subscribe(self, name: str, query: ResourceName, subscriber: Subscriber) -> Resource:
+        """Subscribe to the resource with this name, and return it."""
         resource = self._resources.get(name)
         if resource is None:
-            resource = self._resources[name] = Resource(name, wanted)
-            self._by_service.setdefault((wanted.namespace, wanted.service), {})[resource] = None
-        resource.subscribers[follower] = None
+            resource = self._resources[name] = Resource(name, query)
+            self._by_service.setdefault((query.namespace, query.service), {})[resource] = None
+        resource.subscribers[subscriber] = None
         self.subscription_count += 1
         return resource
 
-    def unsubscribe(self, resource: Resource, follower: Subscriber) -> None:
-        """Follow it no longer."""
-        del resource.subscribers[follower]
+    def unsubscribe(self, resource: Resource, subscriber: Subscriber) -> None:
+        """Unsubscribe, and drop the resource if it has no subscribers left."""
+        del resource.subscribers[subscriber]
         self.subscription_count -= 1
         if resource.subscribers:
             return
@@ -174,39 +179,43 @@ class ResourceCache:
         if not self._by_service[service]:
             del self._by_service[service]
 
-    def subscribe_clusters(self, source: str, follower: Subscriber) -> ClusterSet:
-        """The clusters of all services, see :func:`cluster`. Raises Overloaded: others have too many sources."""
+    def subscribe_clusters(self, source: str, subscriber: Subscriber) -> ClusterSet:
+        """Subscribe to the clusters of all services; see :func:`cluster`. Raises Overloaded at too many sources."""
         if source not in self._clusters and len(self._clusters) >= limits.XDS_SOURCES_MAX:
-            raise Overloaded(f"Envoys here reach this node by {limits.XDS_SOURCES_MAX} names of clusters: use theirs")
+            raise Overloaded(
+                f"clients already use {limits.XDS_SOURCES_MAX} different cluster names for this node: reuse one of them"
+            )
         clusters = self._clusters.setdefault(source, ClusterSet(source))
-        clusters.subscribers[follower] = None
+        clusters.subscribers[subscriber] = None
         return clusters
 
-    def unsubscribe_clusters(self, source: str, follower: Subscriber) -> None:
-        """Follow them no longer."""
+    def unsubscribe_clusters(self, source: str, subscriber: Subscriber) -> None:
+        """Unsubscribe from the clusters, and drop the set if it has no subscribers left."""
         clusters = self._clusters[source]
-        del clusters.subscribers[follower]
+        del clusters.subscribers[subscriber]
         if not clusters.subscribers:
             del self._clusters[source]
 
-    # What is told
+    # Encoding
 
     async def endpoints(self, resource: Resource) -> EncodedResource:
-        """The endpoints as they are, or were a moment ago: then the followers have been touched meanwhile."""
+        """Return the encoded endpoints. If they changed during encoding, the subscribers have been notified again."""
         if resource.encoded is not None:
             return resource.encoded
         async with self._encoding:
             if resource.encoded is not None:
-                return resource.told
+                return resource.encoded
             changes = resource.changes
-            shown = await envoy_endpoints.assignment(self._node.store, resource.name, resource.query, messages.endpoint)
-            told = messages.encode_resource(shown)
+            assignment = await envoy_endpoints.assignment(
+                self._node.store, resource.name, resource.query, messages.endpoint
+            )
+            encoded = messages.encode_resource(assignment)
             if changes == resource.changes:
-                resource.encoded = told
-            return told
+                resource.encoded = encoded
+            return encoded
 
     async def fill_clusters(self, clusters: ClusterSet) -> None:
-        """Return once all services have their cluster."""
+        """Add the cluster of every service to the set, unless it is already complete."""
         async with self._encoding:
             while not clusters.complete:
                 store = self._node.store
@@ -215,29 +224,31 @@ class ResourceCache:
                 clusters.complete = store is self._node.store
 
     def _has_cluster(self, service: Service) -> bool:
-        """Whether the service exists and can have instances."""
+        """Return whether the service exists and can have instances."""
         store = self._node.store
         settings = store.service(*service)
         if settings is not None:
             return settings.spec.type != "external"
         return store.counts(*service)[0] > 0
 
-    # What happens
+    # Change notifications
 
     def applied(self, group: Group) -> None:
-        """A revision was applied."""
+        """Queue the services that a revision changed."""
         if self._resources or self._clusters:
-            self._queue_changes({(one.namespace, one.service): None for one in group.changes if one.resource != "key"})
+            self._queue_changes(
+                {(change.namespace, change.service): None for change in group.changes if change.resource != "key"}
+            )
 
     def replaced(self) -> None:
-        """The state is another."""
+        """Invalidate everything after the store was replaced."""
         for clusters in self._clusters.values():
             clusters.reset()
             _notify_subscribers(clusters)
         self._queue_changes(dict.fromkeys(self._by_service))
 
     def closed(self) -> None:
-        """The node ends: its server says so to all."""
+        """Do nothing: the server ends the streams when the node shuts down."""
 
     def _queue_changes(self, services: dict[Service, None]) -> None:
         self._changed_services.update(services)
@@ -246,7 +257,7 @@ class ResourceCache:
             asyncio.get_running_loop().call_soon(self._process_changes)
 
     def _process_changes(self) -> None:
-        """Wake those who follow some of the touched services."""
+        """Invalidate one batch of the changed services, and schedule the next."""
         self._scheduled = False
         for _ in range(min(SERVICES_PER_TURN, len(self._changed_services))):
             service = next(iter(self._changed_services))
@@ -258,16 +269,16 @@ class ResourceCache:
         for resource in self._by_service.get(service, ()):
             resource.encoded = None
             resource.changes += 1
-            for follower in resource.subscribers:
-                follower.touch(resource)
+            for subscriber in resource.subscribers:
+                subscriber.touch(resource)
         for clusters in self._clusters.values():
             if clusters.set(service, self._has_cluster(service)):
                 _notify_subscribers(clusters)
 
 
 def _notify_subscribers(clusters: ClusterSet) -> None:
-    for follower in clusters.subscribers:
-        follower.touch(None)
+    for subscriber in clusters.subscribers:
+        subscriber.touch(None)
 
 
 def _services(store: Store) -> Iterator[Service]:

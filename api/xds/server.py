@@ -1,4 +1,4 @@
-"""Who may open a stream, and for how long: the xDS server of a node, off unless ``xds.listen`` names an address."""
+"""The xDS server of a node: admission, authentication and timeouts. It is off unless ``xds.listen`` is set."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from h2.exceptions import H2Error
 
 from discovery import limits
 from discovery.api.auth import Authorizer, bearer_token
-from discovery.api.http.accepting import listeners
+from discovery.api.http.server import ACCEPTS_PER_ITERATION
 from discovery.api.request.context import permission_error
 from discovery.api.xds import grpc
 from discovery.api.xds.connection import Connection, GrpcCall
@@ -30,7 +30,7 @@ from discovery.core.acl import Access
 from discovery.errors import Forbidden, Overloaded, RegistryError, Unauthorized
 
 log: Final = logging.getLogger(__name__)
-logging.getLogger("hpack").setLevel(logging.INFO)  # below it says several lines about each header
+logging.getLogger("hpack").setLevel(logging.INFO)  # at DEBUG it logs several lines per header
 
 TICK_S: Final = 1.0
 AGGREGATED: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources"
@@ -39,7 +39,7 @@ METHODS: Final = {
     "/envoy.service.cluster.v3.ClusterDiscoveryService/StreamClusters": CLUSTER,
     "/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints": ENDPOINTS,
 }
-"""The type that a stream is about, by its path; empty: several."""
+"""The resource type of each gRPC method; empty for the aggregated stream, which carries several."""
 
 
 CODES: Final[dict[type[RegistryError], Code]] = {
@@ -50,26 +50,26 @@ CODES: Final[dict[type[RegistryError], Code]] = {
 
 
 class Registry(CatalogSource, Protocol):
-    """Whose catalogue is told, and how old it is."""
+    """The part of the registry that the server uses."""
 
     def staleness_ms(self) -> int:
-        """Milliseconds since this node last heard from a leader."""
+        """Return the milliseconds since this node last had contact with a leader."""
 
 
 class Server:
-    """All streams of a node.
+    """The xDS connections and streams of a node.
 
     Args:
         zone: the DNS suffix served.
-        gate: who may read what; ``None``: everybody all.
-        now: monotonic seconds.
+        gate: authenticates clients; ``None`` lets every client read everything.
+        now: returns monotonic seconds.
 
     Attributes:
-        unread_bytes: of requests that are not whole or wait for their turn.
-        refused: connections and streams that were too many.
-        ends: how many streams ended, by reason.
-        responses: how many were sent, by type.
-        rejections: how many of them a client refused, by type.
+        unread_bytes: buffered bytes of requests that are incomplete or not yet processed.
+        refused: the number of connections and streams rejected because of a limit.
+        ends: the number of ended streams, by reason.
+        responses: the number of responses sent, by type.
+        rejections: the number of responses that clients rejected (NACKs), by type.
     """
 
     def __init__(
@@ -86,92 +86,102 @@ class Server:
         self._registry: Final = registry
         self._gate: Final = gate
         self._connections: Final[dict[str, dict[Connection, None]]] = {}
-        self._pending_input: Final[dict[Connection, None]] = {}  # whose words wait to be taken up
+        self._pending_input: Final[dict[Connection, None]] = {}  # connections with buffered input, in round-robin order
         self._streams: Final[dict[GrpcCall, Stream]] = {}
         self._servers: list[asyncio.Server] = []
 
-    # Its life
+    # Lifecycle
 
     async def start(self, sockets: Iterable[socket], tls: SSLContext | None = None) -> None:
-        """Answer on bound sockets; :meth:`watch` must run beside it."""
+        """Serve on bound sockets. The caller must also run :meth:`watch`."""
         loop = asyncio.get_running_loop()
-        within_s = None if tls is None else limits.HTTP_HANDSHAKE_S_MAX
+        handshake_s = None if tls is None else limits.HTTP_HANDSHAKE_S_MAX
         self._servers = [
-            await loop.create_server(lambda: Connection(self), sock=one, ssl=tls, ssl_handshake_timeout=within_s)
-            for one in chain.from_iterable(map(listeners, sockets))
+            await loop.create_server(
+                lambda: Connection(self), sock=listener, ssl=tls, ssl_handshake_timeout=handshake_s
+            )
+            for listener in chain.from_iterable(map(_with_duplicates, sockets))
         ]
 
     async def stop(self) -> None:
-        """Send all to another node, and end."""
+        """Stop serving, and tell all clients to reconnect to another node."""
         for server in self._servers:
             server.close()
         for call in list(self._streams):
-            call.end(GrpcError(Code.UNAVAILABLE, "this node is ending: go on at another", "shutdown"))
+            call.end(GrpcError(Code.UNAVAILABLE, "this node is shutting down: try another node", "shutdown"))
         for connection in self._all_connections():
             connection.go_away()
 
     # Connections
 
     def admit(self, connection: Connection) -> bool:
-        """Whether there is room for one more."""
-        mine = self._connections.get(connection.peer, {})
-        if self.connection_count >= limits.XDS_CONNECTIONS_MAX or len(mine) >= limits.XDS_CONNECTIONS_PER_CLIENT_MAX:
+        """Register a new connection. Return false if it would exceed a limit."""
+        peer_connections = self._connections.get(connection.peer, {})
+        if (
+            self.connection_count >= limits.XDS_CONNECTIONS_MAX
+            or len(peer_connections) >= limits.XDS_CONNECTIONS_PER_CLIENT_MAX
+        ):
             self.refused += 1
             return False
         self._connections.setdefault(connection.peer, {})[connection] = None
         return True
 
     def remove_connection(self, connection: Connection) -> None:
-        """It was closed."""
-        mine = self._connections.get(connection.peer, {})
-        mine.pop(connection, None)
-        if not mine:
+        """Forget a closed connection."""
+        peer_connections = self._connections.get(connection.peer, {})
+        peer_connections.pop(connection, None)
+        if not peer_connections:
             self._connections.pop(connection.peer, None)
 
     def schedule_input(self, connection: Connection) -> None:
-        """A client has said something: it has its turn after those who did so before it."""
+        """Queue a connection that has received data."""
         if not self._pending_input:
             asyncio.get_running_loop().call_soon(self._process_input)
         self._pending_input[connection] = None
 
     def _process_input(self) -> None:
-        """Take up some of what one client has said; whoever floods us waits for all others each time."""
+        """Process one slice of one connection's input.
+
+        Round-robin order keeps a flooding client from starving others.
+        """
         connection = next(iter(self._pending_input))
         del self._pending_input[connection]
         try:
             if connection.process_input():
                 self._pending_input[connection] = None
         except Exception:
-            log.exception("defect in a connection to xDS: report it")
+            log.exception("internal error in an xDS connection; please report this")
             connection.abort()
         if self._pending_input:
             asyncio.get_running_loop().call_soon(self._process_input)
 
     @property
     def connection_count(self) -> int:
-        """Open connections."""
+        """The number of open connections."""
         return sum(map(len, self._connections.values()))
 
     @property
     def stream_count(self) -> int:
-        """Open streams."""
+        """The number of open streams."""
         return len(self._streams)
 
     def _all_connections(self) -> list[Connection]:
-        return [connection for mine in self._connections.values() for connection in mine]
+        return [connection for group in self._connections.values() for connection in group]
 
     # Streams
 
     def open(self, call: GrpcCall) -> None:
-        """Take up a call. Raises Ended."""
+        """Start serving a new call. Raises GrpcError."""
         headers = call.headers
         path = headers.get(":path", "")
         if not headers.get("content-type", "").startswith(grpc.CONTENT_TYPE):
             raise GrpcError(Code.INVALID_ARGUMENT, f"content-type must be {grpc.CONTENT_TYPE}")
         if path not in METHODS:
-            raise GrpcError(Code.UNIMPLEMENTED, f"{path[:200]} is not spoken here, but {_supported_methods()}")
-        mine = sum(len(connection.calls) for connection in self._connections.get(call.peer, ()))
-        if len(self._streams) >= limits.XDS_STREAMS_MAX or mine > limits.XDS_STREAMS_PER_CLIENT_MAX:
+            raise GrpcError(
+                Code.UNIMPLEMENTED, f"{path[:200]} is not implemented; supported methods: {_supported_methods()}"
+            )
+        peer_calls = sum(len(connection.calls) for connection in self._connections.get(call.peer, ()))
+        if len(self._streams) >= limits.XDS_STREAMS_MAX or peer_calls > limits.XDS_STREAMS_PER_CLIENT_MAX:
             self.refused += 1
             raise GrpcError(Code.RESOURCE_EXHAUSTED, "too many streams are open")
         source = "" if path == AGGREGATED else headers.get(":authority", "")
@@ -181,7 +191,7 @@ class Server:
         call.task = asyncio.get_running_loop().create_task(self._run(call, stream))
 
     async def authenticate(self, call: GrpcCall) -> Access:
-        """What the client may read. Raises Unauthorized, Forbidden."""
+        """Return the client's permissions. Raises Unauthorized or Forbidden."""
         if self._gate is None:
             return acl.FULL
         access = await self._gate.authenticate(bearer_token(call.headers.get("authorization", "")))
@@ -190,58 +200,63 @@ class Server:
         return access
 
     def watch_token(self, access: Access, call: GrpcCall) -> AbstractContextManager[None]:
-        """Have the call end once the token that it showed is worth nothing, within the block."""
-        over = GrpcError(Code.UNAUTHENTICATED, "this token has expired, or was revoked")
+        """Return a context in which the call ends as soon as its token expires or is revoked."""
+        error = GrpcError(Code.UNAUTHENTICATED, "the token has expired or was revoked")
         return (
             contextlib.nullcontext()
             if self._gate is None
-            else self._gate.on_token_invalid(access, lambda: call.end(over))
+            else self._gate.on_token_invalid(access, lambda: call.end(error))
         )
 
     async def _run(self, call: GrpcCall, stream: Stream) -> None:
         try:
             await stream.run()
             call.end(GrpcError(Code.OK, "", "gone"))
-        except GrpcError as problem:
-            call.end(problem)
-        except RegistryError as problem:
-            call.end(GrpcError(CODES.get(type(problem), Code.UNAVAILABLE), problem.detail))
-        except H2Error as problem:  # the client has ended it, and h2 knew it first
-            call.end(GrpcError(Code.UNAVAILABLE, str(problem), "gone"))
-        except Exception as defect:
-            log.exception("defect in a stream of xDS: report it")
-            call.end(GrpcError(Code.INTERNAL, f"the node failed ({type(defect).__name__}); its log says more"))
+        except GrpcError as error:
+            call.end(error)
+        except RegistryError as error:
+            call.end(GrpcError(CODES.get(type(error), Code.UNAVAILABLE), error.detail))
+        except H2Error as error:  # the client closed the stream, and h2 noticed it first
+            call.end(GrpcError(Code.UNAVAILABLE, str(error), "gone"))
+        except Exception as unexpected:
+            log.exception("internal error in an xDS stream; please report this")
+            call.end(GrpcError(Code.INTERNAL, f"internal error ({type(unexpected).__name__}); see the node's log"))
 
     def stream_ended(self, call: GrpcCall, reason: str) -> None:
-        """A stream ended."""
+        """Forget an ended stream and count its reason."""
         del self._streams[call]
         self.ends[reason] = self.ends.get(reason, 0) + 1
         if reason != "gone":
-            log.info("a stream of xDS to %s ended: %s", call.peer, reason)
+            log.info("xDS stream to %s ended: %s", call.peer, reason)
 
-    # Time
+    # Timeouts
 
     def stale_error(self) -> GrpcError | None:
-        """How a stream ends while this node knows too little; ``None``: it has a leader, or had one a moment ago."""
+        """Return the status that ends streams while this node may be stale, or ``None`` if it had a leader recently."""
         if self._registry.staleness_ms() < limits.XDS_STALE_S_MAX * 1000:
             return None
-        text = "this node has not heard from a leader for a while: another may know more"
+        text = "this node has lost contact with the leader and may be stale: try another node"
         return GrpcError(Code.UNAVAILABLE, text, "stale")
 
     async def watch(self) -> None:
-        """End streams whose client owes an answer, or may hear more elsewhere, and connections that nobody uses."""
+        """Periodically end unacknowledged streams, streams on a stale node, and idle or dead connections."""
         while True:
             await asyncio.sleep(TICK_S)
             now = self.now()
-            lost = self.stale_error()
+            stale = self.stale_error()
             for call, stream in list(self._streams.items()):
-                if lost and now - stream.opened >= limits.XDS_STALE_S_MAX:
-                    call.end(lost)
+                if stale and now - stream.opened >= limits.XDS_STALE_S_MAX:
+                    call.end(stale)
                 elif stream.ack_overdue(now):
-                    text = f"a response was neither accepted nor refused for {limits.XDS_ANSWER_S_MAX:.0f} s"
+                    text = f"no ACK or NACK received within {limits.XDS_ANSWER_S_MAX:.0f} s"
                     call.abort(GrpcError(Code.RESOURCE_EXHAUSTED, text, "slow_reader"))
             for connection in self._all_connections():
                 _check_idle(connection, now)
+
+
+def _with_duplicates(bound: socket) -> list[socket]:
+    """Return the socket and several duplicates, because libuv accepts one connection per socket and loop iteration."""
+    return [bound, *(bound.dup() for _ in range(ACCEPTS_PER_ITERATION - 1))]
 
 
 def _check_idle(connection: Connection, now: float) -> None:

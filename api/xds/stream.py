@@ -1,7 +1,7 @@
-"""One stream of an Envoy: requests in, responses out, of one type or (aggregated) of several.
+"""One xDS stream: requests and responses for one resource type, or for several if the stream is aggregated.
 
-Of each type one response is under way at a time: what changes before the client has accepted or refused it comes with
-the next one. So nothing is queued for a slow client, and who does not answer for long is cut off.
+At most one response per type is in flight. Changes made before the client's ACK or NACK go into the next response.
+Nothing is therefore queued for a slow client, and a client that does not respond in time is disconnected.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ REASON_CHARS_MAX: Final = 1_000
 
 
 class TypeState:
-    """What is under way of one type.
+    """The state of one resource type on a stream.
 
     Attributes:
-        nonce: of the last response.
-        since: when that was sent, while no answer to it has come.
-        refused: why the client refused one last.
+        count: the number of responses sent.
+        sent_at: when the last response was sent, or ``None`` once it has an ACK or NACK.
+        last_nack: the error message of the last NACK.
     """
 
     __slots__ = ("count", "last_nack", "sent_at", "subscription")
@@ -52,19 +52,19 @@ class TypeState:
 
 
 class Stream:
-    """A conversation.
+    """An xDS stream with its subscriptions.
 
     Args:
-        type_url: the one type that it is about; empty: each request says it.
-        source: the name of the cluster by which the client reaches us; empty for an aggregated stream.
+        type_url: the only resource type of the stream; empty if each request names its type.
+        source: the name of the cluster through which the client reaches this node; empty for an aggregated stream.
 
     Attributes:
-        opened: monotonic time of its begin.
+        opened: monotonic time when the stream was opened.
     """
 
-    def __init__(self, server: Server, exchange: GrpcCall, type_url: str, source: str) -> None:
+    def __init__(self, server: Server, call: GrpcCall, type_url: str, source: str) -> None:
         self._server: Final = server
-        self._call: Final = exchange
+        self._call: Final = call
         self._type: Final = type_url
         self._source: Final = source
         self._access = Access(())
@@ -74,16 +74,16 @@ class Stream:
         self._node = ""
 
     def wake(self) -> None:
-        """There is something to do."""
+        """Wake the stream's task."""
         self._wakeup.set()
 
     def ack_overdue(self, now: float) -> bool:
-        """Whether the client has owed an answer for too long."""
-        oldest = min((talk.sent_at for talk in self._states.values() if talk.sent_at is not None), default=now)
+        """Return whether a response has waited too long for an ACK or NACK."""
+        oldest = min((state.sent_at for state in self._states.values() if state.sent_at is not None), default=now)
         return now - oldest >= limits.XDS_ANSWER_S_MAX
 
     async def run(self) -> None:
-        """Talk until the client goes. Raises Ended, Overloaded, Unauthorized, Forbidden."""
+        """Serve until the client closes the stream. Raises GrpcError, Overloaded, Unauthorized or Forbidden."""
         self._access = await self._server.authenticate(self._call)
         with self._server.watch_token(self._access, self._call):
             await self._serve()
@@ -96,63 +96,65 @@ class Stream:
                 await self._server.cache.yield_turn()
                 while (data := self._call.next_message()) is not None:
                     await self._on_request(_decode_request(data))
-                    await self._server.cache.yield_turn()  # thousands of names are some 10 ms of work
-                for type_url, talk in list(self._states.items()):
-                    await self._send_response(type_url, talk)
+                    await self._server.cache.yield_turn()  # decoding thousands of names takes about 10 ms
+                for type_url, state in list(self._states.items()):
+                    await self._send_response(type_url, state)
         finally:
-            for talk in self._states.values():
-                talk.subscription.close()
+            for state in self._states.values():
+                state.subscription.close()
             self._states.clear()  # subscriptions refer back to this stream
 
     async def _on_request(self, request: Request) -> None:
         self._node = request.node or self._node
         type_url = request.type_url or self._type
-        talk = self._states.get(type_url) or self._subscribe(type_url, request.version)
-        if talk.count and request.nonce != talk.nonce:
-            return  # it was sent before the last response was read; the answer to that says all that this one does
-        answered, talk.sent_at = talk.sent_at is not None, None
+        state = self._states.get(type_url) or self._subscribe(type_url, request.version)
+        if state.count and request.nonce != state.nonce:
+            return  # stale nonce: the client's ACK or NACK of the latest response will supersede this request
+        was_pending, state.sent_at = state.sent_at is not None, None
         if request.error is not None:
-            self._on_nack(type_url, talk, request.error)
-        if not await talk.subscription.set_names(request.names) and not answered:
-            talk.subscription.resend()  # neither an answer nor another wish: it has lost what it had
+            self._on_nack(type_url, state, request.error)
+        if not await state.subscription.set_names(request.names) and not was_pending:
+            state.subscription.resend()  # neither an ACK nor a change of names, so the client has lost its state
 
     def _subscribe(self, type_url: str, version: str) -> TypeState:
         if type_url not in (self._type or type_url,) or type_url not in (CLUSTER, ENDPOINTS):
-            known = self._type or f"{CLUSTER} and {ENDPOINTS}"
-            raise GrpcError(Code.INVALID_ARGUMENT, f"type_url must be {known} here, not {excerpt(type_url)}")
-        if version and (lost := self._server.stale_error()):
-            raise lost  # the client knows something already, from a node that may have known more
-        book = self._server.cache
+            expected = self._type or f"{CLUSTER} or {ENDPOINTS}"
+            raise GrpcError(
+                Code.INVALID_ARGUMENT, f"type_url must be {expected} on this stream, not {excerpt(type_url)}"
+            )
+        if version and (stale := self._server.stale_error()):
+            raise stale  # the client's version may come from a node with newer state
+        cache = self._server.cache
         subscription: Subscription = (
-            EndpointSubscription(book, self, self._access)
+            EndpointSubscription(cache, self, self._access)
             if type_url == ENDPOINTS
-            else ClusterSubscription(book, self, self._access, self._source)
+            else ClusterSubscription(cache, self, self._access, self._source)
         )
-        talk = self._states[type_url] = TypeState(subscription)
-        return talk
+        state = self._states[type_url] = TypeState(subscription)
+        return state
 
-    def _on_nack(self, type_url: str, talk: TypeState, why: str) -> None:
+    def _on_nack(self, type_url: str, state: TypeState, reason: str) -> None:
         _count(self._server.rejections, type_url)
-        talk.subscription.on_nack()
-        if why == talk.last_nack:
-            return  # said already; what changes often is refused as often
-        talk.last_nack = why
+        state.subscription.on_nack()
+        if reason == state.last_nack:
+            return  # already logged; a resource that changes often would be rejected just as often
+        state.last_nack = reason
         log.warning(
-            "Envoy %s (%s) refuses response %s of %s and keeps what it had: %s",
-            excerpt(self._node), self._call.peer, talk.nonce, type_url.rpartition(".")[2], why[:REASON_CHARS_MAX],
+            "Envoy %s (%s) rejected xDS response %s of type %s and keeps its previous configuration: %s",
+            excerpt(self._node), self._call.peer, state.nonce, type_url.rpartition(".")[2], reason[:REASON_CHARS_MAX],
         )  # fmt: skip
 
-    async def _send_response(self, type_url: str, talk: TypeState) -> None:
-        if talk.sent_at is not None:
+    async def _send_response(self, type_url: str, state: TypeState) -> None:
+        if state.sent_at is not None:
             return
-        reply = await talk.subscription.next_update()
-        if reply is None:
+        update = await state.subscription.next_update()
+        if update is None:
             return
-        talk.count += 1
-        talk.sent_at = self._server.now()
+        state.count += 1
+        state.sent_at = self._server.now()
         _count(self._server.responses, type_url)
-        head = messages.envelope(type_url, f"{reply.version:016x}", talk.nonce, self._server.node_id)
-        await self._call.send([head, *reply.parts])
+        head = messages.envelope(type_url, f"{update.version:016x}", state.nonce, self._server.node_id)
+        await self._call.send([head, *update.parts])
 
 
 def _count(counts: dict[str, int], type_url: str) -> None:
@@ -163,4 +165,4 @@ def _decode_request(data: bytes) -> Request:
     try:
         return messages.decode_request(data)
     except Malformed as error:
-        raise GrpcError(Code.INVALID_ARGUMENT, f"no DiscoveryRequest: {error}") from None
+        raise GrpcError(Code.INVALID_ARGUMENT, f"invalid DiscoveryRequest: {error}") from None

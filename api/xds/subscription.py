@@ -1,8 +1,9 @@
-"""What one stream follows of one type: what was asked for, what was told of it, and what is due.
+"""The subscription of one stream to one resource type: the requested names, what was sent, and what is pending.
 
-Source: Envoy, "xDS REST and gRPC protocol", state of the world. Of endpoints a response holds only what has changed, as
-the protocol allows; of clusters always all, as those left out are removed. A version is a digest of what the client has
-once it accepts the response: equal on all nodes, so that a client that goes on at another one sees no new version.
+This implements the state-of-the-world variant of Envoy's "xDS REST and gRPC protocol". An endpoint response contains
+only the changed resources, as the protocol allows. A cluster response contains all, because omitted clusters are
+removed. A version is a digest of the client's state after it accepts the response. It is the same on every node, so a
+client that fails over sees no new version.
 """
 
 from __future__ import annotations
@@ -25,82 +26,81 @@ from discovery.errors import InvalidInput, Overloaded
 log: Final = logging.getLogger(__name__)
 
 WILDCARD: Final = "*"
-RESOURCES_PER_TURN: Final = 20  # services encoded in one turn of the loop
+RESOURCES_PER_TURN: Final = 20  # services encoded per event loop iteration
 
 
 class Update(msgspec.Struct, frozen=True):
-    """A response: its version, and its resources as they are sent."""
+    """The version and the encoded resources of a response."""
 
     version: int
     parts: list[bytes]
 
 
 class Waker(Protocol):
-    """Whose subscription it is: the stream."""
+    """The stream that owns a subscription."""
 
     def wake(self) -> None:
-        """Something is due."""
+        """Signal that an update may be pending."""
 
 
 class Subscription(Protocol):
-    """What a stream follows of one type."""
+    """The subscription of a stream to one resource type."""
 
     async def set_names(self, names: tuple[str, ...]) -> bool:
-        """Follow these and no others. Returns whether that is new. Raises Overloaded."""
+        """Subscribe to exactly these names. Return whether they changed. Raises Overloaded."""
 
     def resend(self) -> None:
-        """Let all be told once more."""
+        """Send all resources again in the next update."""
 
     def on_nack(self) -> None:
-        """The client took nothing of the last response."""
+        """Handle the client's rejection of the last response."""
 
     async def next_update(self) -> Update | None:
-        """What is due, if anything."""
+        """Return the pending update, if any."""
 
     def close(self) -> None:
-        """Follow nothing any more."""
+        """Unsubscribe from everything."""
 
 
 class EndpointSubscription:
-    """Endpoints of services, by name."""
+    """A subscription to the endpoints of named services (EDS). See :class:`Subscription`."""
 
-    def __init__(self, book: ResourceCache, stream: Waker, access: Access) -> None:
-        self._cache: Final = book
+    def __init__(self, cache: ResourceCache, stream: Waker, access: Access) -> None:
+        self._cache: Final = cache
         self._stream: Final = stream
         self._access: Final = access
-        self._names_hash = hash(())  # of the names: those that are no service would be kept for nothing
+        self._names_hash = hash(())  # a hash, so that invalid names take no memory
         self._resources: Final[dict[str, Resource]] = {}
-        self._sent_digests: Final[dict[Resource, int]] = {}  # digests
+        self._sent_digests: Final[dict[Resource, int]] = {}
         self._due: Final[dict[Resource, None]] = {}
-        self._last_sent: list[Resource] = []  # in the last response
-        self._isolated: Final[
-            dict[Resource, bool]
-        ] = {}  # those that were refused: next time in a response of their own
+        self._last_sent: list[Resource] = []
+        # rejected resources, each to be sent in its own response next time
+        self._isolated: Final[dict[Resource, bool]] = {}
         self._version = 0
 
     async def set_names(self, names: tuple[str, ...]) -> bool:
-        """See :class:`Subscription`."""
+        """Subscribe to exactly these names. Return whether they changed."""
         if hash(names) == self._names_hash:
             return False
         self._names_hash = hash(names)
-        wanted = dict.fromkeys(names)
-        for name in [name for name in self._resources if name not in wanted]:
+        requested = dict.fromkeys(names)
+        for name in [name for name in self._resources if name not in requested]:
             self._unsubscribe(name)
-        async for name in in_slices([name for name in wanted if name not in self._resources]):
+        async for name in in_slices([name for name in requested if name not in self._resources]):
             self._subscribe(name)
         return True
 
     def _subscribe(self, name: str) -> None:
         _check_capacity(self._cache, 1)
         try:
-            wanted = self._cache.parse(name)
+            query = self._cache.parse(name)
         except InvalidInput as error:
-            log.warning("an Envoy gets no endpoints of %r: the name %s", excerpt(name), error.errors[0].rule)
+            log.warning("ignoring invalid xDS resource name %r: the name %s", excerpt(name), error.errors[0].rule)
             return
-        if not self._access.allows("read", AccessTarget(wanted.namespace, wanted.service)):
-            log.warning("an Envoy gets no endpoints of %r: it lacks the right to read that service", excerpt(name))
+        if not self._access.allows("read", AccessTarget(query.namespace, query.service)):
+            log.warning("ignoring xDS resource %r: the client lacks permission to read that service", excerpt(name))
             return
-        resource = self._resources[name] = self._cache.subscribe(name, wanted, self)
+        resource = self._resources[name] = self._cache.subscribe(name, query, self)
         self._due[resource] = None
 
     def _unsubscribe(self, name: str) -> None:
@@ -111,48 +111,48 @@ class EndpointSubscription:
         self._version ^= self._sent_digests.pop(resource, 0)
 
     def touch(self, resource: Resource | None) -> None:
-        """A resource may be another now."""
+        """Mark a resource as possibly changed."""
         if resource is not None:
             self._due[resource] = None
             self._stream.wake()
 
     def resend(self) -> None:
-        """See :class:`Subscription`."""
+        """Send all resources again in the next update."""
         self._sent_digests.clear()
         self._version = 0
         self._due.update(dict.fromkeys(self._resources.values()))
 
     def on_nack(self) -> None:
-        """See :class:`Subscription`. One by one all are told again: what is bad in one holds back no other."""
-        refused = [resource for resource in self._last_sent if resource in self._sent_digests]
-        self._isolated.update(dict.fromkeys(refused, True))
+        """Resend the rejected resources one at a time, so that one bad resource does not hold back the others."""
+        rejected = [resource for resource in self._last_sent if resource in self._sent_digests]
+        self._isolated.update(dict.fromkeys(rejected, True))
         if len(self._last_sent) > 1:
-            for resource in refused:
+            for resource in rejected:
                 self._version ^= self._sent_digests.pop(resource)
-            self._due.update(dict.fromkeys(refused))
+            self._due.update(dict.fromkeys(rejected))
 
     async def next_update(self) -> Update | None:
-        """See :class:`Subscription`. What makes it too long is left for the next one."""
+        """Return the changed resources, if any. Those beyond the size limit are left for the next update."""
         parts: list[bytes] = []
         last: list[Resource] = []
-        size = looked = 0
+        size = examined = 0
         while self._due and size < limits.XDS_RESPONSE_BYTES and self._cache.ready:
             resource = next(iter(self._due))
             if parts and resource in self._isolated:
                 break
             del self._due[resource]
-            told = await self._cache.endpoints(resource)
-            before = self._sent_digests.get(resource)
-            if before != told.digest:
-                self._sent_digests[resource] = told.digest
-                self._version ^= told.digest ^ (before or 0)
-                parts.append(told.data)
+            encoded = await self._cache.endpoints(resource)
+            previous = self._sent_digests.get(resource)
+            if previous != encoded.digest:
+                self._sent_digests[resource] = encoded.digest
+                self._version ^= encoded.digest ^ (previous or 0)
+                parts.append(encoded.data)
                 last.append(resource)
-                size += len(told.data)
+                size += len(encoded.data)
                 if self._isolated.pop(resource, False):
                     break
-            looked += 1
-            if looked % RESOURCES_PER_TURN == 0:
+            examined += 1
+            if examined % RESOURCES_PER_TURN == 0:
                 await self._cache.yield_turn()
         if not parts:
             return None
@@ -160,98 +160,98 @@ class EndpointSubscription:
         return Update(self._version, parts)
 
     def close(self) -> None:
-        """See :class:`Subscription`."""
+        """Unsubscribe from everything."""
         for name in list(self._resources):
             self._unsubscribe(name)
 
 
-def _check_capacity(book: ResourceCache, more: int) -> None:
-    if book.subscription_count + more > limits.XDS_FOLLOWED_MAX:
-        raise Overloaded(f"the streams of this node follow {limits.XDS_FOLLOWED_MAX} resources already")
+def _check_capacity(cache: ResourceCache, additional: int) -> None:
+    if cache.subscription_count + additional > limits.XDS_FOLLOWED_MAX:
+        raise Overloaded(f"this node has reached its limit of {limits.XDS_FOLLOWED_MAX} xDS subscriptions")
 
 
 class ClusterSubscription:
-    """Clusters of all services that the client may read, or of those of them that are named.
+    """A subscription to the clusters (CDS) of all or some services that the client may read. See :class:`Subscription`.
 
     Args:
         source: see :func:`discovery.api.xds.resource_cache.cluster`.
     """
 
-    def __init__(self, book: ResourceCache, stream: Waker, access: Access, source: str) -> None:
-        self._cache: Final = book
+    def __init__(self, cache: ResourceCache, stream: Waker, access: Access, source: str) -> None:
+        self._cache: Final = cache
         self._stream: Final = stream
         self._access: Final = access
         self._source: Final = source
-        self._all: Final = book.subscribe_clusters(source, self)
-        self._names_hash: int | None = None  # hash of the names
+        self._all: Final = cache.subscribe_clusters(source, self)
+        self._names_hash: int | None = None
         self._named: dict[str, ResourceName] = {}
         self._wildcard = False
         self._due = False
         self._sent_version: int | None = None
 
     async def set_names(self, names: tuple[str, ...]) -> bool:
-        """See :class:`Subscription`. Who never named one follows all; who did so and names none any more, none."""
+        """Subscribe to these names. An empty list is a wildcard in the first request, and means no clusters later."""
         if hash(names) == self._names_hash:
             return False
         self._wildcard = WILDCARD in names or (not names and self._names_hash is None)
         self._names_hash = hash(names)
         named = {}
         async for name in in_slices(dict.fromkeys(names)):
-            with contextlib.suppress(InvalidInput):  # as what does not exist: who routes to it reads that at Envoy
+            with contextlib.suppress(InvalidInput):  # treated as a missing cluster, which Envoy reports itself
                 named[name] = self._cache.parse(name)
         _check_capacity(self._cache, len(named) - len(self._named))
         self._cache.subscription_count += len(named) - len(self._named)
         self._named = named
-        self.resend()  # an answer that lacks what is new says that there is none
+        self.resend()  # always respond: a response without a requested name means that it does not exist
         return True
 
     def touch(self, _: Resource | None) -> None:
-        """There are others now."""
+        """Mark the set of clusters as changed."""
         self._due = True
         self._stream.wake()
 
     def resend(self) -> None:
-        """See :class:`Subscription`."""
+        """Send all clusters again in the next update."""
         self._sent_version, self._due = None, True
 
     def on_nack(self) -> None:
-        """See :class:`Subscription`. Envoy has taken those that are good."""
+        """Do nothing: Envoy applies the valid clusters of a rejected response."""
 
     async def next_update(self) -> Update | None:
-        """See :class:`Subscription`."""
+        """Return all subscribed clusters if they have changed."""
         if not self._due or not self._cache.ready:
             return None
         self._due = False
         await self._cache.fill_clusters(self._all)
-        reply = await (self._all_clusters() if self._wildcard else self._named_clusters())
-        if reply.version == self._sent_version:
+        update = await (self._all_clusters() if self._wildcard else self._named_clusters())
+        if update.version == self._sent_version:
             return None
-        self._sent_version = reply.version
-        return reply
+        self._sent_version = update.version
+        return update
 
     async def _all_clusters(self) -> Update:
         if self._access.allows("read"):
-            return Update(self._all.version, [one.data for one in self._all.parts.values()])
+            return Update(self._all.version, [encoded.data for encoded in self._all.parts.values()])
         version, parts = 0, []
-        async for service, told in in_slices(list(self._all.parts.items())):
+        async for service, resource in in_slices(list(self._all.parts.items())):
             if self._access.allows("read", AccessTarget(*service)):
-                version ^= told.digest
-                parts.append(told.data)
+                version ^= resource.digest
+                parts.append(resource.data)
         return Update(version, parts)
 
     async def _named_clusters(self) -> Update:
-        """The clusters that were named, each under the name that it was asked for by."""
+        """Return the requested clusters, each under the name that the client used."""
         version, parts = 0, []
-        async for name, wanted in in_slices(list(self._named.items())):
-            service = (wanted.namespace, wanted.service)
+        async for name, query in in_slices(list(self._named.items())):
+            service = (query.namespace, query.service)
             if service in self._all.parts and self._access.allows("read", AccessTarget(*service)):
-                told = messages.encode_resource(cluster(name, self._source))
-                version ^= told.digest
-                parts.append(told.data)
+                encoded = messages.encode_resource(cluster(name, self._source))
+                version ^= encoded.digest
+                parts.append(encoded.data)
         return Update(version, parts)
 
     def close(self) -> None:
-        """See :class:`Subscription`."""
+        """Unsubscribe from everything."""
         self._cache.unsubscribe_clusters(self._source, self)
         self._cache.subscription_count -= len(self._named)
         self._named = {}

@@ -1,1 +1,1 @@
-"""Checks of instances that the nodes run: who runs which and when, what came of it, and the probes themselves."""
+"""Active health checks: assignment to nodes, scheduling, the probes, and reporting of results."""

@@ -1,7 +1,7 @@
-"""Which node runs the checks of which instance, and at what moments. Pure.
+"""Decide which node runs the checks of an instance, and when. No I/O.
 
-Both follow from what all nodes know alike, the state and the list of the living that the leader tells; nobody remembers
-who took over what, so that nothing of it can be lost.
+Both follow from data that all nodes share: the store and the leader's list of live nodes. No assignment is recorded, so
+none can be lost.
 """
 
 from __future__ import annotations
@@ -12,11 +12,12 @@ from typing import Final
 
 FIRST_PROBE_S_MAX: Final = 3.0
 _HASH_RANGE: Final = 1 << 32
-_MULTIPLIER: Final = 0x9E3779B1  # odd and near 2**32 divided by the golden ratio: neighbours come to lie far apart
+# odd and close to 2**32 divided by the golden ratio, so similar inputs end up far apart
+_MULTIPLIER: Final = 0x9E3779B1
 
 
 def instance_hash(namespace: str, service: str, id: str) -> int:
-    """32 bits for an instance, the same on every node."""
+    """Return a 32-bit hash of an instance that is the same on every node."""
     return _mix(zlib.crc32(f"{namespace}/{service}/{id}".encode()))
 
 
@@ -25,27 +26,28 @@ def _mix(number: int) -> int:
     return (number ^ number >> 15) * _MULTIPLIER % _HASH_RANGE
 
 
-def assigned_node(home: str, number: int, alive: Collection[str]) -> str | None:
-    """The node that runs the checks of an instance; ``None``: nobody may.
+def assigned_node(home: str, hashed: int, alive: Collection[str]) -> str | None:
+    """Return the node that runs the checks of an instance, or ``None`` if no node is known to be alive.
 
-    The one that took the registration, while it lives; else one of the living, such that the instances of a dead node
-    are spread over them, and the end of another moves its own alone (rendezvous hashing, Thaler and Ravishankar 1996).
+    This is ``home``, the node that accepted the registration, while it is alive. Otherwise rendezvous hashing picks a
+    live node (Thaler and Ravishankar, 1996). That spreads the instances of a failed node evenly, and a further failure
+    moves only the instances of the node that failed.
     """
     if home in alive:
         return home
-    return max(alive, key=lambda node: (_mix(number ^ zlib.crc32(node.encode())), node), default=None)
+    return max(alive, key=lambda node: (_mix(hashed ^ zlib.crc32(node.encode())), node), default=None)
 
 
-def first_probe_s(now: float, interval: float, number: int) -> float:
-    """When a check is tried first: soon, but not together with others that began at the same moment."""
-    return now + number / _HASH_RANGE * min(interval, FIRST_PROBE_S_MAX)
+def first_probe_s(now: float, interval: float, hashed: int) -> float:
+    """Return the time of a check's first probe: soon, but staggered against checks that start at the same time."""
+    return now + hashed / _HASH_RANGE * min(interval, FIRST_PROBE_S_MAX)
 
 
-def next_probe_s(now: float, interval: float, number: int) -> float:
-    """When it is tried again: each has its own moment within the interval, so that all are spread evenly.
+def next_probe_s(now: float, interval: float, hashed: int) -> float:
+    """Return the time of a check's next probe, between half an interval and one and a half intervals after ``now``.
 
-    That is at least half an interval after ``now``, and at most one and a half.
+    Each instance has a fixed offset within the interval, which spreads the probes evenly.
     """
-    offset = number / _HASH_RANGE * interval
-    turns = (now + interval / 2 - offset) // interval + 1
-    return offset + turns * interval
+    offset = hashed / _HASH_RANGE * interval
+    periods = (now + interval / 2 - offset) // interval + 1
+    return offset + periods * interval

@@ -1,9 +1,10 @@
-"""Whose tries begin, and who must wait: too many of a kind hold up each other before they hold up others. Pure.
+"""Limit concurrent probes fairly, so that a service with too many delays its own probes first. No I/O.
 
-A try may take a minute, and whoever may register chooses what hangs, and how many there are. So a service may have as
-many open as are free, a namespace :data:`_SHARES` times as many: one alone takes half of the room, several share it,
-and some is always left (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches",
-1998). The same holds for those that begin at one look. Who waits has half of each, one of each service in turn.
+A probe can hang for a minute, and any client that can register decides how many do. A service may therefore have as
+many probes open as there are free slots, and a namespace 15 times as many. One service alone takes at most half of the
+slots, several share them, and some always stay free (Choudhury and Hahne, "Dynamic queue length thresholds for
+shared-memory packet switches", 1998). The same rule limits the probes started in one scheduling round. The scheduler
+offers half of each round to waiting probes, which are served round-robin by service.
 """
 
 from __future__ import annotations
@@ -16,26 +17,26 @@ from typing import Final, Generic, TypeVar
 from discovery import limits
 
 Owner = tuple[str, ...]
-"""A namespace, or one with a service."""
-_SHARES: Final = ((2, 1), (1, 15))  # length of an owner's name, and how many times what is free may be taken by it
-_SERVICES_PER_ROUND_MAX: Final = 64  # services in one look
+"""``(namespace,)`` or ``(namespace, service)``."""
+_SHARES: Final = ((2, 1), (1, 15))  # (length of the owner tuple, multiple of the free slots that it may use)
+_SERVICES_PER_ROUND_MAX: Final = 64  # waiting services examined per call
 
 Item = TypeVar("Item", bound=tuple[object, ...])
 
 
 class ProbeLimiter(Generic[Item]):
-    """Of one node. What waits is sorted as tuples are: what is due first goes on first.
+    """The probe slots and waiting queues of one node. Waiting items are ordered as tuples, so the oldest goes first.
 
     Args:
-        counts: whether what has waited still is to be done.
+        is_current: returns whether a waiting item still has to run.
 
     Attributes:
-        left: how many may begin at this look.
-        waiting: how many wait.
+        left: how many more probes may start in this round.
+        waiting: the number of waiting items.
     """
 
-    def __init__(self, counts: Callable[[Item], bool]) -> None:
-        self._is_current: Final = counts
+    def __init__(self, is_current: Callable[[Item], bool]) -> None:
+        self._is_current: Final = is_current
         self._open: Final[Counter[Owner]] = Counter()
         self._started: Final[Counter[Owner]] = Counter()
         self._waiting: Final[OrderedDict[Owner, list[Item]]] = OrderedDict()
@@ -43,44 +44,44 @@ class ProbeLimiter(Generic[Item]):
         self.left = 0
         self.waiting = 0
 
-    def start_round(self, most: int) -> None:
-        """At most so many may begin now."""
-        self.left = min(most, self._free)
+    def start_round(self, limit: int) -> None:
+        """Start a round in which at most ``limit`` probes may start."""
+        self.left = min(limit, self._free)
         self._started.clear()
 
-    def acquire(self, namespace: str, service: str, one: Item) -> bool:
-        """Whether a try may begin; else it waits, behind others of its service."""
+    def acquire(self, namespace: str, service: str, item: Item) -> bool:
+        """Take a slot and return true, or queue the item behind the others of its service and return false."""
         name = namespace, service
         if name not in self._waiting and _fits(name, self._started, self.left) and _fits(name, self._open, self._free):
             self._start(name)
             return True
-        heapq.heappush(self._waiting.setdefault(name, []), one)
+        heapq.heappush(self._waiting.setdefault(name, []), item)
         self.waiting += 1
         return False
 
-    def resume_waiting(self, most: int) -> Iterator[Item]:
-        """At most so many that have waited and begin now: of each service one in turn, who waits longest first."""
+    def resume_waiting(self, limit: int) -> Iterator[Item]:
+        """Take slots for up to ``limit`` waiting items and yield them, round-robin by service and oldest first."""
         for _ in range(_SERVICES_PER_ROUND_MAX):
-            if not (most > 0 and self.left and self._waiting):
+            if not (limit > 0 and self.left and self._waiting):
                 return
             name = next(iter(self._waiting))
             self._waiting.move_to_end(name)
-            if _fits(name, self._open, self._free) and (one := self._pop_waiting(name)) is not None:
+            if _fits(name, self._open, self._free) and (item := self._pop_waiting(name)) is not None:
                 self._start(name)
-                most -= 1
-                yield one
+                limit -= 1
+                yield item
 
     def _pop_waiting(self, name: Owner) -> Item | None:
-        """Of a service that waits; ``None``: nobody does any more."""
+        """Remove and return the oldest current item of a service, or ``None`` if it has none left."""
         waiting = self._waiting[name]
-        found = None
-        while waiting and found is None:
-            one = heapq.heappop(waiting)
+        current = None
+        while waiting and current is None:
+            item = heapq.heappop(waiting)
             self.waiting -= 1
-            found = one if self._is_current(one) else None
+            current = item if self._is_current(item) else None
         if not waiting:
             del self._waiting[name]
-        return found
+        return current
 
     def _start(self, name: Owner) -> None:
         self._free -= 1
@@ -90,7 +91,7 @@ class ProbeLimiter(Generic[Item]):
             self._started[name[:length]] += 1
 
     def release(self, namespace: str, service: str) -> None:
-        """A try has ended."""
+        """Release the slot of a finished probe."""
         name = namespace, service
         self._free += 1
         for length, _ in _SHARES:
@@ -99,11 +100,11 @@ class ProbeLimiter(Generic[Item]):
                 del self._open[name[:length]]
 
     def oldest_waiting(self) -> Iterator[Item]:
-        """Who waits longest, of each service."""
+        """Return the oldest waiting item of each service."""
         return (waiting[0] for waiting in self._waiting.values())
 
     def prune(self) -> None:
-        """Let go of who waits in vain."""
+        """Drop the waiting items that are no longer current."""
         for name, waiting in list(self._waiting.items()):
             waiting[:] = filter(self._is_current, waiting)
             heapq.heapify(waiting)
@@ -113,5 +114,5 @@ class ProbeLimiter(Generic[Item]):
 
 
 def _fits(name: Owner, taken: Counter[Owner], free: int) -> bool:
-    """Whether another one of the service leaves enough to others."""
+    """Return whether one more probe keeps the service and its namespace within their shares."""
     return all(taken[name[:length]] < share * free for length, share in _SHARES)

@@ -1,7 +1,11 @@
-"""One question of ``grpc.health.v1`` over HTTP/2, without TLS (github.com/grpc/grpc, doc/health-checking.md).
+"""A minimal client for ``grpc.health.v1`` over cleartext HTTP/2 (github.com/grpc/grpc, doc/health-checking.md).
 
-The library h2 speaks HTTP/2; what gRPC and its one message of a few bytes add stands here. grpcio would be 10 MB and
-threads of its own for it.
+The h2 library implements HTTP/2. This module adds the gRPC framing and the two small messages; grpcio would add 10 MB
+and its own threads.
+
+Upgrade constraint: a running node of the previous release imports this module on its first gRPC check, which can be
+after the new files are installed. Its other ``discovery`` modules are then still the old ones. Keep the path of this
+module and the signature of :func:`ask`, and use only ``discovery`` names that the previous release also has.
 """
 
 from __future__ import annotations
@@ -25,19 +29,18 @@ from h2.events import (
 from h2.exceptions import ProtocolError
 
 from discovery import limits
-from discovery.config.validation import join_address
 
-_CHUNK_BYTES: Final = 256  # bytes taken at once: many small frames are noticed before all are worked on, 0.05 ms each
-_PREFIX: Final = struct.Struct("!BI")  # whether compressed, length: before each message of gRPC
+_CHUNK_BYTES: Final = 256  # fed to h2 at once, so that a flood of small frames (0.05 ms each) is noticed early
+_PREFIX: Final = struct.Struct("!BI")  # compressed flag and length, which precede each gRPC message
 _STATES: Final = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
 _STATUS_ERRORS: Final = {
     "5": "the server does not know this service",
-    "12": "the server does not offer grpc.health.v1",
+    "12": "the server does not implement grpc.health.v1",
 }
 
 
 class _Response(msgspec.Struct):
-    """What came so far."""
+    """The response received so far."""
 
     headers: dict[bytes, bytes] = {}
     data: bytearray = msgspec.field(default_factory=bytearray)
@@ -46,18 +49,24 @@ class _Response(msgspec.Struct):
 
 
 async def ask(address: str, port: int, service: str) -> str:
-    """Ask a server how a service is (empty: how it is itself). Returns what is wrong, or nothing.
+    """Check the health of a service, or of the server if ``service`` is empty.
+
+    Nodes of the previous release call this function, so its name and signature must not change (see above).
+
+    Returns:
+        The reason for the failure, or an empty string if the service is serving.
 
     Raises:
-        OSError: the connection failed.
-        ValueError: the answer is none of HTTP/2 or gRPC.
+        OSError: if the connection fails.
+        ValueError: if the response is not valid HTTP/2 or gRPC.
     """
+    authority = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
     reader, writer = await asyncio.open_connection(address, port)
     connection = H2Connection(H2Configuration(client_side=True, header_encoding=None))
     try:
-        return _evaluate(await _exchange(connection, reader, writer, join_address(address, port), service))
+        return _evaluate(await _exchange(connection, reader, writer, authority, service))
     except ProtocolError as error:
-        raise ValueError("no HTTP/2") from error
+        raise ValueError("invalid HTTP/2 response") from error
     finally:
         writer.close()
         vars(connection).clear()  # H2Connection refers to itself, so only the garbage collector would free it
@@ -81,58 +90,59 @@ async def _exchange(
     )
     message = encode_request(service)
     connection.send_data(stream, _PREFIX.pack(0, len(message)) + message, end_stream=True)
-    answer, left = _Response(), limits.CHECK_ANSWER_BYTES_MAX
-    while not answer.ended:
+    response, left = _Response(), limits.CHECK_ANSWER_BYTES_MAX
+    while not response.ended:
         writer.write(connection.data_to_send())
         data = await reader.read(left)
         left -= len(data)
         if not data or not left:
-            raise ValueError("no whole answer")
+            raise ValueError("incomplete response")
         for start in range(0, len(data), _CHUNK_BYTES):
             for event in connection.receive_data(data[start : start + _CHUNK_BYTES]):
-                _on_event(answer, event)
-    return answer
+                _on_event(response, event)
+    return response
 
 
-def _on_event(answer: _Response, event: Event) -> None:
-    answer.events += 1
-    if answer.events > limits.CHECK_FRAMES_MAX:
-        raise ValueError("more frames than an answer takes")
+def _on_event(response: _Response, event: Event) -> None:
+    response.events += 1
+    if response.events > limits.CHECK_FRAMES_MAX:
+        raise ValueError("too many frames")
     if isinstance(event, ResponseReceived | TrailersReceived):
-        answer.headers.update(dict(event.headers or ()))
+        response.headers.update(dict(event.headers or ()))
     elif isinstance(event, DataReceived):
-        answer.data += event.data or b""
+        response.data += event.data or b""
     elif isinstance(event, StreamEnded):
-        answer.ended = True
+        response.ended = True
     elif isinstance(event, StreamReset | ConnectionTerminated):
-        raise ValueError("the server ended it")
+        raise ValueError("the server reset the stream or the connection")
 
 
-def _evaluate(answer: _Response) -> str:
-    http, status = answer.headers.get(b":status"), answer.headers.get(b"grpc-status", b"").decode("ascii", "replace")
+def _evaluate(response: _Response) -> str:
+    http = response.headers.get(b":status")
+    status = response.headers.get(b"grpc-status", b"").decode("ascii", "replace")
     if http != b"200" or not status.isdecimal():
-        raise ValueError("no answer of gRPC")
+        raise ValueError("not a gRPC response")
     if status != "0":
         return _STATUS_ERRORS.get(status, f"gRPC status {status[:3]}")
-    state = decode_response(bytes(answer.data[_PREFIX.size :]))
-    return "" if state == 1 else f"answered {_STATES.get(state, 'an unknown state')}"
+    state = decode_response(bytes(response.data[_PREFIX.size :]))
+    return "" if state == 1 else f"status {_STATES.get(state, 'not recognized')}"
 
 
 def encode_request(service: str) -> bytes:
-    """``HealthCheckRequest {string service = 1}`` as protobuf; ``service`` has at most 255 characters of ASCII."""
+    """Encode ``HealthCheckRequest {string service = 1}``. ``service`` has at most 255 ASCII characters."""
     name = service.encode("ascii")
     length = bytes((len(name) & 0x7F | 0x80, len(name) >> 7)) if len(name) > 0x7F else bytes((len(name),))
     return b"\x0a" + length + name if name else b""
 
 
 def decode_response(message: bytes) -> int:
-    """``HealthCheckResponse {ServingStatus status = 1}``; the default, 0, is left out on the wire.
+    """Decode ``HealthCheckResponse {ServingStatus status = 1}``. The default status, 0, is omitted on the wire.
 
     Raises:
-        ValueError: it is something else.
+        ValueError: if the message is anything else.
     """
     if not message:
         return 0
     if len(message) != 2 or message[0] != 0x08:
-        raise ValueError("no HealthCheckResponse")
+        raise ValueError("invalid HealthCheckResponse")
     return message[1]

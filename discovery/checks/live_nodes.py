@@ -1,7 +1,7 @@
-"""Who lives, as the leader sees it: told to all nodes twice a second, so that all divide the checks alike.
+"""The leader's list of live nodes, broadcast twice a second so that all nodes assign checks the same way.
 
-A node that hears nothing for a while believes in nobody, itself included: by then the others have its checks, and
-without a leader nothing could be written anyway.
+When the list is not refreshed in time, a node treats every node as dead, including itself. By then the others have
+taken over its checks, and without a leader it could not write results anyway.
 """
 
 from __future__ import annotations
@@ -16,36 +16,37 @@ import msgspec
 from discovery.lease.leadership import Consensus, Leadership
 from discovery.raft.protocol.types import RaftStatus
 
+# The RPC kind is sent between nodes of different versions and must not change.
 KIND: Final = "living"
 BROADCAST_INTERVAL_S: Final = 0.5
 CONTACT_TIMEOUT_S: Final = 2.0
-"""A node that the leader has not heard for so long does not live."""
+"""The leader omits a node that it has had no contact with for this long."""
 LIST_TTL_S: Final = 3.0
-"""For so long a node believes what it was told."""
+"""How long a received list stays valid."""
 
 _decoder: Final = msgspec.msgpack.Decoder(list[str])
 
 
 class Registry(Protocol):
-    """What is asked of ``discovery.registry.service.Registry``."""
+    """The part of :class:`discovery.registry.Registry` that this module uses."""
 
     node_id: str
     lead: Leadership
 
     def status(self) -> RaftStatus:
-        """Raft, for who the members are."""
+        """Return the Raft status, which lists the members."""
 
     def consensus(self) -> Consensus:
-        """Raft, to tell the others."""
+        """Return the Raft node, which carries RPCs to the peers."""
 
 
 class LiveNodes:
-    """Of one node; make it before Raft starts, :meth:`run` is its task.
+    """One node's view of the live nodes. Create it before Raft starts, and run :meth:`run` as a task.
 
     Args:
-        needed: whether anybody has to know.
-        changed: is called when others live than before.
-        clock: monotonic seconds.
+        needed: returns whether any instance has checks. Otherwise nothing is broadcast.
+        changed: called when the list changes.
+        clock: returns monotonic seconds.
     """
 
     def __init__(
@@ -63,12 +64,12 @@ class LiveNodes:
         registry.consensus().on_request(KIND, self._on_broadcast)
 
     def nodes(self) -> frozenset[str]:
-        """The living; nobody when that is not known."""
-        when, nodes = self._latest
-        return nodes if self._clock() - when <= LIST_TTL_S else frozenset()
+        """Return the live nodes, or an empty set if the list has expired."""
+        received_at, nodes = self._latest
+        return nodes if self._clock() - received_at <= LIST_TTL_S else frozenset()
 
     async def run(self) -> None:
-        """While this node leads, tell the others and itself."""
+        """Broadcast the list periodically while this node is the leader."""
         while True:
             if self._registry.lead.ready and self._needed():
                 self._broadcast()
@@ -76,12 +77,12 @@ class LiveNodes:
 
     def _broadcast(self) -> None:
         status = self._registry.status()
-        heard = [
+        reachable = [
             member.id
             for member in status.members
             if member.alive and member.last_contact_ms is not None and member.last_contact_ms < CONTACT_TIMEOUT_S * 1000
         ]
-        nodes = frozenset((*heard, status.node))
+        nodes = frozenset((*reachable, status.node))
         payload = msgspec.msgpack.encode(sorted(nodes))
         for node in nodes - {status.node}:
             self._registry.consensus().request(node, KIND, payload, BROADCAST_INTERVAL_S).add_done_callback(
@@ -103,6 +104,6 @@ class LiveNodes:
 
 
 def _ignore_error(done: asyncio.Future[bytes]) -> None:
-    """Who cannot be told now is told again."""
+    """Discard the error of a failed RPC. The next broadcast retries it."""
     if not done.cancelled():
         done.exception()

@@ -1,10 +1,10 @@
-"""The tries themselves: one connection each, to an address that was judged before, without a name to resolve.
+"""TCP, HTTP and gRPC probes. Each makes one connection to an IP address that the allowlist has approved.
 
-Whatever is at the other end, a try ends within its time, reads a bounded number of bytes, keeps none of them, follows
-no redirect and raises nothing: it says for people what was wrong, in words of our own.
+Whatever the target does, a probe ends within its timeout, reads a bounded number of bytes, stores none of them and
+follows no redirect. It reports a failure as a message that contains no text from the target, and does not raise.
 
-Of an HTTP answer only the first line counts, so that is all that is read with care: a whole client costs a node three
-times as much, and thousands of checks are the node's business every few seconds (docs/decisions/024-checks.md).
+Only the status line of an HTTP response matters, so little else is parsed. A full HTTP client costs three times as much
+CPU, and a node may run thousands of checks every few seconds (docs/decisions/024-checks.md).
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from discovery.config.validation import join_address
 from discovery.model import Check
 
 REFUSED: Final = "connection refused"
-INVALID_RESPONSE: Final = "the answer is not what the protocol allows"
+INVALID_RESPONSE: Final = "invalid response"
 PATH_CHARS_MAX: Final = 200
-"""Of a path, in what is said of a failure: a thousand of these must fit in one command, or none of them is written."""
+"""Limit for the path in a failure message. A thousand messages must fit into one command, or none is written."""
 _STATUS_LINE: Final = re.compile(rb"HTTP/1\.[01] ([1-5][0-9]{2})[ \r\n]")  # RFC 9112 section 4
 _INTERIM: Final = re.compile(rb"(?:HTTP/1\.[01] 1(?!01)[0-9]{2}(?=[ \r]).*?\r\n\r\n)+", re.DOTALL)
 _LENGTH: Final = re.compile(rb"\r\nContent-Length:[ \t]*([0-9]{1,15})[ \t]*\r\n", re.IGNORECASE)
@@ -30,7 +30,7 @@ _BLANK_LINE: Final = b"\r\n\r\n"
 
 
 class Prober:
-    """Tries checks for a node, whose id is told to HTTP servers."""
+    """The prober of one node. It sends the node's ID to HTTP servers in ``User-Agent``."""
 
     def __init__(self, node: str) -> None:
         self._headers: Final = (
@@ -38,27 +38,27 @@ class Prober:
         )
 
     async def attempt(self, check: Check, address: str) -> str:
-        """Try once. Returns what was wrong, or nothing."""
+        """Run one probe. Return the failure message, or an empty string if it passed."""
         try:
             async with asyncio.timeout(check.timeout_ms / 1000):
-                fault = await self._probe(check, address)
+                failure = await self._probe(check, address)
         except TimeoutError:
-            fault = f"no answer within {check.timeout_ms / 1000:g} s"
+            failure = f"timed out after {check.timeout_ms / 1000:g} s"
         except OSError as error:
-            fault = os.strerror(error.errno).lower() if error.errno else "the connection failed"
+            failure = os.strerror(error.errno).lower() if error.errno else "connection failed"
         except ValueError:
-            fault = INVALID_RESPONSE
-        return f"{check.type} {join_address(address, check.port)}{_truncate(check.path)}: {fault}" if fault else ""
+            failure = INVALID_RESPONSE
+        return f"{check.type} {join_address(address, check.port)}{_truncate(check.path)}: {failure}" if failure else ""
 
     async def _probe(self, check: Check, address: str) -> str:
         if check.type == "grpc":
-            from discovery.checks import grpc_health  # not at the head: only who has such checks pays for HTTP/2
+            from discovery.checks import grpc_health  # imported late, so that only nodes with gRPC checks load h2
 
             return await grpc_health.ask(address, check.port, check.service)
-        talk = _HttpProbe(self._request(check, address)) if check.type == "http" else _TcpProbe()
-        transport, _ = await asyncio.get_running_loop().create_connection(lambda: talk, address, check.port)
+        protocol = _HttpProbe(self._request(check, address)) if check.type == "http" else _TcpProbe()
+        transport, _ = await asyncio.get_running_loop().create_connection(lambda: protocol, address, check.port)
         try:
-            return await talk.failure
+            return await protocol.failure
         finally:
             transport.close()
 
@@ -71,26 +71,27 @@ def _truncate(path: str) -> str:
 
 
 class _TcpProbe(asyncio.Protocol):
-    """Whether somebody accepts a connection."""
+    """A probe that passes if the connection is accepted."""
 
     def __init__(self) -> None:
         self.failure: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Where nobody listens, the kernel may connect a local port to itself."""
-        alone = transport.get_extra_info("sockname") == transport.get_extra_info("peername")
-        self.finish(REFUSED if alone else "")
+        """Pass, unless the kernel connected the local port to itself, which can happen when nothing listens on it."""
+        self_connected = transport.get_extra_info("sockname") == transport.get_extra_info("peername")
+        self.finish(REFUSED if self_connected else "")
 
-    def finish(self, fault: str) -> None:
-        """The first word counts."""
+    def finish(self, failure: str) -> None:
+        """Set the result. Only the first call has an effect."""
         if not self.failure.done():
-            self.failure.set_result(fault)
+            self.failure.set_result(failure)
 
 
 class _HttpProbe(_TcpProbe):
-    """The status of an answer, once that is whole: some servers complain otherwise.
+    """A probe that passes on a 2xx status.
 
-    Others leave the connection open whatever we ask, so the end is where ``Content-Length`` says.
+    It reads the whole response first, because some servers log an error otherwise. Other servers keep the connection
+    open despite ``Connection: close``, so ``Content-Length`` also marks the end of the response.
     """
 
     def __init__(self, request: bytes) -> None:
@@ -101,14 +102,14 @@ class _HttpProbe(_TcpProbe):
         self._end = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        cast(asyncio.Transport, transport).write(self._request)  # uvloop's is not derived from it
+        cast(asyncio.Transport, transport).write(self._request)  # uvloop's transport is not a subclass
 
     def data_received(self, data: bytes) -> None:
         self._received += len(data)
         if not self._end:
             head = self._head + data
-            before = _INTERIM.match(head)  # early hints and the like (RFC 9110 section 15.2)
-            self._head = head[before.end() :] if before else head
+            interim = _INTERIM.match(head)  # skip 1xx responses such as Early Hints (RFC 9110 section 15.2)
+            self._head = head[interim.end() :] if interim else head
             end = _response_length(self._head)
             self._end = end and self._received - len(self._head) + end
         if self._received >= (self._end or limits.CHECK_ANSWER_BYTES_MAX):
@@ -118,22 +119,22 @@ class _HttpProbe(_TcpProbe):
         self.finish(self._evaluate())
 
     def _evaluate(self) -> str:
-        found = _STATUS_LINE.match(self._head)
-        if found is None:
+        match = _STATUS_LINE.match(self._head)
+        if match is None:
             return INVALID_RESPONSE
-        status = int(found[1])
+        status = int(match[1])
         if 200 <= status < 300:
             return ""
-        return f"answered {status}{', and redirects are not followed' if 300 <= status < 400 else ''}"
+        return f"status {status}{' (redirects are not followed)' if 300 <= status < 400 else ''}"
 
 
 def _response_length(head: bytes) -> int:
-    """After how many bytes an answer is whole, or long enough; 0: its head is not."""
+    """Return how many bytes of the response to read, or 0 if its headers are incomplete."""
     blank = head.find(_BLANK_LINE)
     if blank < 0:
         return 0
-    begin, most = blank + len(_BLANK_LINE), limits.CHECK_ANSWER_BYTES_MAX
+    body_start, limit = blank + len(_BLANK_LINE), limits.CHECK_ANSWER_BYTES_MAX
     if _BODILESS.match(head):
-        return begin
-    length = _LENGTH.search(head, 0, begin)
-    return min(begin + int(length[1]), most) if length else most
+        return body_start
+    length = _LENGTH.search(head, 0, body_start)
+    return min(body_start + int(length[1]), limit) if length else limit

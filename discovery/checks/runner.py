@@ -1,6 +1,6 @@
-"""Runs the checks of one node: asks the rota what is due, tries it, and writes what that changes.
+"""Run the health checks of one node: start the probes that are due, renew leases, and write status changes.
 
-Results stay in memory; the log sees only a status that changes, and those of many instances together.
+Probe results stay in memory. Only status changes go to the Raft log, batched across instances.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ log: Final = logging.getLogger(__name__)
 
 PASSED, FAILED = "passed", "failed"
 POLL_INTERVAL_S: Final = 0.5
-"""How often it is looked at whether others live now, whatever happens."""
+"""The longest time between two checks of the list of live nodes."""
 RENEW_INTERVAL_S: Final = 0.2
 BATCH_DELAY_S: Final = 0.2
-"""What changes within this time is written together."""
+"""Status changes within this time are written in one command."""
 RETRY_S: Final = 0.5
 INSTANCES_PER_TURN: Final = 2_000
-"""Instances that are looked at in one turn of the loop, a few milliseconds."""
+"""Instances loaded or reassigned per event loop iteration, which takes a few milliseconds."""
 PROBES_PER_ROUND: Final = 16
-"""Tries that are begun in one turn of the loop, some 2 ms."""
+"""Probes started per event loop iteration, which takes about 2 ms."""
 ROUND_INTERVAL_S: Final = 0.02
-"""Between two looks at what is due: a few tries begin together, which costs less than one by one."""
+"""The shortest time between two scheduling rounds. Starting several probes together is cheaper than one by one."""
 
 
 class Registry(live_nodes.Registry, Protocol):
-    """What the runner asks of ``discovery.registry.service.Registry``."""
+    """The part of :class:`discovery.registry.Registry` that the runner uses."""
 
     store: Store
     waiting: ChangeNotifier
@@ -58,23 +58,23 @@ class Registry(live_nodes.Registry, Protocol):
 
 
 class Runner:
-    """Of one node; make it before Raft starts.
+    """The health check tasks of one node. Create it before Raft starts.
 
     Args:
-        allowed: where checks may go; asked again before each try, as another node may have taken the registration.
-        fatal: is told which background task died of what; it ends the process.
-        clock: monotonic seconds.
+        allowlist: consulted before every probe, because another node may have validated the registration.
+        fatal: called with the name and exception of a background task that failed. It ends the process.
+        clock: returns monotonic seconds.
     """
 
     def __init__(
         self,
         registry: Registry,
-        allowed: Allowlist,
+        allowlist: Allowlist,
         fatal: Callable[[str, BaseException], object],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._registry = registry
-        self.allowlist = allowed
+        self.allowlist = allowlist
         self._clock = clock
         self._tasks = BackgroundTasks(fatal)
         self._scheduler = Scheduler(registry.node_id)
@@ -88,31 +88,31 @@ class Runner:
         registry.waiting.listeners.append(self)
 
     async def start(self) -> None:
-        """Run the checks from now on."""
-        self._tasks.spawn("who lives", self._live_nodes.run())
+        """Start the background tasks."""
+        self._tasks.spawn("live node broadcast", self._live_nodes.run())
         self._tasks.spawn("checks", self._run())
-        self._tasks.spawn("leases of checks", self._renew())
-        self._tasks.spawn("verdicts of checks", self._write_verdicts())
+        self._tasks.spawn("check lease renewal", self._renew())
+        self._tasks.spawn("check result writer", self._write_verdicts())
 
     async def stop(self) -> None:
-        """End; another node takes over once this one is gone."""
+        """Cancel all tasks and probes. Another node takes over the checks once this one is gone."""
         self._tasks.cancel()
         for task in list(self._probes):
             task.cancel()
         await asyncio.gather(*self._probes, return_exceptions=True)
 
     def samples(self) -> Iterator[Sample]:
-        """For ``/metrics``."""
-        yield Sample("checks_assigned", (), sum(len(charge.checks) for charge in self._scheduler.assigned.values()))
+        """Yield the samples for ``/metrics``."""
+        yield Sample("checks_assigned", (), sum(len(instance.checks) for instance in self._scheduler.assigned.values()))
         yield Sample("checks_open", (), len(self._probes))
         yield Sample("checks_late_seconds", (), self._scheduler.late_s(self._clock()))
         for (kind, result), count in self._results.items():
             yield Sample("checks_tried_total", (("result", result), ("type", kind)), count)
 
-    # The state
+    # Change notifications
 
     def applied(self, group: Group) -> None:
-        """A revision was applied."""
+        """Update the scheduler with the instances that a revision changed."""
         for change in group.changes:
             if change.resource != "instance":
                 continue
@@ -122,24 +122,27 @@ class Runner:
                 self._scheduler.drop((change.namespace, change.service, change.name))
 
     def replaced(self) -> None:
-        """The state is another."""
+        """Reload all instances after the store was replaced."""
         self._needs_reload = True
         self._wake.set()
 
     def closed(self) -> None:
-        """The node ends; :meth:`stop` comes later."""
+        """Do nothing: the node calls :meth:`stop` later."""
 
     def _put(self, record: InstanceRecord) -> None:
         self._scheduler.put(record, self._ttl_ms(record), self._clock())
         self._wake.set()
 
     def _ttl_ms(self, record: InstanceRecord) -> int:
-        """Of the lease of a registration, whatever else hangs on it; one that was granted apart is for its holder."""
-        held = self._registry.store.lease_terms().get(record.lease)
-        return held.ttl_ms if held is not None and held.implicit else 0
+        """Return the TTL of the instance's own lease, or 0 for a separately granted lease, which its holder renews."""
+        terms = self._registry.store.lease_terms().get(record.lease)
+        return terms.ttl_ms if terms is not None and terms.implicit else 0
 
     async def _reload(self) -> None:
-        """All instances of another state, in slices; what changes meanwhile is applied, and read as it is then."""
+        """Load all instances with checks, in slices.
+
+        Each is read again when its slice runs, since it may have changed.
+        """
         self._needs_reload = False
         self._scheduler.clear()
         records = list(self._registry.store.all_instances())
@@ -147,21 +150,21 @@ class Runner:
             for record in records[start : start + INSTANCES_PER_TURN]:
                 if record.spec.checks is not None:
                     spec = record.spec
-                    now = self._registry.store.instance(spec.namespace, spec.service, spec.id)
-                    if now is not None:
-                        self._put(now)
+                    current = self._registry.store.instance(spec.namespace, spec.service, spec.id)
+                    if current is not None:
+                        self._put(current)
             await asyncio.sleep(0)
 
     async def _reassign(self) -> None:
-        """Divide the checks anew when others live than before."""
+        """Reassign all checks if the list of live nodes has changed."""
         if not self._scheduler.set_live_nodes(self._live_nodes.nodes()):
             return
-        charges = list(self._scheduler.instances.values())
-        for start in range(0, len(charges), INSTANCES_PER_TURN):
-            self._scheduler.reassign(charges[start : start + INSTANCES_PER_TURN], self._clock())
+        instances = list(self._scheduler.instances.values())
+        for start in range(0, len(instances), INSTANCES_PER_TURN):
+            self._scheduler.reassign(instances[start : start + INSTANCES_PER_TURN], self._clock())
             await asyncio.sleep(0)
 
-    # What is done
+    # Background tasks
 
     async def _run(self) -> None:
         while True:
@@ -169,21 +172,19 @@ class Runner:
             if self._needs_reload:
                 await self._reload()
             await self._reassign()
-            room = limits.CHECKS_OPEN_MAX - len(self._probes)
-            for probe in self._scheduler.due(self._clock(), min(PROBES_PER_ROUND, room)):
+            free = limits.CHECKS_OPEN_MAX - len(self._probes)
+            for probe in self._scheduler.due(self._clock(), min(PROBES_PER_ROUND, free)):
                 task = asyncio.get_running_loop().create_task(self._run_probe(probe))
                 self._probes[task] = None
                 task.add_done_callback(self._on_probe_done)
             await self._wait_until_due()
 
     async def _wait_until_due(self) -> None:
-        """Return when something may be to be done; without room only the end of a try changes that."""
+        """Wait until a probe may be due. If all slots are in use, a finished probe ends the wait."""
         full = len(self._probes) >= limits.CHECKS_OPEN_MAX
         wait_s = POLL_INTERVAL_S if full else self._scheduler.due_s() - self._clock()
         if wait_s <= 0 or self._scheduler.waiting:
-            await asyncio.sleep(
-                ROUND_INTERVAL_S
-            )  # more is due than is begun at once: the node has heartbeats to answer
+            await asyncio.sleep(ROUND_INTERVAL_S)  # there is a backlog, but the node must also have time for heartbeats
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(min(max(wait_s, ROUND_INTERVAL_S), POLL_INTERVAL_S)):
@@ -198,20 +199,20 @@ class Runner:
     async def _run_probe(self, probe: Probe) -> None:
         check = probe.check
         if rule := self.allowlist.violation(probe.address):
-            fault = f"{probe.address} {rule}"
+            failure = f"{probe.address} {rule}"
         else:
             try:
-                fault = await self._prober.attempt(check, probe.address)
+                failure = await self._prober.attempt(check, probe.address)
             except Exception:
-                log.exception("defect in a %s check, it counts as failed: report it", check.type)
-                fault = "could not be tried"
-        self._results[check.type, FAILED if fault else PASSED] += 1
-        self._scheduler.record_result(probe, fault, self._clock())
+                log.exception("internal error in a %s check, counting it as failed; please report this", check.type)
+                failure = "internal error"
+        self._results[check.type, FAILED if failure else PASSED] += 1
+        self._scheduler.record_result(probe, failure, self._clock())
         if self._scheduler.has_verdicts:
             self._verdicts_ready.set()
 
     async def _renew(self) -> None:
-        """Renew the leases of those that pass."""
+        """Renew the leases of instances whose checks are not failing."""
         while True:
             await asyncio.sleep(RENEW_INTERVAL_S)
             items = self._scheduler.renewals(self._clock(), limits.HEARTBEATS_PER_REQUEST_MAX)
@@ -220,11 +221,11 @@ class Runner:
             try:
                 await self._registry.heartbeat(items)
             except RegistryError as error:
-                log.debug("leases of checked instances were not renewed: %s", error.detail)
+                log.debug("cannot renew the leases of checked instances: %s", error.detail)
                 self._scheduler.retry_renewals(items)
 
     async def _write_verdicts(self) -> None:
-        """Write what the checks say, those of many together; without a majority it waits."""
+        """Write status changes in batches. Without a quorum, keep retrying."""
         while True:
             await self._verdicts_ready.wait()
             await asyncio.sleep(BATCH_DELAY_S)
@@ -237,7 +238,7 @@ class Runner:
                     await self._registry.write(ReportChecks(tuple(verdicts)), actor=self._registry.node_id)
                     done = True
                 except RegistryError as error:
-                    log.info("what checks found out waits: %s", error.detail)
+                    log.info("cannot write check results, will retry: %s", error.detail)
                     await asyncio.sleep(RETRY_S)
                 self._scheduler.verdicts_written(verdicts, done=done)
 

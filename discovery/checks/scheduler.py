@@ -1,7 +1,8 @@
-"""What a node checks, when, and what it makes of it. Pure: times are arguments, seconds of a monotonic clock.
+"""Schedule the probes of one node, and turn their results into status changes (verdicts). No I/O.
 
-The rota knows every instance that has checks and runs those that are this node's (:mod:`.duty`). How an instance is
-said to be stands in the state; a node that takes over begins there, and neither forgets a verdict nor makes one up.
+The scheduler tracks every instance that has checks, and probes those assigned to this node (:mod:`.assignment`). A node
+that takes over an instance starts from its stored status, so a takeover alone changes no status. All times are
+arguments, in seconds of a monotonic clock.
 """
 
 from __future__ import annotations
@@ -16,30 +17,54 @@ import msgspec
 from discovery import limits
 from discovery.checks.assignment import assigned_node, first_probe_s, instance_hash, next_probe_s
 from discovery.checks.concurrency import ProbeLimiter
-from discovery.checks.health import Health
 from discovery.model import Check, InstanceRecord, Verdict
 
 Key = tuple[str, str, str]
 RENEWALS_PER_TTL: Final = 3
-"""How often a lease is renewed within its TTL."""
-PASSED: Final = "its checks pass"
+PASSED: Final = "all checks passed"
+# obsolete queue entries tolerated before the queue is compacted
 _STALE_ENTRIES_MAX: Final = 1024
-_WAITING_SHARE_DIVISOR: Final = 2  # the part of each look that is theirs, however many others are due
-_ENTRIES_PER_ROUND_MAX: Final = 512  # in one look, a millisecond
+_WAITING_SHARE_DIVISOR: Final = 2  # half of each round is offered to waiting probes first
+_ENTRIES_PER_ROUND_MAX: Final = 512  # examining this many queue entries takes about 1 ms
+
+
+class Health(msgspec.Struct, frozen=True, gc=False):
+    """The state of one check. It changes only after the configured number of consecutive results.
+
+    Args:
+        passing: the current state.
+        passes, failures: consecutive results, counted up to the largest threshold. At least one of them is 0.
+    """
+
+    passing: bool
+    passes: int = 0
+    failures: int = 0
+
+    def after(self, check: Check, passed: bool) -> Health:
+        """Return the state after one more result."""
+        if passed:
+            passes = min(self.passes + 1, limits.CHECK_THRESHOLD_MAX)
+            return Health(self.passing or passes >= check.successes, passes)
+        failures = min(self.failures + 1, limits.CHECK_THRESHOLD_MAX)
+        return Health(self.passing and failures < check.failures, 0, failures)
+
+    def failed(self, check: Check) -> bool:
+        """Return whether the failure threshold is reached. A check that has merely not passed yet has not failed."""
+        return self.failures >= check.failures
 
 
 class CheckedInstance(msgspec.Struct, eq=False):
     """An instance that has checks.
 
     Args:
-        record: as it is in the state.
-        number: of :func:`~discovery.checks.assignment.instance_hash`.
-        ttl_ms: of the lease that its checks renew; 0: there is none.
-        turn: moves when what is planned or under way counts no more.
-        health: of each check; empty on nodes that do not run them.
-        renew_s: when the lease is to be renewed next.
-        failed_s: since when a check has failed, ``None`` while none has.
-        fault: what was wrong last, for people.
+        record: the stored instance.
+        hash: its :func:`~discovery.checks.assignment.instance_hash`.
+        ttl_ms: the TTL of the lease that its checks renew, or 0 if there is none.
+        generation: incremented to invalidate its queued and running probes.
+        health: the state of each check; empty on nodes that do not run them.
+        renew_s: when to renew the lease next.
+        failed_s: since when a check has been failing, or ``None``.
+        last_failure: the message of the last failed probe.
     """
 
     record: InstanceRecord
@@ -53,13 +78,13 @@ class CheckedInstance(msgspec.Struct, eq=False):
 
     @property
     def checks(self) -> tuple[Check, ...]:
-        """Of the instance."""
+        """The instance's checks."""
         checks = self.record.spec.checks
         return checks.items if checks else ()
 
 
 class Probe(msgspec.Struct, frozen=True, eq=False):
-    """A try that is to be made now: ``check`` is the one at ``place`` of the instance's."""
+    """A probe to run now. ``position`` is the index of ``check`` among the instance's checks."""
 
     instance: CheckedInstance
     generation: int
@@ -69,18 +94,18 @@ class Probe(msgspec.Struct, frozen=True, eq=False):
 
 
 QueueEntry = tuple[float, int, CheckedInstance, int, int]
-"""When, a number, of whom, of which turn, and which of its checks."""
+"""Due time, sequence number, instance, its generation, and the position of the check."""
 
 
 class Scheduler:
-    """Of one node.
+    """The check schedule of one node.
 
     Args:
-        node: its id.
+        node: this node's ID.
 
     Attributes:
-        charges: all instances that have checks.
-        ours: those whose checks this node runs.
+        instances: all instances that have checks.
+        assigned: the instances whose checks this node runs.
     """
 
     def __init__(self, node: str) -> None:
@@ -93,13 +118,13 @@ class Scheduler:
         self.instances: dict[Key, CheckedInstance] = {}
         self.assigned: dict[Key, CheckedInstance] = {}
 
-    # Whose they are
+    # Assignment
 
     def put(self, record: InstanceRecord, ttl_ms: int, now: float) -> None:
-        """An instance is so now.
+        """Add or update an instance.
 
         Args:
-            ttl_ms: of the lease that its checks renew, 0 when there is none.
+            ttl_ms: the TTL of the lease that its checks renew, or 0 if there is none.
         """
         key = _key(record)
         old = self.instances.get(key)
@@ -107,180 +132,185 @@ class Scheduler:
             self.drop(key)
         elif old is None or not _same_checks(old.record, record):
             self.drop(key)
-            charge = self.instances[key] = CheckedInstance(record, instance_hash(*key), ttl_ms)
-            self.reassign((charge,), now)
-            charge.renew_s = now + ttl_ms / 1000 / RENEWALS_PER_TTL
+            instance = self.instances[key] = CheckedInstance(record, instance_hash(*key), ttl_ms)
+            self.reassign((instance,), now)
+            instance.renew_s = now + ttl_ms / 1000 / RENEWALS_PER_TTL
         else:
             if record.lease != old.record.lease or ttl_ms != old.ttl_ms:
                 old.renew_s = now + ttl_ms / 1000 / RENEWALS_PER_TTL
             old.record, old.ttl_ms = record, ttl_ms
             if key in self._verdicts:
-                self._evaluate(old)  # of the instance as it is now
+                self._evaluate(old)  # the pending verdict must refer to the new revision
 
     def drop(self, key: Key) -> None:
-        """An instance is gone, or has no checks any more."""
-        charge = self.instances.pop(key, None)
-        if charge is not None:
-            self._unassign(key, charge)
+        """Forget an instance that was removed or no longer has checks."""
+        instance = self.instances.pop(key, None)
+        if instance is not None:
+            self._unassign(key, instance)
 
     def clear(self) -> None:
-        """The state is another one."""
+        """Forget all instances after the store was replaced."""
         for key in list(self.instances):
             self.drop(key)
         self._queue.clear()
         self._limiter.prune()
 
     def set_live_nodes(self, nodes: Collection[str]) -> bool:
-        """These nodes live, nobody else; whether that is news, and all charges must be settled anew."""
+        """Set the live nodes.
+
+        Return whether they changed, in which case the caller must :meth:`reassign` everything.
+        """
         changed = self._alive != frozenset(nodes)
         self._alive = frozenset(nodes)
         return changed
 
-    def reassign(self, charges: Iterable[CheckedInstance], now: float) -> None:
-        """Begin to run those that are ours now, and leave those that are not."""
-        for charge in charges:
-            key = _key(charge.record)
-            checks = charge.record.spec.checks
-            if checks is None or self.instances.get(key) is not charge:
+    def reassign(self, instances: Iterable[CheckedInstance], now: float) -> None:
+        """Start checking the instances that now belong to this node, and stop checking those that do not."""
+        for instance in instances:
+            key = _key(instance.record)
+            checks = instance.record.spec.checks
+            if checks is None or self.instances.get(key) is not instance:
                 continue
-            ours = assigned_node(checks.node, charge.hash, self._alive) == self._node
-            if ours and key not in self.assigned:
-                self._assign(key, charge, now)
-            elif not ours and key in self.assigned:
-                self._unassign(key, charge)
+            is_assigned = assigned_node(checks.node, instance.hash, self._alive) == self._node
+            if is_assigned and key not in self.assigned:
+                self._assign(key, instance, now)
+            elif not is_assigned and key in self.assigned:
+                self._unassign(key, instance)
 
-    def _assign(self, key: Key, charge: CheckedInstance, now: float) -> None:
-        """Whoever ran them before may have died a while ago: the lease is renewed at once, the checks follow soon."""
-        self.assigned[key] = charge
-        passing = charge.record.spec.status != "not_ready"
-        charge.health = [Health(passing) for _ in charge.checks]
-        charge.renew_s, charge.failed_s = now, None
-        for place, check in enumerate(charge.checks):
-            self._schedule(charge, place, first_probe_s(now, check.interval_ms / 1000, charge.hash))
+    def _assign(self, key: Key, instance: CheckedInstance, now: float) -> None:
+        """Start checking an instance. Its previous node may have failed a while ago, so renew its lease at once."""
+        self.assigned[key] = instance
+        passing = instance.record.spec.status != "not_ready"
+        instance.health = [Health(passing) for _ in instance.checks]
+        instance.renew_s, instance.failed_s = now, None
+        for position, check in enumerate(instance.checks):
+            self._schedule(instance, position, first_probe_s(now, check.interval_ms / 1000, instance.hash))
 
-    def _unassign(self, key: Key, charge: CheckedInstance) -> None:
-        charge.generation += 1
-        charge.health = []
+    def _unassign(self, key: Key, instance: CheckedInstance) -> None:
+        instance.generation += 1
+        instance.health = []
         self.assigned.pop(key, None)
         self._verdicts.pop(key, None)
 
-    # What is to be done
+    # Scheduling
 
-    def _schedule(self, charge: CheckedInstance, place: int, when: float) -> None:
-        known = len(self._queue) + self._limiter.waiting
-        if known > _STALE_ENTRIES_MAX + 2 * limits.CHECKS_PER_INSTANCE_MAX * len(self.assigned):
-            self._queue = list(filter(_is_current, self._queue))  # of many that came and went
+    def _schedule(self, instance: CheckedInstance, position: int, due_s: float) -> None:
+        size = len(self._queue) + self._limiter.waiting
+        if size > _STALE_ENTRIES_MAX + 2 * limits.CHECKS_PER_INSTANCE_MAX * len(self.assigned):
+            self._queue = list(filter(_is_current, self._queue))  # drop the entries of removed instances
             heapq.heapify(self._queue)
             self._limiter.prune()
-        heapq.heappush(self._queue, (when, next(self._sequence), charge, charge.generation, place))
+        heapq.heappush(self._queue, (due_s, next(self._sequence), instance, instance.generation, position))
 
     def due_s(self) -> float:
-        """When the next try is due, of those that do not wait for others; ``inf``: there is none."""
+        """Return when the next queued probe is due, or ``inf``. Probes that wait for a slot are not considered."""
         return self._queue[0][0] if self._queue else float("inf")
 
     @property
     def waiting(self) -> bool:
-        """Whether any wait for others."""
+        """Whether any probe is waiting for a slot."""
         return bool(self._limiter.waiting)
 
     def late_s(self, now: float) -> float:
-        """For how long a try has been due."""
-        return max(0.0, now - min((one[0] for one in self._limiter.oldest_waiting()), default=now), now - self.due_s())
+        """Return how long the oldest due probe has been overdue."""
+        return max(
+            0.0, now - min((entry[0] for entry in self._limiter.oldest_waiting()), default=now), now - self.due_s()
+        )
 
-    def due(self, now: float, most: int) -> list[Probe]:
-        """At most so many tries that are to be made now; each must come to a :meth:`record_result`."""
-        self._limiter.start_round(most)
-        found = list(self._limiter.resume_waiting(most // _WAITING_SHARE_DIVISOR))
+    def due(self, now: float, limit: int) -> list[Probe]:
+        """Return up to ``limit`` probes to start now. The caller must call :meth:`record_result` for each."""
+        self._limiter.start_round(limit)
+        entries = list(self._limiter.resume_waiting(limit // _WAITING_SHARE_DIVISOR))
         for _ in range(_ENTRIES_PER_ROUND_MAX):
             if not self._limiter.left or self.due_s() > now:
                 break
-            one = heapq.heappop(self._queue)
-            spec = one[2].record.spec
-            if _is_current(one) and self._limiter.acquire(spec.namespace, spec.service, one):
-                found.append(one)
-        found += self._limiter.resume_waiting(most)
-        return list(map(_probe, found))
+            entry = heapq.heappop(self._queue)
+            spec = entry[2].record.spec
+            if _is_current(entry) and self._limiter.acquire(spec.namespace, spec.service, entry):
+                entries.append(entry)
+        entries += self._limiter.resume_waiting(limit)
+        return list(map(_probe, entries))
 
-    def renewals(self, now: float, most: int) -> list[tuple[str, str, str, int]]:
-        """At most so many leases to renew now, each after its instance's names; none of which a check has failed."""
-        found: list[tuple[str, str, str, int]] = []
-        for key, charge in self.assigned.items():
-            if charge.ttl_ms and charge.renew_s <= now and charge.failed_s is None and len(found) < most:
-                charge.renew_s = now + charge.ttl_ms / 1000 / RENEWALS_PER_TTL
-                found.append((*key, charge.record.lease))
-        return found
+    def renewals(self, now: float, limit: int) -> list[tuple[str, str, str, int]]:
+        """Return up to ``limit`` leases to renew as (namespace, service, ID, lease). Failing instances are skipped."""
+        items: list[tuple[str, str, str, int]] = []
+        for key, instance in self.assigned.items():
+            if instance.ttl_ms and instance.renew_s <= now and instance.failed_s is None and len(items) < limit:
+                instance.renew_s = now + instance.ttl_ms / 1000 / RENEWALS_PER_TTL
+                items.append((*key, instance.record.lease))
+        return items
 
     def retry_renewals(self, items: Iterable[tuple[str, str, str, int]]) -> None:
-        """They could not be: again at once."""
+        """Make failed renewals due again immediately."""
         for *names, _ in items:
-            charge = self.assigned.get((names[0], names[1], names[2]))
-            if charge is not None:
-                charge.renew_s = float("-inf")
+            instance = self.assigned.get((names[0], names[1], names[2]))
+            if instance is not None:
+                instance.renew_s = float("-inf")
 
-    # What came of it
+    # Results
 
     @property
     def has_verdicts(self) -> bool:
-        """Whether there are verdicts to be written."""
+        """Whether there are verdicts to write."""
         return bool(self._verdicts)
 
-    def record_result(self, probe: Probe, fault: str, now: float) -> None:
-        """What a try came to; ``fault`` is empty when it passed, else it says for people what was wrong."""
+    def record_result(self, probe: Probe, failure: str, now: float) -> None:
+        """Record the result of a probe. ``failure`` is its message, or empty if it passed."""
         spec = probe.instance.record.spec
         self._limiter.release(spec.namespace, spec.service)
         if probe.generation == probe.instance.generation:
-            self._update_health(probe, fault, now)
+            self._update_health(probe, failure, now)
 
-    def _update_health(self, probe: Probe, fault: str, now: float) -> None:
-        charge, check = probe.instance, probe.check
-        charge.health[probe.position] = charge.health[probe.position].after(check, not fault)
-        self._schedule(charge, probe.position, next_probe_s(now, check.interval_ms / 1000, charge.hash))
-        failed = any(health.failed(check) for health, check in zip(charge.health, charge.checks, strict=True))
+    def _update_health(self, probe: Probe, failure: str, now: float) -> None:
+        instance, check = probe.instance, probe.check
+        instance.health[probe.position] = instance.health[probe.position].after(check, not failure)
+        self._schedule(instance, probe.position, next_probe_s(now, check.interval_ms / 1000, instance.hash))
+        failed = any(health.failed(check) for health, check in zip(instance.health, instance.checks, strict=True))
         if not failed:
-            charge.failed_s = None
-        elif charge.failed_s is None:
-            charge.failed_s = now
-        charge.last_failure = fault or charge.last_failure
-        self._evaluate(charge)
+            instance.failed_s = None
+        elif instance.failed_s is None:
+            instance.failed_s = now
+        instance.last_failure = failure or instance.last_failure
+        self._evaluate(instance)
 
-    def _evaluate(self, charge: CheckedInstance) -> None:
-        """What the state should say of the instance, if that is something else than it does."""
-        record, key = charge.record, _key(charge.record)
+    def _evaluate(self, instance: CheckedInstance) -> None:
+        """Queue a verdict if the stored status of the instance does not match its checks."""
+        record, key = instance.record, _key(instance.record)
         status = record.spec.status
-        pairs = list(zip(charge.health, charge.checks, strict=True))
+        pairs = list(zip(instance.health, instance.checks, strict=True))
         self._verdicts.pop(key, None)
-        lost = any(one.failed(check) and check.on_failure == "deregister" for one, check in pairs)
-        if lost and status != "maintenance":
-            self._verdicts[key] = Verdict(*key, record.mod_revision, "gone", charge.last_failure)
-        elif all(one.passing for one, _ in pairs):
+        remove = any(health.failed(check) and check.on_failure == "deregister" for health, check in pairs)
+        if remove and status != "maintenance":
+            self._verdicts[key] = Verdict(*key, record.mod_revision, "gone", instance.last_failure)
+        elif all(health.passing for health, _ in pairs):
             if status == "not_ready":
                 self._verdicts[key] = Verdict(*key, record.mod_revision, "ready", PASSED)
         elif status == "ready":
-            self._verdicts[key] = Verdict(*key, record.mod_revision, "not_ready", charge.last_failure)
+            self._verdicts[key] = Verdict(*key, record.mod_revision, "not_ready", instance.last_failure)
 
-    def take_verdicts(self, now: float, most: int, brake_s: Callable[[str, str], float]) -> list[Verdict]:
-        """At most so many verdicts that are to be written now; what comes to nothing is said again at the next try.
+    def take_verdicts(self, now: float, limit: int, brake_s: Callable[[str, str], float]) -> list[Verdict]:
+        """Remove and return up to ``limit`` verdicts. One that has no effect is queued again by the next probe.
 
         Args:
-            brake_s: for how long the brake of a service holds.
+            brake_s: returns the brake timeout of a service.
         """
-        found = []
-        for key in list(self._verdicts)[:most]:
+        verdicts = []
+        for key in list(self._verdicts)[:limit]:
             verdict, since = self._verdicts.pop(key), self.assigned[key].failed_s
             overdue = since is not None and now - since >= brake_s(*key[:2])
-            found.append(msgspec.structs.replace(verdict, overdue=overdue) if overdue else verdict)
-        return found
+            verdicts.append(msgspec.structs.replace(verdict, overdue=overdue) if overdue else verdict)
+        return verdicts
 
     def verdicts_written(self, verdicts: Iterable[Verdict], *, done: bool) -> None:
-        """They were taken by the registry, or could not be.
+        """Handle the outcome of writing verdicts. ``done`` is false if the write failed.
 
-        It passes over a verdict on an instance that was changed meanwhile: then the new one is judged. What a brake
-        holds back is said again at the next try.
+        The store skips a verdict if the instance has changed meanwhile, so such an instance is evaluated again. A
+        verdict that the brake held back is queued again by the next probe.
         """
         for verdict in verdicts:
-            charge = self.assigned.get((verdict.namespace, verdict.service, verdict.id))
-            if charge is not None and not (done and charge.record.mod_revision == verdict.revision):
-                self._evaluate(charge)
+            instance = self.assigned.get((verdict.namespace, verdict.service, verdict.id))
+            if instance is not None and not (done and instance.record.mod_revision == verdict.revision):
+                self._evaluate(instance)
 
 
 def _key(record: InstanceRecord) -> Key:
@@ -288,17 +318,17 @@ def _key(record: InstanceRecord) -> Key:
     return spec.namespace, spec.service, spec.id
 
 
-def _is_current(one: QueueEntry) -> bool:
-    """Whether a plan still counts."""
-    return one[2].generation == one[3]
+def _is_current(entry: QueueEntry) -> bool:
+    """Return whether a queue entry belongs to the current generation of its instance."""
+    return entry[2].generation == entry[3]
 
 
-def _probe(one: QueueEntry) -> Probe:
-    _, _, charge, turn, place = one
-    check = charge.checks[place]
-    return Probe(charge, turn, place, check, charge.record.spec.addresses[check.place])
+def _probe(entry: QueueEntry) -> Probe:
+    _, _, instance, generation, position = entry
+    check = instance.checks[position]
+    return Probe(instance, generation, position, check, instance.record.spec.addresses[check.place])
 
 
 def _same_checks(old: InstanceRecord, new: InstanceRecord) -> bool:
-    """Whether the checks are the same ones, so that what they found out goes on to count."""
+    """Return whether both records have the same checks and addresses, so that earlier results still apply."""
     return old.spec.checks == new.spec.checks and old.spec.addresses == new.spec.addresses

@@ -1,4 +1,4 @@
-"""What the API and DNS agree on when they speak to Consul's clients: names, and which of ours they stand for. Pure."""
+"""Names and key prefixes shared by the Consul API and the Consul DNS zone. No I/O."""
 
 from __future__ import annotations
 
@@ -14,36 +14,43 @@ from discovery import limits, model
 from discovery.core.acl import EVERYTHING, AccessTarget, Permission
 
 DATACENTER: Final = "dc1"
-"""The only one."""
+"""The only datacenter."""
 NAMESPACE: Final = "default"
-"""Where the services of Consul's API live."""
+"""The namespace of all services registered through the Consul API."""
 NODE: Final = "discovery"
-"""The one node that Consul's clients see as their agent: the cluster. What they register at any node hangs on it."""
+"""The name of the agent node that stands for the whole cluster. It owns the services registered through any member."""
 SERVERS: Final = "consul"
-"""The service that Consul's servers are: our nodes."""
+"""The service that lists the servers in Consul. Here it lists the cluster members."""
 ALL: Final = "consul/"
 """Prefix of every key that the Consul API writes."""
 KV: Final = "consul/kv/"
 """Prefix of the clients' key-value data. All other keys under :data:`ALL` are the API's own records."""
 NODES: Final = "consul/node/"
-"""Where the nodes stand that ``catalog/register`` named."""
+"""Prefix of the nodes registered through ``catalog/register``."""
 QUERIES: Final = "consul/query/"
-"""Where prepared queries stand."""
+"""Prefix of the prepared queries."""
 ALIVE: Final = "consul/alive/"
 """Prefix of the keys ``SERVICE/INSTANCE/CHECK`` that exist while the lease of a TTL check lives."""
 DNS_LOCATIONS: Final = {NODES: ("", "node"), QUERIES: ("", "query")}
-"""Namespace and service under which DNS workers hold what stands there: no name leads to an empty label."""
+"""The namespace and service under which DNS workers store the keys of each prefix, as pseudo-instances.
+
+No DNS name has an empty label, so these cannot be resolved as ordinary services.
+"""
 
 _DIGEST_CHARS: Final = 8
 _INVALID_LABEL_CHARS: Final = re.compile(r"[^a-z0-9]+")
 
 
 class _Node(msgspec.Struct):
+    """The fields of a stored node that DNS uses."""
+
     name: str
     address: str
 
 
 class _Query(msgspec.Struct):
+    """The fields of a stored prepared query that DNS uses."""
+
     name: str
     service: str
     only_passing: bool = False
@@ -55,12 +62,12 @@ class _Query(msgspec.Struct):
 
 
 def dns_location(key: str) -> tuple[str, str] | None:
-    """Under which namespace and service DNS workers hold a key; ``None``: they hold it not."""
+    """Return the namespace and service under which DNS workers store a key, or ``None`` if they do not need it."""
     return next((names for prefix, names in DNS_LOCATIONS.items() if key.startswith(prefix)), None)
 
 
 def checked_instance(key: str) -> tuple[str, str, str] | None:
-    """Return the namespace, service and instance id of a TTL check's liveness key, or ``None`` for other keys."""
+    """Return the namespace, service and instance ID of a TTL check's liveness key, or ``None`` for other keys."""
     if not key.startswith(ALIVE):
         return None
     parts = key.removeprefix(ALIVE).split("/")
@@ -68,7 +75,7 @@ def checked_instance(key: str) -> tuple[str, str, str] | None:
 
 
 def dns_instance(key: str, value: bytes) -> model.Instance | None:
-    """What DNS workers hold of such a key; ``None``: nothing that has a name, whatever somebody wrote there."""
+    """Convert a stored node or query to a pseudo-instance for DNS; ``None`` if it is invalid or has no DNS name."""
     try:
         return _node(key, value) if key.startswith(NODES) else _query(key, value)
     except (msgspec.MsgspecError, ValueError, RecursionError):
@@ -76,46 +83,53 @@ def dns_instance(key: str, value: bytes) -> model.Instance | None:
 
 
 def _node(key: str, value: bytes) -> model.Instance | None:
-    """A node has a name when its address is an IP address."""
-    found = msgspec.json.decode(value, type=_Node)
-    address = str(ipaddress.ip_address(found.address))
-    named = found.name and "%" not in address
-    return model.Instance(*DNS_LOCATIONS[NODES], key, (address,), hostname=found.name.lower()) if named else None
+    """Convert a node. It has a DNS name only if its address is an IP address."""
+    node = msgspec.json.decode(value, type=_Node)
+    address = str(ipaddress.ip_address(node.address))
+    named = node.name and "%" not in address
+    return model.Instance(*DNS_LOCATIONS[NODES], key, (address,), hostname=node.name.lower()) if named else None
 
 
 def _query(key: str, value: bytes) -> model.Instance:
-    """A query's criteria, as pairs: ``service``, ``tag`` (``!``: without), ``meta`` (``KEY=VALUE``), ``refused``."""
-    found = msgspec.json.decode(value, type=_Query)
-    criteria = [("service", found.service), *(("tag", tag.lower()) for tag in found.tags)]
-    criteria += [("meta", f"{name}={wanted}") for name, wanted in found.service_meta.items()]
-    if found.only_passing or found.node_meta or found.ignored:  # workers know neither checks nor whose service it is
+    """Convert a query. Its criteria become the meta pairs ``service``, ``tag``, ``meta`` and ``refused``.
+
+    A tag that starts with ``!`` is negated. A ``meta`` criterion has the form ``KEY=VALUE``.
+    """
+    query = msgspec.json.decode(value, type=_Query)
+    criteria = [("service", query.service), *(("tag", tag.lower()) for tag in query.tags)]
+    criteria += [("meta", f"{name}={expected}") for name, expected in query.service_meta.items()]
+    # workers do not know the checks or the node of an instance
+    if query.only_passing or query.node_meta or query.ignored:
         criteria.append(("refused", ""))
-    name = found.name.lower() or key.removeprefix(QUERIES)
-    ttl = max(1, found.ttl_ms // 1000) if found.ttl_ms > 0 else None
+    name = query.name.lower() or key.removeprefix(QUERIES)
+    ttl = max(1, query.ttl_ms // 1000) if query.ttl_ms > 0 else None
     return model.Instance(*DNS_LOCATIONS[QUERIES], key, (), hostname=name, dns_ttl=ttl, meta=tuple(criteria))
 
 
 def digest(name: str) -> str:
-    """What tells a name that was changed to fit from others that would become the same."""
+    """Return the suffix that distinguishes names which would otherwise be sanitized to the same text."""
     return hashlib.sha256(name.encode()).hexdigest()[:_DIGEST_CHARS]
 
 
 def label(name: str) -> str:
-    """The registry's service for a Consul service name, whose case never matters: DNS asks in any."""
+    """Return the registry's service name for a Consul service name. Case is ignored, as in DNS."""
     name = name.lower()
     if model.is_label(name):
         return name
-    kept = _INVALID_LABEL_CHARS.sub("-", name).strip("-")[: limits.LABEL_CHARS_MAX - _DIGEST_CHARS - 1].rstrip("-")
-    return f"{kept}-{digest(name)}" if kept else f"x-{digest(name)}"
+    stem = _INVALID_LABEL_CHARS.sub("-", name).strip("-")[: limits.LABEL_CHARS_MAX - _DIGEST_CHARS - 1].rstrip("-")
+    return f"{stem}-{digest(name)}" if stem else f"x-{digest(name)}"
 
 
 def is_internal(key: str, prefix: bool) -> bool:
-    """Whether a key, or one that begins with it, is a note of this API's own, and no client's."""
+    """Return whether a key or key prefix covers internal records of the Consul API rather than only client data."""
     return (key.startswith(ALL) and not key.startswith(KV)) or (prefix and ALL.startswith(key))
 
 
-def required_permission(right: Permission, what: AccessTarget) -> tuple[Permission, AccessTarget]:
-    """The right that it takes: to write what Consul's API notes for itself, that to operate everything."""
-    if right == "register" and what.key is not None and is_internal(what.key, what.prefix):
+def required_permission(permission: Permission, target: AccessTarget) -> tuple[Permission, AccessTarget]:
+    """Return the permission that an access needs.
+
+    Writing internal Consul records requires ``operate`` on everything.
+    """
+    if permission == "register" and target.key is not None and is_internal(target.key, target.prefix):
         return "operate", EVERYTHING
-    return right, what
+    return permission, target

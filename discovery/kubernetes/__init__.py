@@ -1,1 +1,1 @@
-"""Services of a Kubernetes cluster in the registry, so that what is outside resolves what is inside."""
+"""Sync Kubernetes Services into the registry, so that clients outside the Kubernetes cluster can resolve them."""

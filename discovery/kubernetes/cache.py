@@ -1,4 +1,4 @@
-"""What is known of a Kubernetes cluster, and which of its Services changed since they were last looked at."""
+"""A cache of Kubernetes objects, with a work queue of the Services that have changed."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ Key = tuple[str, str]
 
 
 class ObjectCache:
-    """Services and EndpointSlices as the followers tell them. Safe for threads.
+    """The Services and EndpointSlices reported by the reflectors. Thread-safe.
 
     Args:
-        scopes: the namespaces followed, ``("",)`` for all; :meth:`synced` once both resources of each were listed.
-        excluded: namespaces whose objects are passed over.
+        scopes: the watched namespaces, or ``("",)`` for all.
+        excluded: namespaces whose objects are ignored.
     """
 
     def __init__(self, scopes: Iterable[str] = ("",), excluded: Collection[str] = ()) -> None:
@@ -28,75 +28,75 @@ class ObjectCache:
         self._changed = threading.Condition()
 
     def replace(self, resource: Resource, scope: str, objects: Sequence[Object]) -> None:
-        """All objects of a resource in a scope: those that are not among them are gone."""
-        known: dict[Key, Service] | dict[Key, EndpointSlice]
-        known = self._services if resource == "services" else self._slices
+        """Replace all objects of a resource in a scope with the result of a list request."""
+        cached: dict[Key, Service] | dict[Key, EndpointSlice]
+        cached = self._services if resource == "services" else self._slices
         with self._changed:
-            kept = {one.key for one in objects}
-            for one in [one for key, one in known.items() if key not in kept and scope in ("", key[0])]:
-                self._remove(one)
-            for one in objects:
-                self._add(one)
+            listed = {obj.key for obj in objects}
+            for obj in [obj for key, obj in cached.items() if key not in listed and scope in ("", key[0])]:
+                self._remove(obj)
+            for obj in objects:
+                self._add(obj)
             self._unlisted.discard((resource, scope))
             self._changed.notify_all()
 
-    def put(self, one: Object) -> None:
-        """A new or changed object."""
+    def put(self, obj: Object) -> None:
+        """Add or update an object."""
         with self._changed:
-            self._add(one)
+            self._add(obj)
             self._changed.notify_all()
 
-    def delete(self, one: Object) -> None:
-        """An object that is gone."""
+    def delete(self, obj: Object) -> None:
+        """Remove an object."""
         with self._changed:
-            self._remove(one)
+            self._remove(obj)
             self._changed.notify_all()
 
-    def _add(self, one: Object) -> None:
-        if one.metadata.namespace in self._excluded:
+    def _add(self, obj: Object) -> None:
+        if obj.metadata.namespace in self._excluded:
             return
-        if isinstance(one, Service):
-            self._services[one.key] = one
-            self._dirty[one.key] = None
+        if isinstance(obj, Service):
+            self._services[obj.key] = obj
+            self._dirty[obj.key] = None
             return
-        before = self._slices.get(one.key)
-        if before is not None and before.service != one.service:
-            self._remove(before)
-        self._slices[one.key] = one
-        if one.service is not None:
-            self._slices_by_service.setdefault(one.service, set()).add(one.key)
-            self._dirty[one.service] = None
+        previous = self._slices.get(obj.key)
+        if previous is not None and previous.service != obj.service:
+            self._remove(previous)
+        self._slices[obj.key] = obj
+        if obj.service is not None:
+            self._slices_by_service.setdefault(obj.service, set()).add(obj.key)
+            self._dirty[obj.service] = None
 
-    def _remove(self, one: Object) -> None:
-        if isinstance(one, Service):
-            self._services.pop(one.key, None)
-            self._dirty[one.key] = None
+    def _remove(self, obj: Object) -> None:
+        if isinstance(obj, Service):
+            self._services.pop(obj.key, None)
+            self._dirty[obj.key] = None
             return
-        known = self._slices.pop(one.key, one)
-        if known.service is not None:
-            within = self._slices_by_service.get(known.service, set())
-            within.discard(one.key)
-            if not within:
-                self._slices_by_service.pop(known.service, None)
-            self._dirty[known.service] = None
+        cached = self._slices.pop(obj.key, obj)
+        if cached.service is not None:
+            siblings = self._slices_by_service.get(cached.service, set())
+            siblings.discard(obj.key)
+            if not siblings:
+                self._slices_by_service.pop(cached.service, None)
+            self._dirty[cached.service] = None
 
     def synced(self, timeout_s: float) -> bool:
-        """Whether everything was listed once; waits for it."""
+        """Wait until both resources have been listed in every scope. Return false after the timeout."""
         with self._changed:
             return self._changed.wait_for(lambda: not self._unlisted, timeout_s)
 
     def mark_dirty(self, keys: Iterable[Key]) -> None:
-        """Have these looked at again."""
+        """Queue these Services for reconciliation."""
         with self._changed:
             self._dirty.update(dict.fromkeys(keys))
             self._changed.notify_all()
 
     def mark_all_dirty(self) -> None:
-        """Have all Services looked at again."""
+        """Queue all Services for reconciliation."""
         self.mark_dirty(list(self._services))
 
     def pop_dirty(self, timeout_s: float) -> Key | None:
-        """The Service that has waited longest to be looked at; ``None`` when none came in time."""
+        """Remove and return the Service that has been queued longest, or ``None`` after the timeout."""
         with self._changed:
             if not self._changed.wait_for(lambda: self._dirty, timeout_s):
                 return None
@@ -105,6 +105,7 @@ class ObjectCache:
             return key
 
     def get(self, key: Key) -> tuple[Service | None, list[EndpointSlice]]:
-        """A Service, ``None`` when there is none, and its slices."""
+        """Return a Service, or ``None`` if it does not exist, and its slices."""
         with self._changed:
-            return self._services.get(key), [self._slices[one] for one in sorted(self._slices_by_service.get(key, ()))]
+            slice_keys = sorted(self._slices_by_service.get(key, ()))
+            return self._services.get(key), [self._slices[slice_key] for slice_key in slice_keys]

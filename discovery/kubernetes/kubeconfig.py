@@ -1,7 +1,7 @@
-"""The way to an API server: inside a pod by its service account, outside by a kubeconfig file or a URL.
+"""Find the Kubernetes API server and its credentials: from a pod's service account, a kubeconfig file or a URL.
 
-A kubeconfig is read as JSON, which ``kubectl config view --raw --minify --flatten -o json`` writes; what needs a
-program to make a token (``exec``) is left to ``kubectl proxy`` and its URL.
+A kubeconfig must be JSON, as written by ``kubectl config view --raw --minify --flatten -o json``. For ``exec``
+credentials, run ``kubectl proxy`` and pass its URL.
 """
 
 from __future__ import annotations
@@ -19,21 +19,24 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 SERVICE_ACCOUNT_DIR: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-"""Where a pod finds its token and the cluster's CA (Kubernetes: Accessing the API from a Pod)."""
-REMEDY: Final = "kubectl config view --raw --minify --flatten -o json > FILE, or kubectl proxy and --api URL"
+"""The directory with a pod's token and the cluster's CA (Kubernetes: "Accessing the API from a Pod")."""
+REMEDY: Final = (
+    "create a kubeconfig with `kubectl config view --raw --minify --flatten -o json > FILE`, "
+    "or run `kubectl proxy` and pass --api URL"
+)
 
 
 class KubeconfigError(ValueError):
-    """No way to an API server is known, or what describes it is wrong; the text says the way out."""
+    """No API server is configured, or its configuration is invalid. The message includes the remedy."""
 
 
 @dataclass(frozen=True)
 class ApiConfig:
-    """An API server and what it must be shown.
+    """The address of an API server and the credentials for it.
 
     Args:
-        url: ``http`` or ``https``.
-        token_file: read again for each connection, as service accounts' tokens are renewed.
+        url: an ``http`` or ``https`` URL.
+        token_file: read again for each connection, because service account tokens are rotated.
     """
 
     url: str
@@ -44,13 +47,13 @@ class ApiConfig:
     def __post_init__(self) -> None:
         parts = urlsplit(self.url)
         if parts.scheme not in ("http", "https") or not parts.hostname:
-            raise KubeconfigError(f"{self.url!r} is no API server: write https://HOST:PORT")
+            raise KubeconfigError(f"{self.url!r} is not a valid API server URL: use https://HOST:PORT")
 
     def headers(self) -> dict[str, str]:
-        """What each request carries. Raises OSError when the token cannot be read, or is none, without showing it."""
+        """Return the request headers. Raises OSError, without the token's text, if it is unreadable or invalid."""
         token = self.token_file.read_text("ascii", "replace").strip() if self.token_file else self.token
         if not (token.isascii() and token.isprintable()):
-            raise OSError(f"{self.token_file or 'the kubeconfig'} holds no token")
+            raise OSError(f"{self.token_file or 'the kubeconfig'} does not contain a valid token")
         return {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
 
 
@@ -62,10 +65,10 @@ def find(
     env: Mapping[str, str] = os.environ,
     account: Path = SERVICE_ACCOUNT_DIR,
 ) -> ApiConfig:
-    """The access that the options name; without any, that of the pod this runs in.
+    """Return the configuration selected by the options, or by default that of the pod in which this process runs.
 
     Raises:
-        NoAccess: there is none.
+        KubeconfigError: if there is none.
     """
     if api is not None:
         return ApiConfig(api, _tls_context(api, ca_file), token_file=token_file)
@@ -74,7 +77,7 @@ def find(
     host, port = env.get("KUBERNETES_SERVICE_HOST"), env.get("KUBERNETES_SERVICE_PORT", "443")
     if not host or not (account / "token").exists():
         raise KubeconfigError(
-            f"no API server: run in a pod with a service account, or give --kubeconfig or --api ({REMEDY})"
+            f"no API server configured: run in a pod with a service account, or pass --kubeconfig or --api ({REMEDY})"
         )
     url = f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
     return ApiConfig(url, _tls_context(url, ca_file or account / "ca.crt"), token_file=token_file or account / "token")
@@ -85,17 +88,15 @@ def _tls_context(url: str, ca_file: Path | None) -> ssl.SSLContext | None:
         return None
     try:
         return ssl.create_default_context(cafile=ca_file)
-    except (OSError, ssl.SSLError) as problem:
-        raise KubeconfigError(
-            f"{ca_file} cannot be used as certificates of the API server's CA: {problem}"
-        ) from problem
+    except (OSError, ssl.SSLError) as error:
+        raise KubeconfigError(f"cannot load the API server's CA certificate from {ca_file}: {error}") from error
 
 
 def from_kubeconfig(file: Path) -> ApiConfig:
-    """The current context of a kubeconfig in JSON.
+    """Return the configuration of the current context of a JSON kubeconfig.
 
     Raises:
-        NoAccess: it cannot be read, or asks for what is not supported, by name.
+        KubeconfigError: if the file cannot be read or uses an unsupported feature.
     """
     try:
         config = json.loads(file.read_text("utf-8"))
@@ -103,25 +104,27 @@ def from_kubeconfig(file: Path) -> ApiConfig:
         cluster = _find_named(config["clusters"], context["cluster"])["cluster"]
         user = _find_named(config["users"], context["user"])["user"]
         return _api_config(cluster, user)
-    except (OSError, ValueError, LookupError, TypeError) as problem:
-        if isinstance(problem, KubeconfigError):
+    except (OSError, ValueError, LookupError, TypeError) as error:
+        if isinstance(error, KubeconfigError):
             raise
-        raise KubeconfigError(f"{file} is no kubeconfig in JSON ({problem!r}): {REMEDY}") from problem
+        raise KubeconfigError(f"{file} is not a valid JSON kubeconfig ({error!r}): {REMEDY}") from error
 
 
-def _find_named(many: list[Any], name: str) -> Any:
-    found = [one for one in many if one["name"] == name]
-    if not found:
-        raise LookupError(f"nothing is named {name!r}")
-    return found[0]
+def _find_named(items: list[Any], name: str) -> Any:
+    matches = [item for item in items if item["name"] == name]
+    if not matches:
+        raise LookupError(f"no entry is named {name!r}")
+    return matches[0]
 
 
 def _api_config(cluster: Mapping[str, Any], user: Mapping[str, Any]) -> ApiConfig:
-    for odd in ("exec", "auth-provider", "username"):
-        if odd in user:
-            raise KubeconfigError(f"users[].user.{odd} is not supported: {REMEDY}")
+    for field in ("exec", "auth-provider", "username"):
+        if field in user:
+            raise KubeconfigError(f"users[].user.{field} is not supported: {REMEDY}")
     if cluster.get("insecure-skip-tls-verify"):
-        raise KubeconfigError("clusters[].cluster.insecure-skip-tls-verify is not supported: give the CA's certificate")
+        raise KubeconfigError(
+            "clusters[].cluster.insecure-skip-tls-verify is not supported: configure the CA certificate instead"
+        )
     url = cluster["server"]
     tls = _tls_context(url, None)
     if tls is not None:
@@ -135,7 +138,7 @@ def _api_config(cluster: Mapping[str, Any], user: Mapping[str, Any]) -> ApiConfi
 
 
 def _load_client_certificate(tls: ssl.SSLContext | None, user: Mapping[str, Any]) -> None:
-    """The client certificate, if there is one; ssl takes files only, so data are put in one for a moment."""
+    """Load the client certificate, if any. The ssl module reads only files, so inline data goes to a temporary one."""
     if tls is None:
         return
     if "client-certificate-data" in user:
@@ -152,5 +155,5 @@ def _load_client_certificate(tls: ssl.SSLContext | None, user: Mapping[str, Any]
 def _decode_base64(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
-    except binascii.Error as problem:
-        raise ValueError(f"not base64: {problem}") from problem
+    except binascii.Error as error:
+        raise ValueError(f"not base64: {error}") from error

@@ -1,7 +1,7 @@
-"""What is read of Kubernetes' Services and EndpointSlices; all other fields are passed over. Pure.
+"""The fields of Kubernetes Services and EndpointSlices that the sync uses. All others are ignored. No I/O.
 
-Source: Kubernetes API v1 (core/v1 Service) and discovery.k8s.io/v1 (EndpointSlice). A condition that is absent counts
-as the specification says: ready and serving as true, terminating as false.
+The sources are the APIs core/v1 (Service) and discovery.k8s.io/v1 (EndpointSlice). As specified there, a missing
+``ready`` or ``serving`` condition means true, and a missing ``terminating`` condition means false.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ Resource = Literal["services", "endpointslices"]
 
 
 class _Object(msgspec.Struct, frozen=True, rename="camel"):
-    """Kubernetes writes its fields in camelCase, and leaves out or sends null what is empty."""
+    """Base class for Kubernetes objects, whose fields are camelCase and are omitted or null when empty."""
 
 
 class Metadata(_Object, frozen=True):
-    """Who an object is."""
+    """The identity of an object (ObjectMeta)."""
 
     name: str
     namespace: str = "default"
@@ -30,7 +30,7 @@ class Metadata(_Object, frozen=True):
 
 
 class ServicePort(_Object, frozen=True):
-    """A port of a Service; SCTP, TCP or UDP."""
+    """A port of a Service. The protocol is SCTP, TCP or UDP."""
 
     port: int
     name: str | None = None
@@ -38,7 +38,7 @@ class ServicePort(_Object, frozen=True):
 
 
 class ServiceSpec(_Object, frozen=True):
-    """What a Service is meant to be."""
+    """The ``spec`` of a Service."""
 
     type: str = "ClusterIP"
     cluster_ip: str | None = msgspec.field(name="clusterIP", default=None)
@@ -49,20 +49,20 @@ class ServiceSpec(_Object, frozen=True):
 
 
 class Ingress(_Object, frozen=True):
-    """A load balancer's way in: an address or a name."""
+    """An ingress point of a load balancer: an IP address or a host name."""
 
     ip: str | None = None
     hostname: str | None = None
 
 
 class LoadBalancer(_Object, frozen=True):
-    """The ways in through load balancers."""
+    """The load balancer status of a Service."""
 
     ingress: tuple[Ingress, ...] | None = None
 
 
 class ServiceStatus(_Object, frozen=True):
-    """What a Service came to be."""
+    """The ``status`` of a Service."""
 
     load_balancer: LoadBalancer | None = None
 
@@ -81,7 +81,7 @@ class Service(_Object, frozen=True):
 
 
 class Conditions(_Object, frozen=True):
-    """How an endpoint fares."""
+    """The conditions of an endpoint."""
 
     ready: bool | None = None
     serving: bool | None = None
@@ -89,7 +89,7 @@ class Conditions(_Object, frozen=True):
 
 
 class Target(_Object, frozen=True):
-    """What an endpoint is, mostly a pod."""
+    """The object behind an endpoint, usually a pod."""
 
     kind: str = ""
     name: str = ""
@@ -97,7 +97,7 @@ class Target(_Object, frozen=True):
 
 
 class Endpoint(_Object, frozen=True):
-    """One endpoint; clients use its first address (the specification of EndpointSlice says so)."""
+    """An endpoint. The EndpointSlice specification tells clients to use only its first address."""
 
     addresses: tuple[str, ...] = ()
     conditions: Conditions | None = None
@@ -130,7 +130,7 @@ class EndpointSlice(_Object, frozen=True):
 
     @property
     def service(self) -> tuple[str, str] | None:
-        """Namespace and name of its Service; ``None`` for a slice of none."""
+        """Namespace and name of its Service, or ``None`` if it has none."""
         name = (self.metadata.labels or {}).get(SERVICE_NAME_LABEL)
         return (self.metadata.namespace, name) if name else None
 
@@ -143,7 +143,7 @@ TYPES: Final[dict[Resource, type[Service] | type[EndpointSlice]]] = {
 
 
 class Page(_Object, frozen=True):
-    """A list as the API server answers it, its items not looked at yet."""
+    """One page of a list response, with its items still encoded."""
 
     items: tuple[msgspec.Raw, ...] | None = None
     metadata: dict[str, Any] = {}
@@ -157,7 +157,7 @@ class WatchEvent(msgspec.Struct, frozen=True):
 
 
 class Failure(_Object, frozen=True):
-    """A ``Status`` object: why the API server refuses."""
+    """A ``Status`` object, which explains an error of the API server."""
 
     code: int = 0
     message: str = ""

@@ -1,8 +1,8 @@
-"""Following one resource of an API server: list, then watch from there, list again when the past is gone.
+"""Mirror one Kubernetes resource: list it, watch it from that version, and list again if the version has expired.
 
-Source: Kubernetes API concepts, "Efficient detection of changes": a list in pages, a watch from its resourceVersion
-with bookmarks, and 410 (or an ERROR with that code) when that version is no longer kept. What was seen stays in force
-while the API server is away: it says nothing about the pods.
+This follows "Efficient detection of changes" in the Kubernetes API concepts: a paginated list, a watch with bookmarks,
+and status 410 (or an ERROR event with that code) for an expired version. Cached objects are kept while the API server
+is unreachable, because that implies nothing about the pods.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ PATHS: Final[dict[Resource, str]] = {"services": "/api/v1", "endpointslices": "/
 PAGE_SIZE: Final = 500
 CONNECT_S_MAX: Final = 10.0
 LIST_S_MAX: Final = 30.0
-WATCH_S: Final = 60  # then the API server ends the watch, and the next goes on where it ended
-WATCH_READ_S_MAX: Final = WATCH_S + 15.0  # a server that does not even end its watch is hung
+WATCH_S: Final = 60  # the API server then ends the watch, and the next one resumes from the same version
+WATCH_READ_S_MAX: Final = WATCH_S + 15.0  # a server that does not even end the watch by then is hung
 RETRY_S_MIN: Final = 0.2
 RETRY_S_MAX: Final = 10.0
 
@@ -35,53 +35,53 @@ _failure_decoder: Final = msgspec.json.Decoder(Failure)
 
 
 class Gone(Exception):
-    """The version to watch from is no longer kept (410)."""
+    """The resource version to watch from has expired (410)."""
 
 
 class ApiServerError(Exception):
-    """The API server's answer is no success; the text says what it said."""
+    """The API server returned an error or an oversized response."""
 
 
 class Sink(Protocol):
-    """Who is told. A scope is a namespace, or ``""`` for all."""
+    """The receiver of a reflector's objects. A scope is a namespace, or ``""`` for all."""
 
     def replace(self, resource: Resource, scope: str, objects: Sequence[Object]) -> None:
-        """All there are, at once."""
+        """Replace all objects of a resource in a scope."""
 
-    def put(self, one: Object) -> None:
-        """One is new or has changed."""
+    def put(self, obj: Object) -> None:
+        """Add or update an object."""
 
-    def delete(self, one: Object) -> None:
-        """One is gone."""
+    def delete(self, obj: Object) -> None:
+        """Remove an object."""
 
 
 class Reflector(threading.Thread):
-    """Keeps ``sink`` told of one resource in one namespace.
+    """A thread that mirrors one resource in one namespace into ``sink``.
 
     Args:
         namespace: ``""`` for all.
-        selector: a label selector, ``""`` for all.
-        say: takes each trouble as a sentence for people, once.
+        selector: a label selector, or ``""`` for all objects.
+        report: logs an error message. A repeated request error is reported once.
     """
 
     def __init__(
         self,
-        access: ApiConfig,
+        config: ApiConfig,
         resource: Resource,
         sink: Sink,
-        say: Callable[[str], None],
+        report: Callable[[str], None],
         *,
         namespace: str = "",
         selector: str = "",
     ) -> None:
-        super().__init__(name=f"follow-{resource}", daemon=True)
-        self._config = access
+        super().__init__(name=f"reflector-{resource}", daemon=True)
+        self._config = config
         self._resource: Resource = resource
         self._sink = sink
-        self._report = say
+        self._report = report
         self._scope = namespace
-        within = f"/namespaces/{namespace}" if namespace else ""
-        self._path = f"{PATHS[resource]}{within}/{resource}"
+        namespace_path = f"/namespaces/{namespace}" if namespace else ""
+        self._path = f"{PATHS[resource]}{namespace_path}/{resource}"
         self._query = {"labelSelector": selector} if selector else {}
         self._decoder = msgspec.json.Decoder(TYPES[resource])
         self._stopped = threading.Event()
@@ -89,11 +89,11 @@ class Reflector(threading.Thread):
         self._failures = 0
 
     def stop(self) -> None:
-        """End after the request that is under way; the thread is a daemon and need not be waited for."""
+        """Stop after the current request. The thread is a daemon, so it need not be joined."""
         self._stopped.set()
 
     def run(self) -> None:
-        """The thread."""
+        """List and watch until stopped, retrying after errors."""
         version = ""
         while not self._stopped.is_set():
             try:
@@ -101,12 +101,12 @@ class Reflector(threading.Thread):
                 self._failures, self._last_error = 0, ""
             except Gone:
                 version = ""
-            except (OSError, http.client.HTTPException, ApiServerError, msgspec.MsgspecError) as problem:
-                self._back_off(problem)
+            except (OSError, http.client.HTTPException, ApiServerError, msgspec.MsgspecError) as error:
+                self._back_off(error)
 
-    def _back_off(self, problem: Exception) -> None:
-        """Say it once and wait; what was seen stays in force."""
-        text = f"{self._resource}: {problem or type(problem).__name__}; what is known stays, trying again"
+    def _back_off(self, error: Exception) -> None:
+        """Report the error unless it is the same as the last one, and wait with exponential backoff."""
+        text = f"{self._resource}: {error or type(error).__name__}; keeping the last known state and retrying"
         if text != self._last_error:
             self._report(text)
         self._last_error = text
@@ -114,21 +114,21 @@ class Reflector(threading.Thread):
         self._stopped.wait(min(RETRY_S_MIN * 2.0 ** (self._failures - 1), RETRY_S_MAX))
 
     def _list(self) -> str:
-        """Tell the sink all there are. Returns the version to watch from."""
-        found: list[Object] = []
-        more: Any = ""
+        """List all objects into the sink. Return the version to watch from."""
+        objects: list[Object] = []
+        token: Any = ""
         while True:
-            query = {**self._query, "limit": PAGE_SIZE} | ({"continue": more} if more else {})
+            query = {**self._query, "limit": PAGE_SIZE} | ({"continue": token} if token else {})
             with self._request(query, LIST_S_MAX) as response:
                 page = _page_decoder.decode(_read_page(response))
-            found += filter(None, map(self._decode_object, page.items or ()))
-            more = page.metadata.get("continue")
-            if not more:
-                self._sink.replace(self._resource, self._scope, found)
+            objects += filter(None, map(self._decode_object, page.items or ()))
+            token = page.metadata.get("continue")
+            if not token:
+                self._sink.replace(self._resource, self._scope, objects)
                 return str(page.metadata.get("resourceVersion", ""))
 
     def _watch(self, version: str) -> str:
-        """Tell the sink what changes after ``version`` until the watch ends. Returns the version reached."""
+        """Pass the changes after ``version`` to the sink until the watch ends. Return the last version received."""
         query = {**self._query, "watch": 1, "allowWatchBookmarks": "true", "timeoutSeconds": WATCH_S}
         with self._request({**query, "resourceVersion": version}, WATCH_READ_S_MAX) as response:
             for line in _read_lines(response):
@@ -137,27 +137,27 @@ class Reflector(threading.Thread):
                 version = self._on_event(_event_decoder.decode(line)) or version
         return version
 
-    def _on_event(self, notice: WatchEvent) -> str:
-        if notice.type == "ERROR":
-            failure = _failure_decoder.decode(notice.object)
+    def _on_event(self, event: WatchEvent) -> str:
+        if event.type == "ERROR":
+            failure = _failure_decoder.decode(event.object)
             if failure.code == http.HTTPStatus.GONE:
                 raise Gone
             raise ApiServerError(f"watch ended: {failure.code} {failure.message or failure.reason}")
-        one = self._decode_object(notice.object)
-        if one is None:
+        obj = self._decode_object(event.object)
+        if obj is None:
             return ""
-        if notice.type in ("ADDED", "MODIFIED"):
-            self._sink.put(one)
-        elif notice.type == "DELETED":
-            self._sink.delete(one)
-        return one.metadata.resource_version
+        if event.type in ("ADDED", "MODIFIED"):
+            self._sink.put(obj)
+        elif event.type == "DELETED":
+            self._sink.delete(obj)
+        return obj.metadata.resource_version
 
     def _decode_object(self, raw: msgspec.Raw) -> Object | None:
-        """An object; one that is none is said and passed over, so that it stops nothing."""
+        """Decode an object. An invalid one is reported and skipped, so that it does not block the others."""
         try:
             return self._decoder.decode(raw)
-        except msgspec.MsgspecError as problem:
-            self._report(f"{self._resource}: an object cannot be read and is passed over: {problem}")
+        except msgspec.MsgspecError as error:
+            self._report(f"{self._resource}: skipping an object that cannot be decoded: {error}")
             return None
 
     def _request(self, query: dict[str, Any], timeout_s: float) -> _Response:
@@ -179,7 +179,7 @@ class Reflector(threading.Thread):
 
 
 class _Response:
-    """A response that closes its connection, whose socket the response alone keeps open otherwise."""
+    """A context manager that closes a response together with its connection."""
 
     def __init__(self, connection: http.client.HTTPConnection, response: http.client.HTTPResponse) -> None:
         self._connection = connection
@@ -200,22 +200,22 @@ def _check_status(response: http.client.HTTPResponse) -> http.client.HTTPRespons
         text = response.read(limits.KUBERNETES_LINE_BYTES_MAX).decode(errors="replace")
         with contextlib.suppress(msgspec.MsgspecError):
             text = _failure_decoder.decode(text).message or text
-        raise ApiServerError(f"the API server says {response.status}: {text[:500]}")
+        raise ApiServerError(f"the API server returned {response.status}: {text[:500]}")
     return response
 
 
 def _read_page(response: http.client.HTTPResponse) -> bytes:
     data = response.read(limits.KUBERNETES_PAGE_BYTES_MAX + 1)
     if len(data) > limits.KUBERNETES_PAGE_BYTES_MAX:
-        raise ApiServerError(f"a page of more than {limits.KUBERNETES_PAGE_BYTES_MAX} bytes")
+        raise ApiServerError(f"a list page exceeds {limits.KUBERNETES_PAGE_BYTES_MAX} bytes")
     return data
 
 
 def _read_lines(response: http.client.HTTPResponse) -> Iterator[bytes]:
     while line := response.readline(limits.KUBERNETES_LINE_BYTES_MAX + 1):
         if len(line) > limits.KUBERNETES_LINE_BYTES_MAX:
-            raise ApiServerError(f"a line of more than {limits.KUBERNETES_LINE_BYTES_MAX} bytes")
+            raise ApiServerError(f"a watch event exceeds {limits.KUBERNETES_LINE_BYTES_MAX} bytes")
         if not line.endswith(b"\n"):
-            return  # cut off within an object: the next watch brings it whole
+            return  # the stream was cut inside an event; the next watch delivers it again
         if line.strip():
             yield line

@@ -1,11 +1,11 @@
-"""Carrying a Kubernetes cluster over into the registry, Service by Service.
+"""Reconcile the registry with a Kubernetes cluster, one Service at a time.
 
-Everything hangs on a few leases that this process renews: if it dies, what it registered goes with them, and nothing
-stale stays behind. Their ids stand in the registry (under the leases themselves), and whatever stands there is renewed:
-so the next process, or a second one beside it, goes on with the same leases without a gap; two that run side by side
-write the same, which changes nothing. Settings of services have no lease; which of them are ours stands in keys beside.
+All instances are attached to a few leases that this process renews, so they expire if it dies. The lease IDs are stored
+in keys attached to those leases, and every sync process renews all leases that it finds there. A restarted or second
+process therefore continues with the same leases without a gap, and two processes write identical data. Service settings
+cannot have a lease, so marker keys record which of them the sync owns.
 
-While the API server is away nothing is removed: that it cannot be asked says nothing about the pods.
+Nothing is removed while the API server is unreachable, because that implies nothing about the pods.
 """
 
 from __future__ import annotations
@@ -29,39 +29,38 @@ from discovery.kubernetes.convert import (
     registered_body,
 )
 
-LEASES: Final = 16  # a lease holds limits.LEASE_ATTACHMENTS_MAX instances
+LEASES: Final = 16  # Services are sharded over leases, because one holds at most limits.LEASE_ATTACHMENTS_MAX instances
 RENEWALS_PER_TTL: Final = 3
-REQUEST_S_MAX: Final = 5.0  # for one server's answer; then the next is tried
+REQUEST_S_MAX: Final = 5.0  # timeout per server, after which the next one is tried
 RETRY_S_MIN: Final = 0.1
 RETRY_S_MAX: Final = 5.0
-RESYNC_INTERVAL_S: Final = 300.0  # from one comparison with all that the registry holds to the next
+RESYNC_INTERVAL_S: Final = 300.0  # time between full comparisons with the registry
 _API: Final = "/api/v1/"
-_RETRYABLE_STATUSES: Final = frozenset(
-    {401, 429}
-)  # nothing is wrong with what was asked: another token, or a pause, mends it
+# The request itself is valid, and may succeed with a new token or after a pause.
+_RETRYABLE_STATUSES: Final = frozenset({401, 429})
 
 
 class Response(Protocol):
-    """An HTTP answer."""
+    """An HTTP response."""
 
     @property
     def status(self) -> int:
-        """Its status."""
+        """The status code."""
 
     @property
     def ok(self) -> bool:
-        """Whether it is a success."""
+        """Whether the status indicates success."""
 
     @property
     def body(self) -> bytes:
-        """Its body."""
+        """The body."""
 
     def json(self) -> Any:
-        """Its body as JSON."""
+        """Decode the body as JSON."""
 
 
 class RegistryClient(Protocol):
-    """What is needed of the command line's client: servers in turn."""
+    """The part of the HTTP client that the sync uses. It fails over between servers."""
 
     def send(
         self,
@@ -72,45 +71,45 @@ class RegistryClient(Protocol):
         *,
         timeout_s: float | None = None,
     ) -> Response:
-        """One request on the first server that can serve it."""
+        """Send a request to the first server that can handle it."""
 
 
 class TemporaryError(Exception):
-    """The registry cannot now (5xx), or not for us: later."""
+    """The registry cannot handle the request now (5xx, 401 or 429). A retry may succeed."""
 
 
 class PermanentError(Exception):
-    """The registry will not (4xx): the same again would be refused again."""
+    """The registry rejected the request (4xx). A retry would be rejected too."""
 
 
 class Sync:
-    """Brings the registry in step with ``store``. One thread.
+    """The reconciler that makes the registry match ``cache``. Not thread-safe.
 
     Args:
-        cluster: name of the Kubernetes cluster, an RFC 1123 label: part of every instance id.
-        ttl_s: of the leases, seconds.
-        say: takes what happens as a sentence for people.
-        unreachable: the exception of ``client`` when no server answers.
+        cluster: the name of the Kubernetes cluster, an RFC 1123 label. It is part of every instance ID.
+        ttl_s: the TTL of the leases.
+        report: logs a message.
+        unreachable: the exception that ``client`` raises when no server responds.
     """
 
     def __init__(
         self,
         client: RegistryClient,
-        store: ObjectCache,
+        cache: ObjectCache,
         cluster: str,
-        answer: AnswerMode,
+        answer_mode: AnswerMode,
         ttl_s: float,
-        say: Callable[[str], None],
+        report: Callable[[str], None],
         *,
         unreachable: type[Exception],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._client = client
-        self._cache = store
+        self._cache = cache
         self._cluster = cluster
-        self._answer_mode: AnswerMode = answer
+        self._answer_mode: AnswerMode = answer_mode
         self._ttl_s = ttl_s
-        self._report = say
+        self._report = report
         self._unreachable = unreachable
         self._clock = clock
         self._prefix = f"sync/kubernetes/{cluster}/"
@@ -123,23 +122,23 @@ class Sync:
         self._renew_at = self._resync_at = clock()
 
     def run(self, stopped: Callable[[], bool]) -> None:
-        """Keep the registry in step until ``stopped()``."""
+        """Reconcile until ``stopped()`` returns true."""
         while not stopped():
             try:
                 self.step()
                 self._failures = 0
                 self._last_messages.pop(None, None)
-            except (TemporaryError, PermanentError, self._unreachable) as problem:
-                self._report_once(None, f"{problem}; trying again")
+            except (TemporaryError, PermanentError, self._unreachable) as error:
+                self._report_once(None, f"{error}; retrying")
                 self._failures = min(self._failures + 1, 10)
                 time.sleep(min(RETRY_S_MIN * 2.0 ** (self._failures - 1), RETRY_S_MAX))
 
     def step(self, wait_s: float = 1.0) -> bool:
-        """Renew what is due, then bring one Service in step. Returns whether there was one.
+        """Renew the leases if due, then reconcile one Service. Return whether one was queued.
 
         Raises:
-            Unable: the registry cannot now; nothing is lost by trying again.
-            Refusal: it will not have leases renewed, or its lists read.
+            TemporaryError: if the registry is unavailable. It is safe to retry.
+            PermanentError: if the registry rejects a lease renewal or a list request.
         """
         self._renew_if_due()
         if not self._cache.synced(wait_s):
@@ -161,28 +160,31 @@ class Sync:
     # Leases
 
     def _renew_if_due(self) -> None:
-        """Also within a Service or a comparison: a thousand requests may take longer than a lease lasts."""
+        """Renew the leases if due. Long operations call this too, since a thousand requests can outlast a lease."""
         now = self._clock()
         if now >= self._renew_at:
             self._renew_at = now + self._renew() / RENEWALS_PER_TTL
 
     def _renew(self) -> float:
-        """Renew all leases, also those that another process made. Returns the shortest TTL: each keeps its first."""
+        """Renew all leases, including those of other processes.
+
+        Return the shortest TTL. A lease keeps the TTL that it was granted with, which may differ from ``ttl_s``.
+        """
         prefix = f"{self._prefix}lease/"
         for item in self._pages(f"kv/{prefix}", "items", prefix="true"):
             lease = base64.b64decode(item["value_base64"]).decode("ascii")
             self._leases.setdefault(int(item["key"].removeprefix(prefix)), lease)
         shortest_s = self._ttl_s
         for shard, lease in list(self._leases.items()):
-            answer = self._request("PUT", f"leases/{lease}", allow=(404,))
-            if answer.ok:
-                shortest_s = min(shortest_s, answer.json()["ttl"])
+            response = self._request("PUT", f"leases/{lease}", allow=(404,))
+            if response.ok:
+                shortest_s = min(shortest_s, response.json()["ttl"])
             else:
                 self._on_lease_lost(shard)
         return shortest_s
 
     def _on_lease_lost(self, shard: int) -> None:
-        """With a lease all that hung on it has gone, also what was written of a Service before the rest was refused."""
+        """Queue the Services of an expired lease again, including rejected ones, which may have been partly written."""
         self._report(f"lease {self._leases.pop(shard)} has expired; registering again")
         for key in [key for key in self._registered.keys() | self._rejected.keys() if _shard(key) == shard]:
             self._registered.pop(key, None)
@@ -190,30 +192,30 @@ class Sync:
             self._cache.mark_dirty([key])
 
     def _lease(self, key: Key) -> str:
-        """The lease for a Service: the one that stands in the registry, else a new one."""
+        """Return the lease for a Service: the one stored in the registry for its shard, or else a new one."""
         shard = _shard(key)
         while shard not in self._leases:
             path = f"kv/{self._prefix}lease/{shard}"
-            there = self._request("GET", path, allow=(404,))
-            if there.ok:
-                self._adopt(shard, there.body.decode("ascii"))
+            response = self._request("GET", path, allow=(404,))
+            if response.ok:
+                self._adopt(shard, response.body.decode("ascii"))
                 continue
-            made = self._request("POST", "leases", {"ttl": self._ttl_s}).json()["id"]
-            query = urlencode({"lease": made, "if_revision": 0})
-            if self._request("PUT", f"{path}?{query}", made.encode(), allow=(412,)).ok:
-                self._leases[shard] = made
-            else:  # another process was quicker
-                self._request("DELETE", f"leases/{made}")
+            lease = self._request("POST", "leases", {"ttl": self._ttl_s}).json()["id"]
+            query = urlencode({"lease": lease, "if_revision": 0})
+            if self._request("PUT", f"{path}?{query}", lease.encode(), allow=(412,)).ok:
+                self._leases[shard] = lease
+            else:  # another process stored its lease first
+                self._request("DELETE", f"leases/{lease}")
         return self._leases[shard]
 
     def _adopt(self, shard: int, lease: str) -> None:
         if self._request("PUT", f"leases/{lease}", allow=(404,)).ok:
             self._leases[shard] = lease
 
-    # What the registry holds
+    # Full resync
 
     def resync(self) -> None:
-        """Look at all that the registry holds of this cluster, and have looked at again what may differ."""
+        """Read everything that the registry holds for this cluster, and queue all Services for reconciliation."""
         self._registered.clear()
         for view in self._pages("instances", "instances"):
             if view["meta"].get(CLUSTER_META_KEY) == self._cluster:
@@ -224,11 +226,11 @@ class Sync:
         self._cache.mark_all_dirty()
 
     def _pages(self, path: str, name: str, **query: str) -> Iterator[Any]:
-        """What a list holds under ``name``, page after page."""
+        """Yield the items of a paginated list from the field ``name`` of each page."""
         after = ""
         while True:
-            given = urlencode({**query, "limit": limits.LIST_LIMIT_MAX} | ({"after": after} if after else {}))
-            page = self._request("GET", f"{path}?{given}").json()
+            encoded = urlencode({**query, "limit": limits.LIST_LIMIT_MAX} | ({"after": after} if after else {}))
+            page = self._request("GET", f"{path}?{encoded}").json()
             yield from page[name]
             after = page.get("next", "")
             if not after:
@@ -239,100 +241,100 @@ class Sync:
         for item in self._pages(f"kv/{prefix}", "items", prefix="true"):
             self._renew_if_due()
             namespace, _, service = item["key"].removeprefix(prefix).partition("/")
-            told = self._request("GET", _service_path((namespace, service)), allow=(404,))
-            yield (namespace, service), told.json() if told.ok else {}
+            response = self._request("GET", _service_path((namespace, service)), allow=(404,))
+            yield (namespace, service), response.json() if response.ok else {}
 
     # One Service
 
     def _reconcile(self, key: Key) -> None:
         service, slices = self._cache.get(key)
-        want = DesiredState() if service is None else desired_state(self._cluster, self._answer_mode, service, slices)
-        if self._rejected.get(key) == want:
+        desired = (
+            DesiredState() if service is None else desired_state(self._cluster, self._answer_mode, service, slices)
+        )
+        if self._rejected.get(key) == desired:
             return
         try:
-            self._write(key, want)
-        except PermanentError as refusal:
-            self._rejected[key] = want
-            self._report_once(key, f"{key[0]}/{key[1]}: {refusal}")
+            self._write(key, desired)
+        except PermanentError as error:
+            self._rejected[key] = desired
+            self._report_once(key, f"{key[0]}/{key[1]}: {error}")
         else:
             self._rejected.pop(key, None)
-            self._report_once(key, "; ".join(f"{key[0]}/{key[1]}: {oddity}" for oddity in want.warnings))
+            self._report_once(key, "; ".join(f"{key[0]}/{key[1]}: {warning}" for warning in desired.warnings))
 
-    def _write(self, key: Key, want: DesiredState) -> None:
-        """First what has to go: an external name and instances exclude each other."""
-        there = self._registered.get(key, {})
-        for id in sorted(there.keys() - want.instances.keys()):
+    def _write(self, key: Key, desired: DesiredState) -> None:
+        """Write the differences. Removals come first, because an external service cannot have instances."""
+        registered = self._registered.get(key, {})
+        for id in sorted(registered.keys() - desired.instances.keys()):
             self._remove(key, id)
-        self._write_settings(key, want.settings)
-        for id, body in sorted(want.instances.items()):
-            if there.get(id) != body:
+        self._write_settings(key, desired.settings)
+        for id, body in sorted(desired.instances.items()):
+            if registered.get(id) != body:
                 self._put(key, id, body)
 
     def _remove(self, key: Key, id: str) -> None:
-        """Another holder's registration of that id is not ours to remove (409)."""
+        """Deregister an instance, unless another lease now holds its ID (409)."""
         self._renew_if_due()
         lease = self._leases.get(_shard(key))
         query = f"?lease={lease}" if lease else ""
         self._request("DELETE", f"{_service_path(key)}/instances/{quote(id, safe='')}{query}", allow=(409,))
-        held = self._registered.get(key, {})
-        held.pop(id, None)
-        if not held:
+        registered = self._registered.get(key, {})
+        registered.pop(id, None)
+        if not registered:
             self._registered.pop(key, None)
 
     def _put(self, key: Key, id: str, body: Body) -> None:
         self._renew_if_due()
         lease = self._lease(key)
-        sent = {name: value for name, value in body.items() if value is not None} | {"lease": lease}
+        payload = {name: value for name, value in body.items() if value is not None} | {"lease": lease}
         path = f"{_service_path(key)}/instances/{quote(id, safe='')}"
-        if self._request("PUT", f"{path}?lease={lease}", sent, allow=(404,)).status == 404:
+        if self._request("PUT", f"{path}?lease={lease}", payload, allow=(404,)).status == 404:
             self._on_lease_lost(_shard(key))
-            raise TemporaryError(f"lease {lease} ended while {key[0]}/{key[1]} was written")
+            raise TemporaryError(f"lease {lease} expired while writing {key[0]}/{key[1]}")
         self._registered.setdefault(key, {})[id] = body
 
     def _write_settings(self, key: Key, settings: Body | None) -> None:
-        """The service's settings. Those that somebody else made are left alone."""
-        ours = key in self._settings
-        mark = f"kv/{self._prefix}service/{key[0]}/{key[1]}"
+        """Write or remove the service settings. Settings that the sync did not create are left alone."""
+        owned = key in self._settings
+        marker = f"kv/{self._prefix}service/{key[0]}/{key[1]}"
         if settings is None:
-            if ours:
+            if owned:
                 if self._request("DELETE", _service_path(key), allow=(404, 409)).status == 409:
                     self._request("PUT", _service_path(key), {"type": "headless"})
-                self._request("DELETE", mark)
+                self._request("DELETE", marker)
                 del self._settings[key]
             return
-        if ours and all(_same(self._settings[key].get(name), value) for name, value in settings.items()):
+        if owned and all(_same(self._settings[key].get(name), value) for name, value in settings.items()):
             return
-        if not ours and self._has_foreign_settings(key):
-            raise PermanentError("has settings that were not made here; remove them, or leave the Service out")
-        self._request("PUT", mark, b"")  # first the mark: what is set and not marked would stay for ever
+        if not owned and self._has_foreign_settings(key):
+            raise PermanentError("has settings that the sync did not create; remove them or exclude the Service")
+        self._request("PUT", marker, b"")  # the marker comes first: settings without one would never be removed
         self._settings.setdefault(key, {})
         self._request("PUT", _service_path(key), settings)
         self._settings[key] = settings
 
     def _has_foreign_settings(self, key: Key) -> bool:
-        there = self._request("GET", _service_path(key), allow=(404,))
-        if not there.ok:
+        response = self._request("GET", _service_path(key), allow=(404,))
+        if not response.ok:
             return False
-        told = there.json()
-        return told["type"] != "headless" or bool(told.get("publish_not_ready"))
+        settings = response.json()
+        return settings["type"] != "headless" or bool(settings.get("publish_not_ready"))
 
     # Requests
 
     def _request(self, method: str, path: str, body: object = None, *, allow: tuple[int, ...] = ()) -> Response:
-        """One request. Raises :class:`TemporaryError` or :class:`PermanentError` unless it succeeds or its status is allowed."""
+        """Send a request. Raises TemporaryError or PermanentError unless it succeeds or its status is in ``allow``."""
         data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
-        answer = self._client.send(method, _API + path, data, timeout_s=REQUEST_S_MAX)
-        if answer.ok or answer.status in allow:
-            return answer
-        text = f"{method} {path.partition('?')[0]}: {answer.status} {_detail(answer)}"
-        raise (
-            TemporaryError(text)
-            if answer.status >= 500 or answer.status in _RETRYABLE_STATUSES
-            else PermanentError(text)
-        )
+        response = self._client.send(method, _API + path, data, timeout_s=REQUEST_S_MAX)
+        if response.ok or response.status in allow:
+            return response
+        text = f"{method} {path.partition('?')[0]}: {response.status} {_detail(response)}"
+        if response.status >= 500 or response.status in _RETRYABLE_STATUSES:
+            raise TemporaryError(text)
+        raise PermanentError(text)
 
     def _report_once(self, key: Key | None, text: str) -> None:
-        """Say it, but not the same again and again."""
+        """Report a message unless it is the same as the last one for this Service."""
         if text and self._last_messages.get(key) != text:
             self._report(text)
         if text:
@@ -353,20 +355,20 @@ def _service_path(key: Key) -> str:
     return f"namespaces/{quote(key[0], safe='')}/services/{quote(key[1], safe='')}"
 
 
-def _same(told: Any, wanted: Any) -> bool:
-    """Whether the API shows ``wanted``; a port without a name has ``null`` there."""
-    if isinstance(told, list) and isinstance(wanted, list):
-        return len(told) == len(wanted) and all(map(_same, told, wanted))
-    if isinstance(told, dict) and isinstance(wanted, dict):
-        return all(told.get(name) == wanted.get(name) for name in told.keys() | wanted.keys())
-    return bool(told == wanted)
+def _same(actual: Any, desired: Any) -> bool:
+    """Return whether a value from the API equals the desired one. A missing field equals ``null``."""
+    if isinstance(actual, list) and isinstance(desired, list):
+        return len(actual) == len(desired) and all(map(_same, actual, desired))
+    if isinstance(actual, dict) and isinstance(desired, dict):
+        return all(actual.get(name) == desired.get(name) for name in actual.keys() | desired.keys())
+    return bool(actual == desired)
 
 
-def _detail(answer: Response) -> str:
-    """What a problem document says (RFC 9457), with the fields at fault."""
+def _detail(response: Response) -> str:
+    """Return the detail and the field errors of a problem document (RFC 9457)."""
     try:
-        told = answer.json()
-        faults = "; ".join(f"{one['field']} {one['rule']}" for one in told.get("errors", ()))
-        return f"{told.get('detail', '')} {faults}".strip()
+        problem = response.json()
+        fields = "; ".join(f"{error['field']} {error['rule']}" for error in problem.get("errors", ()))
+        return f"{problem.get('detail', '')} {fields}".strip()
     except (ValueError, AttributeError, TypeError, KeyError):
-        return answer.body[:200].decode(errors="replace")
+        return response.body[:200].decode(errors="replace")

@@ -1,7 +1,7 @@
 """Turn Consul agent and catalog writes into a plan, checking permissions on the way. No I/O.
 
 A Consul service is an instance plus keys for the fields that instances lack. Unchanged data is not written again, so a
-client that registers every few seconds moves no index. :mod:`discovery.api.consul.backend.catalog_writer` commits the plan.
+client that registers every few seconds changes no index. :mod:`.catalog_writer` commits the plan.
 """
 
 from __future__ import annotations
@@ -70,9 +70,9 @@ class CatalogPlan:
 
     def _authorize(self, label: str, subject: str = "") -> None:
         """Require permission for a service, or for nodes if ``label`` is empty. The error names only ``subject``."""
-        what = AccessTarget(names.NAMESPACE, label or None)
-        if not self._access.allows("register", what):
-            raise permission_error(self._access, "register", subject or str(what))
+        target = AccessTarget(names.NAMESPACE, label or None)
+        if not self._access.allows("register", target):
+            raise permission_error(self._access, "register", subject or str(target))
 
     def authorize_service(self, record: ServiceRecord) -> None:
         """Require permission for a service that the request named by its ID."""
@@ -83,12 +83,12 @@ class CatalogPlan:
         self._authorize(check.label, f'check ID "{check.id}"')
 
     def confirm_absent(self, subject: str) -> None:
-        """Refuse a client for which an ID that was not found may only be hidden."""
+        """Reject a client whose permissions could hide the ID that was not found."""
         if not self._access.allows("read", AccessTarget(names.NAMESPACE)):
             raise permission_error(self._access, "register", f"{subject}, or that ID does not exist")
 
     def reject_native(self, service_id: str) -> None:
-        """Refuse the ID ``SERVICE:INSTANCE`` of a readable instance that was not registered through this API."""
+        """Reject the ID ``SERVICE:INSTANCE`` of a readable instance that was not registered through this API."""
         label, _, instance = service_id.partition(":")
         if self._visible(label) and self.plan.instance(label, instance) and self._service_at(label, instance) is None:
             reject(f'Service ID "{service_id}" was not registered through this API: deregister it through /api/v1')
@@ -168,20 +168,22 @@ class CatalogPlan:
         self.plan.keys(names.service_ids_prefix(name))  # guards against a concurrent registration on this node
         removed = all(self._has_capacity() and self._remove_service(record) for record in self._services_of(name))
         if not (removed and self._delete_checks("", name)):
-            self.remainder = lambda book: book.remove_node(name)
+            self.remainder = lambda catalog: catalog.remove_node(name)
         elif self.plan.key(key := names.key(names.NODES, name)) is not None:
             self.plan.delete(key)
 
     # Services
 
-    def put_service(self, form: ServiceRegistration, *, keep: bool = True, replace_checks: bool = False) -> None:
+    def put_service(
+        self, registration: ServiceRegistration, *, keep: bool = True, replace_checks: bool = False
+    ) -> None:
         """Register a service with its checks.
 
         Args:
             keep: as for :meth:`put_check`.
-            replace_checks: remove checks that the form does not name, except for maintenance.
+            replace_checks: remove checks that the registration does not list, except for maintenance.
         """
-        record = form.record
+        record = registration.record
         instance = names.instance_id(record.node, record.id)
         self._authorize(record.label)
         previous = self._service(instance)
@@ -192,9 +194,9 @@ class CatalogPlan:
             self._remove_service(previous)
         self.plan.ensure(names.key(names.SERVICE_IDS, instance), record.label.encode())
         self.changes_definitions |= self.plan.ensure(names.key(names.SERVICES, record.label, instance), encode(record))
-        for check in form.checks:
+        for check in registration.checks:
             self.put_check(check, keep=keep)
-        named = {check.id for check in form.checks}
+        named = {check.id for check in registration.checks}
         for check in self._checks_of(record.label, instance) if replace_checks else ():
             if check.id not in named and check.kind != MAINTENANCE:
                 self._delete_check(check)
@@ -203,8 +205,8 @@ class CatalogPlan:
             namespace=names.NAMESPACE,
             service=record.label,
             id=instance,
-            addresses=(form.address,),
-            ports=(Port(None, form.port),) if form.port else (),
+            addresses=(registration.address,),
+            ports=(Port(None, registration.port),) if registration.port else (),
             tags=record.tags,
             meta=tuple(sorted(record.meta.items())),
         )
@@ -215,7 +217,7 @@ class CatalogPlan:
         """Remove a service with its checks."""
         self.authorize_service(record)
         if not self._remove_service(record, reason, detail):
-            self.remainder = lambda book: book.remove_service(record, reason, detail)
+            self.remainder = lambda catalog: catalog.remove_service(record, reason, detail)
 
     def _remove_service(
         self, record: ServiceRecord, reason: DeregisterReason = "deregistered", detail: str = ""
@@ -373,18 +375,18 @@ class CatalogPlan:
         self, record: ServiceRecord, node_checks: Sequence[CheckRecord]
     ) -> Register | SetStatus | None:
         """Return the command that makes an instance match its registration and checks. A drain stays in force."""
-        where = (record.label, names.instance_id(record.node, record.id))
-        stored = self.plan.instance(*where)
-        spec = self._specs.get(where, stored.spec if stored else None)
+        location = (record.label, names.instance_id(record.node, record.id))
+        stored = self.plan.instance(*location)
+        spec = self._specs.get(location, stored.spec if stored else None)
         if spec is None:
             return None
-        checks = [*map(self._current, self._checks_of(*where)), *node_checks]
+        checks = [*map(self._current, self._checks_of(*location)), *node_checks]
         status = "draining" if stored and stored.spec.status == "draining" else instance_status(checks)
         weight = record.warning if any(check.status == "warning" for check in checks) else record.passing
         spec = replace(spec, status=status, weight=weight)
-        if stored is None or replace(stored.spec, status=status) != spec or (stored.lease and where in self._specs):
+        if stored is None or replace(stored.spec, status=status) != spec or (stored.lease and location in self._specs):
             return Register(spec, status_given=True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0)
-        return None if stored.spec.status == status else SetStatus(names.NAMESPACE, *where, status)
+        return None if stored.spec.status == status else SetStatus(names.NAMESPACE, *location, status)
 
 
 def _needs_lease(check: CheckRecord) -> bool:

@@ -1,6 +1,6 @@
-"""The registry as Consul's clients see it: nodes, their services, and the checks of both. Reads only.
+"""Read-only view of the registry as a Consul catalog: nodes, their services, and the checks of both.
 
-A service that was registered by ``/api/v1`` is seen too: on the cluster's node, with one check that says how it is.
+An instance registered through ``/api/v1`` appears on the cluster's node, with one synthetic check for its status.
 """
 
 from __future__ import annotations
@@ -44,10 +44,10 @@ _NATIVE_STATUS: Final[dict[str, Status]] = {
 
 
 class ServiceEntry(msgspec.Struct, frozen=True):
-    """An instance of a service with the node it is on.
+    """A service instance and its node.
 
     Args:
-        record: ``None`` for one that was registered by ``/api/v1``.
+        record: ``None`` if the instance was registered through ``/api/v1``.
     """
 
     node: NodeRecord
@@ -56,39 +56,39 @@ class ServiceEntry(msgspec.Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        """The service as its client named it."""
+        """The service name as the client spelled it."""
         return self.record.name if self.record else self.instance.spec.service
 
     @property
     def id(self) -> str:
-        """Consul's id of it, one of its kind on its node."""
+        """The Consul service ID, which is unique on its node."""
         spec = self.instance.spec
         return self.record.id if self.record else f"{spec.service}:{spec.id}"
 
     @property
     def tags(self) -> list[str]:
-        """As given."""
+        """The tags as registered."""
         return list(self.record.tags if self.record else self.instance.spec.tags)
 
     @property
     def meta(self) -> dict[str, str]:
-        """As given."""
+        """The metadata as registered."""
         return dict(self.record.meta if self.record else self.instance.spec.meta)
 
     @property
     def port(self) -> int:
-        """The first one, 0 for none."""
+        """The first port, or 0 if there is none."""
         ports = self.instance.spec.ports
         return ports[0].port if ports else 0
 
     @property
     def address(self) -> str:
-        """The first one."""
+        """The first address."""
         return self.instance.spec.addresses[0]
 
     @property
     def weights(self) -> dict[str, int]:
-        """Of answers by DNS, while passing and while warning."""
+        """The DNS weights for the statuses passing and warning."""
         record, weight = self.record, self.instance.spec.weight
         return (
             {"Passing": record.passing, "Warning": record.warning} if record else {"Passing": weight, "Warning": weight}
@@ -96,12 +96,13 @@ class ServiceEntry(msgspec.Struct, frozen=True):
 
 
 class CatalogReader:
-    """What one request sees.
+    """The catalog as one request sees it.
 
     Args:
-        members: our nodes.
-        address: of the node that the cluster is, for who asks.
-        sees: whether who asks may read of a service, by its label, or without one of nodes; ``None``: he may of all.
+        members: the cluster members.
+        address: the address to report for the agent node.
+        can_read: returns whether the client may read the service with this label, or nodes if the label is empty.
+            ``None`` allows everything.
     """
 
     def __init__(
@@ -119,48 +120,53 @@ class CatalogReader:
         self._node_checks: dict[str, list[CheckRecord]] = {}
 
     @classmethod
-    def for_request(cls, ask: ConsulRequest) -> CatalogReader:
-        """What ``ask`` may see."""
-        call = ask.call
+    def for_request(cls, request: ConsulRequest) -> CatalogReader:
+        """Return a reader limited to the permissions of the request."""
+        call = request.call
 
-        def sees(label: str) -> bool:
-            """A node shows to whom any service on it may show."""
+        def can_read(label: str) -> bool:
+            """Allow nodes to any client that may read some service in the namespace."""
             return (
                 call.can_read(names.NAMESPACE, label) if label else call.access.allows_any_in("read", names.NAMESPACE)
             )
 
-        all_seen = call.access is acl.FULL
-        return cls(call.store, call.registry.status().members, local_address(ask), None if all_seen else sees)
+        unrestricted = call.access is acl.FULL
+        return cls(
+            call.store, call.registry.status().members, local_address(request), None if unrestricted else can_read
+        )
 
     # Nodes
 
     def agent(self) -> NodeRecord:
-        """The node that the cluster is."""
+        """Return the node that stands for the whole cluster."""
         return NodeRecord(names.NODE, self._address, node_id(names.NODE))
 
     def servers(self) -> list[NodeRecord]:
-        """Our own nodes."""
-        return [NodeRecord(one.id, (split_address(one.raft) or ("", 0))[0], node_id(one.id)) for one in self._members]
+        """Return the cluster members as nodes."""
+        return [
+            NodeRecord(member.id, (split_address(member.raft) or ("", 0))[0], node_id(member.id))
+            for member in self._members
+        ]
 
     def node(self, name: str) -> NodeRecord | None:
-        """A node by its name."""
+        """Find a node by name."""
         if name == names.NODE:
             return self.agent()
-        found = None if self._hidden("") else self._store.key(names.key(names.NODES, name))
-        record = None if found is None else read(found, NodeRecord)
+        stored = None if self._hidden("") else self._store.key(names.key(names.NODES, name))
+        record = None if stored is None else read(stored, NodeRecord)
         if record is not None and record.name == name:
             return record
-        return next((one for one in self.servers() if one.name == name), None)
+        return next((server for server in self.servers() if server.name == name), None)
 
     def nodes(self) -> Iterator[NodeRecord]:
         """Yield the current nodes in name order, decoding each only when it is needed."""
-        own = {one.name: one for one in (self.agent(), *self.servers())}
+        cluster_nodes = {member.name: member for member in (self.agent(), *self.servers())}
         stored = {} if self._hidden("") else dict(self._store.keys(names.NODES))
-        unstored = (key for name in own if (key := names.key(names.NODES, name)) not in stored)
+        unstored = (key for name in cluster_nodes if (key := names.key(names.NODES, name)) not in stored)
         for key in sorted([*stored, *unstored], key=names.unescape):
             node = read(stored[key], NodeRecord) if key in stored else None
             if node is None or names.key(names.NODES, node.name) != key:
-                node = own.get(key.removeprefix(names.NODES))
+                node = cluster_nodes.get(key.removeprefix(names.NODES))
             if node is not None:
                 yield node
 
@@ -176,11 +182,11 @@ class CatalogReader:
     # Services
 
     def record(self, instance_id: str, label: str) -> ServiceRecord | None:
-        """What Consul's API keeps of an instance of the service ``label``."""
+        """Return the Consul record of an instance of the service ``label``."""
         return service_at(label, instance_id, self._store.key(names.key(names.SERVICES, label, instance_id)))
 
     def find(self, node: str, id: str) -> ServiceRecord | None:
-        """A service that was registered by Consul's API, by its id on its node."""
+        """Find a service registered through the Consul API by its node and service ID."""
         instance = names.instance_id(node, id)
         label = self._store.key(names.key(names.SERVICE_IDS, instance))
         if label is None or self._hidden(decode_name(label.value)):
@@ -188,27 +194,30 @@ class CatalogReader:
         return self.record(instance, decode_name(label.value))
 
     def _hidden(self, label: str) -> bool:
-        """Whether a service, or without a label what is of a node, must look to who asks as if it were not there."""
+        """Return whether a service must be hidden from the client. An empty label stands for nodes and their checks."""
         return self._can_read is not None and not self._can_read(label)
 
     def entry(self, record: ServiceRecord) -> ServiceEntry | None:
-        """The instance that a record is about."""
-        there = self._store.instance(names.NAMESPACE, record.label, names.instance_id(record.node, record.id))
-        return None if there is None else self._entry(there)
+        """Return the instance that belongs to a service record."""
+        instance = self._store.instance(names.NAMESPACE, record.label, names.instance_id(record.node, record.id))
+        return None if instance is None else self._entry(instance)
 
     def entries(self, name: str) -> Iterator[ServiceEntry]:
-        """The instances of a service, by its name or its label: those of now, each looked at when its turn comes."""
+        """Return the current instances of a service, by name or label.
+
+        Each record is decoded only when it is needed.
+        """
         label = names.label(name)
         return self._entries(self._instances(label))
 
     def _instances(self, label: str) -> list[InstanceRecord]:
         if self._hidden(label):
             return []
-        there = self._store.instances(names.NAMESPACE, label)
-        return [there[id] for id in self._store.instance_ids(names.NAMESPACE, label)]
+        instances = self._store.instances(names.NAMESPACE, label)
+        return [instances[id] for id in self._store.instance_ids(names.NAMESPACE, label)]
 
     def _entries(self, instances: Iterable[InstanceRecord]) -> Iterator[ServiceEntry]:
-        return (entry for one in instances if (entry := self._entry(one)) is not None)
+        return (entry for instance in instances if (entry := self._entry(instance)) is not None)
 
     def _entry(self, instance: InstanceRecord) -> ServiceEntry | None:
         spec = instance.spec
@@ -216,102 +225,103 @@ class CatalogReader:
             return None
         record = self.record(spec.id, spec.service)
         if record is None and self._store.instance(names.NAMESPACE, spec.service, spec.id) is None:
-            return None  # it went, with its record, while a long list is made
+            return None  # deregistered while a long list was being built
         node = self._node_of(record)
         return None if node is None else ServiceEntry(node, instance, record)
 
     def all_entries(self) -> Iterator[ServiceEntry]:
-        """Every instance of every service: those of now, each looked at when its turn comes."""
+        """Return the current instances of all services. Each record is decoded only when it is needed."""
         labels = self._store.services(names.NAMESPACE)
-        return self._entries([one for label in labels for one in self._instances(label)])
+        return self._entries([instance for label in labels for instance in self._instances(label)])
 
     def node_entries(self, name: str) -> Iterator[ServiceEntry | None]:
         """Yield the current services of a node, and ``None`` for instances skipped, so that a long scan can pause."""
         if name == names.NODE:
             return (entry if entry.node.name == name else None for entry in self.all_entries())
-        sign = b'"node":' + encode(name)  # as every record of it has it; to decode all would take a second
-        kept = [found.value for _, found in self._store.keys(names.SERVICES) if sign in found.value]
-        records = (record for value in kept if (record := decode(value, ServiceRecord)) is not None)
+        needle = b'"node":' + encode(name)  # decoding every record would take a second, so search the JSON first
+        values = [stored.value for _, stored in self._store.keys(names.SERVICES) if needle in stored.value]
+        records = (record for value in values if (record := decode(value, ServiceRecord)) is not None)
         entries = (self.entry(record) for record in records if record.node == name)
         return (entry for entry in entries if entry is not None and entry.record is not None)
 
     # Checks
 
     def serf_check(self, node: NodeRecord) -> CheckRecord:
-        """The check that every node carries: a node is there as long as it is registered."""
-        alive = {one.id: one.alive for one in self._members}.get(node.name, True)
+        """Return the ``serfHealth`` check that every node has. It fails only for an unreachable cluster member."""
+        alive = {member.id: member.alive for member in self._members}.get(node.name, True)
         output = "Agent alive and reachable" if alive else "Agent not live or unreachable"
         status: Status = "passing" if alive else "critical"
         return CheckRecord(node.name, "serfHealth", "", node.name, "Serf Health Status", status, output=output)
 
     def checks_of_node(self, node: NodeRecord) -> list[CheckRecord]:
-        """The checks of a node itself, its life first."""
+        """Return the node's own checks, with ``serfHealth`` first."""
         if node.name not in self._node_checks:
-            found = [] if self._hidden("") else self._checks(names.key(names.CHECKS, "", node.name) + "/")
-            self._node_checks[node.name] = [self.serf_check(node), *found]
+            checks = [] if self._hidden("") else self._checks(names.key(names.CHECKS, "", node.name) + "/")
+            self._node_checks[node.name] = [self.serf_check(node), *checks]
         return self._node_checks[node.name]
 
     def effective_checks(self, entry: ServiceEntry) -> list[CheckRecord]:
-        """The checks that decide how a service is: its own, and those of its node.
+        """Return the checks that determine the health of a service: its own and those of its node.
 
-        But not those that clients gave to the cluster's node: they are of one host, the services of many.
+        Checks that clients added to the agent node do not count. They describe one host, but that node has the services
+        of many.
         """
         node = self.checks_of_node(entry.node)
         return [*self.checks_of(entry), *(node[:1] if entry.node.name == names.NODE else node)]
 
     def checks_of(self, entry: ServiceEntry) -> list[CheckRecord]:
-        """The checks of a service."""
+        """Return the checks of a service, including a synthetic one if it is draining or is a native instance."""
         spec = entry.instance.spec
-        found = self.stored_checks(spec.service, spec.id)
+        stored = self.stored_checks(spec.service, spec.id)
         if entry.record is not None and spec.status != "draining":
-            return found
+            return stored
         status = _NATIVE_STATUS[spec.status]
         check = f"service:{entry.id}" if entry.record is None else f"_service_drained:{entry.id}"
         native = CheckRecord(
             entry.node.name, check, spec.service, spec.id, f"Service '{entry.name}' check", status,
             output=f"status {spec.status}", service_id=entry.id, service_name=entry.name, kind="ttl",
         )  # fmt: skip
-        return [native, *found]
+        return [native, *stored]
 
     def stored_checks(self, label: str, instance: str) -> list[CheckRecord]:
-        """The checks that are kept of an instance."""
+        """Return the stored checks of an instance."""
         return self._checks(names.key(names.CHECKS, label, instance) + "/")
 
     def check_at(self, key: str) -> CheckRecord | None:
-        """The check in a key."""
+        """Return the check stored at a key, with its latest output."""
         return check_at(key, self._store.key(key), self._store.key(names.output_key(key)))
 
     def _checks(self, prefix: str) -> list[CheckRecord]:
-        found = (self.check_at(key) for key, _ in self._store.keys(prefix))
-        return [one for one in found if one is not None]
+        checks = (self.check_at(key) for key, _ in self._store.keys(prefix))
+        return [check for check in checks if check is not None]
 
     def check(self, node: str, id: str) -> tuple[str, CheckRecord] | None:
-        """A check by its id on a node, with its key."""
-        where = self._store.key(names.key(names.CHECK_IDS, node, id))
-        key = "" if where is None else decode_name(where.value)
+        """Find a check by node and check ID. Return its key and the check."""
+        pointer = self._store.key(names.key(names.CHECK_IDS, node, id))
+        key = "" if pointer is None else decode_name(pointer.value)
         record = self.check_at(key)
         if record is None or (record.node, record.id) != (node, id):
             return None
         return None if self._hidden(record.label) else (key, record)
 
     def status_of(self, entry: ServiceEntry) -> Status:
-        """The worst of a service's checks and its node's."""
-        return worst([one.status for one in self.effective_checks(entry)])
+        """Return the worst status among the checks of a service and of its node."""
+        return worst([check.status for check in self.effective_checks(entry)])
 
 
 def decode_name(value: bytes) -> str:
-    """A name that a key holds; nothing is found by what is none."""
+    """Decode a name stored in a key. Invalid UTF-8 yields a name that matches nothing."""
     return value.decode("utf-8", "replace")
 
 
-def service_topics(ask: ConsulRequest, name: str) -> tuple[Topic, ...]:
-    """What moves the answer about one service: its instances, its checks, and nodes with theirs."""
+def service_topics(request: ConsulRequest, name: str) -> tuple[Topic, ...]:
+    """Return the topics that affect a query for one service: its instances and checks, and nodes with their checks."""
     label = names.label(name)
-    if not ask.call.can_read(names.NAMESPACE, label):
+    if not request.call.can_read(names.NAMESPACE, label):
         return (topics.NOTHING,)
-    below = (names.key(prefix, label) + "/" for prefix in (names.SERVICES, names.CHECKS))
+    prefixes = (names.key(prefix, label) + "/" for prefix in (names.SERVICES, names.CHECKS))
     nodes = names.key(names.CHECKS, "") + "/"
-    return topics.service(names.NAMESPACE, label), *map(topics.prefix, (*below, nodes, names.NODES))
+    return topics.service(names.NAMESPACE, label), *map(topics.prefix, (*prefixes, nodes, names.NODES))
 
 
 SERVICE_TOPICS: Final[tuple[Topic, ...]] = (
@@ -319,16 +329,16 @@ SERVICE_TOPICS: Final[tuple[Topic, ...]] = (
     topics.prefix(names.SERVICES),
     topics.prefix(names.NODES),
 )
-"""What moves the list of services."""
+"""The topics that affect the list of services."""
 NODE_TOPICS: Final[tuple[Topic, ...]] = (topics.prefix(names.NODES),)
 CHECK_TOPICS: Final[tuple[Topic, ...]] = (topics.prefix(names.CHECKS), *SERVICE_TOPICS)
 
 
-# Objects as Consul shows them
+# Consul's JSON representations
 
 
 def node_json(node: NodeRecord) -> dict[str, Any]:
-    """A node."""
+    """Format a node as Consul does."""
     tagged = node.tagged_addresses or {"lan": node.address, "wan": node.address}
     return {
         "ID": node.id,
@@ -343,8 +353,8 @@ def node_json(node: NodeRecord) -> dict[str, Any]:
 
 
 def service_json(entry: ServiceEntry) -> dict[str, Any]:
-    """A service as ``agent``, ``health`` and ``catalog/node`` show it."""
-    shown: dict[str, Any] = {
+    """Format a service for ``agent``, ``health`` and ``catalog/node``."""
+    fields: dict[str, Any] = {
         "ID": entry.id,
         "Service": entry.name,
         "Tags": entry.tags,
@@ -357,12 +367,12 @@ def service_json(entry: ServiceEntry) -> dict[str, Any]:
         "ModifyIndex": entry.instance.mod_revision,
     }
     if entry.record is not None and entry.record.tagged_addresses:
-        shown["TaggedAddresses"] = entry.record.tagged_addresses
-    return shown
+        fields["TaggedAddresses"] = entry.record.tagged_addresses
+    return fields
 
 
 def catalog_json(entry: ServiceEntry) -> dict[str, Any]:
-    """A service as ``catalog/service`` shows it, with its node."""
+    """Format a service together with its node for ``catalog/service``."""
     node, service = node_json(entry.node), service_json(entry)
     head = {name: node[name] for name in ("ID", "Node", "Address", "Datacenter", "TaggedAddresses")}
     return {
@@ -383,7 +393,7 @@ def catalog_json(entry: ServiceEntry) -> dict[str, Any]:
 
 
 def check_json(check: CheckRecord, tags: Sequence[str] = ()) -> dict[str, Any]:
-    """A check."""
+    """Format a check as Consul does. ``tags`` are those of its service."""
     return {
         "Node": check.node,
         "CheckID": check.id,

@@ -37,7 +37,7 @@ T = TypeVar("T")
 
 
 class Registry(Protocol):
-    """The part of ``discovery.registry.service.Registry`` that a writer uses."""
+    """The part of :class:`discovery.registry.Registry` that a writer uses."""
 
     @property
     def store(self) -> Store:
@@ -60,7 +60,10 @@ class Registry(Protocol):
 
 
 class CatalogWriter:
-    """The executor of one request. An *operation* plans that request in a :class:`CatalogPlan`, and may run several times."""
+    """The executor of one request.
+
+    An *operation* is a function that plans the request in a :class:`CatalogPlan`. It may run several times.
+    """
 
     def __init__(self, registry: Registry, actor: str, access: acl.Access = acl.FULL) -> None:
         self._registry = registry
@@ -84,21 +87,21 @@ class CatalogWriter:
         This is safe on stale state, because a check that was removed, moved or failed never uses that lease again.
         """
         with contextlib.suppress(ClientError, ConsulError, Overloaded):  # decided again after the barrier
-            _, book, _ = self._plan(operation)
-            await self._renew(book)
+            _, catalog, _ = self._plan(operation)
+            await self._renew(catalog)
         await self.request(operation)
 
     async def run(self, operation: Callable[[CatalogPlan], T]) -> T:
         """Plan an operation on local state and commit it; return the operation's result.
 
         Raises:
-            ClientError, Refusal: nothing was changed.
+            ClientError, ConsulError: nothing was changed.
             ServerError: the operation may be repeated.
         """
         try:
-            result, book = await self._commit(operation)
-            while book.remainder is not None or self._recheck:
-                _, book = await self._commit(book.remainder or (lambda _: None))
+            result, catalog = await self._commit(operation)
+            while catalog.remainder is not None or self._recheck:
+                _, catalog = await self._commit(catalog.remainder or (lambda _: None))
         except (ClientError, ConsulError) as error:
             if self._has_effect:
                 raise OutcomeUnknown("a concurrent change interrupted the request: send it again") from error
@@ -109,18 +112,18 @@ class CatalogWriter:
         clock = asyncio.get_running_loop().time
         deadline, backoff_s = clock() + limits.WRITE_TIMEOUT_S, BACKOFF_S_MIN
         while True:
-            result, book, batch = self._plan(operation)
+            result, catalog, batch = self._plan(operation)
             try:
-                await self._send(book, batch)
-                await self._renew(book)
+                await self._send(catalog, batch)
+                await self._renew(catalog)
             except (PreconditionFailed, NotFound):
                 pass  # a guard failed, or a lease has just expired
             except Overloaded as error:
                 if not error.errors:  # only a quota names a field; the next plan takes it into account
                     raise
             else:
-                self._resume_after = book.resume_after
-                return result, book
+                self._resume_after = catalog.resume_after
+                return result, catalog
             if clock() > deadline:
                 raise OutcomeUnknown("timed out waiting for concurrent writes to the same service: try again")
             await asyncio.sleep(random.uniform(0, backoff_s))  # noqa: S311
@@ -129,21 +132,21 @@ class CatalogWriter:
 
     def _plan(self, operation: Callable[[CatalogPlan], T], *, outputs: bool = True) -> tuple[T, CatalogPlan, Batch]:
         """Plan and validate an operation. If the store is full, try again without outputs and with the reserve."""
-        book = CatalogPlan(self._registry.store, self._access, outputs=outputs)
-        book.affected |= self._recheck
-        book.resume_after |= self._resume_after
-        result = operation(book)
-        book.finish()
-        book.plan.use_reserve = not outputs and not book.changes_definitions
-        batch = book.plan.batch()
+        catalog = CatalogPlan(self._registry.store, self._access, outputs=outputs)
+        catalog.affected |= self._recheck
+        catalog.resume_after |= self._resume_after
+        result = operation(catalog)
+        catalog.finish()
+        catalog.plan.use_reserve = not outputs and not catalog.changes_definitions
+        batch = catalog.plan.batch()
         try:
-            if not book.plan.empty:
+            if not catalog.plan.empty:
                 self._validate(batch)
         except Overloaded:
             if not outputs:
                 raise
             return self._plan(operation, outputs=False)
-        return result, book, batch
+        return result, catalog, batch
 
     def _validate(self, batch: Batch) -> None:
         if len(encode(batch, None, self._actor)) > limits.COMMAND_BYTES_MAX:
@@ -152,16 +155,16 @@ class CatalogWriter:
             fields = (FieldError(failure.field, failure.rule),) if failure.field else ()
             raise from_code(failure.code, failure.detail, fields)
 
-    async def _send(self, book: CatalogPlan, batch: Batch) -> None:
+    async def _send(self, catalog: CatalogPlan, batch: Batch) -> None:
         """Write the batch, and note the instances whose status its guards do not cover."""
         self._dns_revision = max([self._dns_revision, *(guard[3] for guard in batch.guards.instances)])
-        if book.plan.empty:
+        if catalog.plan.empty:
             self._recheck = set()
         elif self._registry.status().level >= feature_levels.ATOMIC:
             await self._write(batch)
-            self._recheck = {(label, node) for label, node in book.affected if not label}
+            self._recheck = {(label, node) for label, node in catalog.affected if not label}
         else:
-            self._recheck = book.affected
+            self._recheck = catalog.affected
             for command in separate_commands(batch):
                 await self._write(command)
 
@@ -173,7 +176,7 @@ class CatalogWriter:
             raise PreconditionFailed("a key changed after it was read")
         self._has_effect = True
 
-    async def _renew(self, book: CatalogPlan) -> None:
-        for lease in book.renewals - self._renewed:
+    async def _renew(self, catalog: CatalogPlan) -> None:
+        for lease in catalog.renewals - self._renewed:
             await self._registry.renew_lease(lease)
             self._renewed.add(lease)

@@ -1,9 +1,8 @@
-"""The clock of Consul's API: what expired becomes critical, and what is critical for too long goes.
+"""Expire Consul TTL checks, and deregister services whose checks stay critical for too long.
 
-Every node has one; only the one that leads acts. It is told of every change and looks at what may be due, and at all
-there is when it begins to lead. Whatever it decides is written with the revision it was decided on, so that a pass that
-comes in between wins. The time for which a check is critical is counted by who leads: an election makes it longer,
-never shorter.
+Every node runs a reaper, but only the leader's acts. It scans all checks when the node becomes leader, and then follows
+the applied changes. Each write is guarded by the revisions that it was decided on, so a concurrent check report wins.
+The leader measures how long a check has been critical: an election can lengthen that time but never shortens it.
 """
 
 from __future__ import annotations
@@ -32,29 +31,31 @@ log: Final = logging.getLogger(__name__)
 
 POLL_INTERVAL_S: Final = 0.5
 RETRY_S: Final = 0.2
-PAGE_SIZE: Final = 5_000  # keys listed in one turn of the loop, some 5 ms
-BATCH_SIZE: Final = 32  # keys looked at in one turn of the loop, some 2 ms, or written at once
+PAGE_SIZE: Final = 5_000  # keys listed per event loop iteration, about 5 ms
+BATCH_SIZE: Final = 32  # keys processed concurrently, about 2 ms per event loop iteration
 ACTOR: Final = "consul"
 
 
 class Registry(catalog_writer.Registry, Protocol):
-    """What the warden asks of ``discovery.registry.service.Registry``."""
+    """The part of :class:`discovery.registry.Registry` that the reaper uses."""
 
     lead: Leadership
     waiting: ChangeNotifier
 
 
 class CheckReaper:
-    """Watches over one node's state; :meth:`run` is its task.
+    """The part of a node that expires checks and drives the :class:`SessionReaper`. Run :meth:`run` as a task.
 
     Args:
-        clock: monotonic seconds.
+        clock: returns monotonic seconds.
     """
 
     def __init__(self, registry: Registry, clock: Callable[[], float] = time.monotonic) -> None:
         self._registry = registry
         self._clock = clock
-        self._due: dict[str, bool] = {}  # keys of checks and services; whether the services of a check are due too
+        # keys of checks and services to process; True also reconciles the check's instances
+        self._due: dict[str, bool] = {}
+        # check key -> (create revision, time when it was first seen critical, seconds until deregistration)
         self._critical: dict[str, tuple[int, float, float]] = {}
         self._term = 0
         self._wake = asyncio.Event()
@@ -72,10 +73,10 @@ class CheckReaper:
     def _reader(self) -> CatalogReader:
         return CatalogReader(self._registry.store, self._registry.status().members)
 
-    # What happens
+    # Change notifications
 
     def applied(self, group: Group) -> None:
-        """A revision was applied: lives that ended, checks that changed."""
+        """Queue the checks, instances and sessions that a revision affects."""
         if not self._registry.lead.ready:
             return
         if self._sessions.applied(group):
@@ -86,32 +87,35 @@ class CheckReaper:
             elif isinstance(change.record, InstanceRecord) and change.namespace == names.NAMESPACE:
                 self._queue_instance(change.record.spec)
 
-    def _queue_check(self, key: str, gone: bool) -> None:
+    def _queue_check(self, key: str, deleted: bool) -> None:
         if key.startswith(names.CHECKS):
             self._due[key] = True
-        elif gone:
+        elif deleted:
             self._due[names.CHECKS + key.removeprefix(names.ALIVE)] = True
         self._wake.set()
 
     def _queue_instance(self, spec: Instance) -> None:
-        """Whoever calls it ready by ``/api/v1`` ends what held it back there; its checks say whether it is."""
+        """Queue a Consul service that became ready.
+
+        If ``/api/v1`` ended its drain, its checks decide its status again.
+        """
         key = names.key(names.SERVICES, spec.service, spec.id)
         if spec.status == "ready" and self._registry.store.key(key) is not None:
             self._due[key] = True
             self._wake.set()
 
     def replaced(self) -> None:
-        """The state is another."""
+        """Rescan everything after the store was replaced."""
         self._term = 0
         self._wake.set()
 
     def closed(self) -> None:
-        """The node ends; its tasks are cancelled."""
+        """Do nothing: the node cancels the task when it shuts down."""
 
-    # What is done about it
+    # Processing
 
     async def run(self) -> None:
-        """Act while this node leads."""
+        """Process the queue whenever this node is the leader."""
         while True:
             lead = self._registry.lead
             if lead.ready and lead.term != self._term:
@@ -128,16 +132,16 @@ class CheckReaper:
                         await self._wake.wait()
 
     async def _start_term(self, term: int) -> None:
-        """All there is may be due: what happened before was another's to see; what happens meanwhile is noted."""
+        """Queue all checks and services, because changes before this term were only tracked by the previous leader."""
         self._reset()
         self._term = term
         for prefix in (names.CHECKS, names.SERVICES):
             last: str | None = ""
             while last is not None:
-                found = self._registry.store.keys(prefix, last or None, PAGE_SIZE)
-                for key, _ in found:
+                page = self._registry.store.keys(prefix, last or None, PAGE_SIZE)
+                for key, _ in page:
                     self._due.setdefault(key, False)
-                last = found[-1][0] if found else None
+                last = page[-1][0] if page else None
                 await asyncio.sleep(0)
         await self._sessions.load()
 
@@ -148,36 +152,36 @@ class CheckReaper:
         self._sessions.reset()
 
     async def _process_due(self) -> bool:
-        """Whether all that was due is done."""
+        """Process everything that is due. Return false if something must be retried after a pause."""
         try:
             await self._in_batches(self._process_key, list(self._due))
             await self._in_batches(self._remove, self._overdue())
             return await self._sessions.process_due()
         except RegistryError as error:
-            log.info("checks of Consul's API wait: %s", error.detail)
+            log.info("cannot update Consul checks, will retry: %s", error.detail)
             return False
 
-    async def _in_batches(self, act: Callable[[str], Awaitable[None]], keys: Sequence[str]) -> None:
-        """Act on keys, several at once; others have their turn in between. Raises the first RegistryError."""
+    async def _in_batches(self, process: Callable[[str], Awaitable[None]], keys: Sequence[str]) -> None:
+        """Process keys concurrently in batches, yielding between batches. Raises the first RegistryError."""
         for start in range(0, len(keys), BATCH_SIZE):
-            acts = (self._run_isolated(act, key) for key in keys[start : start + BATCH_SIZE])
-            for error in await asyncio.gather(*acts, return_exceptions=True):
+            tasks = (self._run_isolated(process, key) for key in keys[start : start + BATCH_SIZE])
+            for error in await asyncio.gather(*tasks, return_exceptions=True):
                 if error is not None:
                     raise error
 
-    async def _run_isolated(self, act: Callable[[str], Awaitable[None]], key: str) -> None:
-        """Act on a key; one that is refused for good, or that nobody foresaw, must not stop the others or the node."""
+    async def _run_isolated(self, process: Callable[[str], Awaitable[None]], key: str) -> None:
+        """Process one key. A permanent rejection or an internal error must not stop the other keys or the node."""
         try:
-            await act(key)
+            await process(key)
         except ClientError as error:
-            log.warning("%s is passed over: %s", key, error.detail)
+            log.warning("skipping Consul key %s after a rejected write: %s", key, error.detail)
         except RegistryError:
             raise
         except Exception:
-            log.exception("defect at %s, it is passed over: report it", key)
+            log.exception("internal error while processing Consul key %s, skipping it; please report this", key)
 
     async def _process_key(self, key: str) -> None:
-        """What comes while it is judged makes it due anew."""
+        """Process a queued key. It leaves the queue first, so that a concurrent change queues it again."""
         with_services = self._due.pop(key, False)
         try:
             if key.startswith(names.CHECKS):
@@ -190,13 +194,16 @@ class CheckReaper:
             raise
 
     async def _reconcile(self, key: str) -> None:
-        """Whoever told of a check, or took it away, may have died before its services were in step."""
+        """Make instance statuses match their checks.
+
+        The node that changed a check may have crashed before it did so.
+        """
         prefix = names.CHECKS if key.startswith(names.CHECKS) else names.SERVICES
         label, instance, *_ = [*names.parts(key, prefix), ""]
-        await self._writer().run(lambda book: book.affected.add((label, instance)))
+        await self._writer().run(lambda catalog: catalog.affected.add((label, instance)))
 
     async def _evaluate_check(self, key: str) -> None:
-        await self._writer().run(lambda book: book.expire(key))
+        await self._writer().run(lambda catalog: catalog.expire(key))
         check = self._reader().check_at(key)
         if check is None or check.status != "critical" or not check.deregister_after_ms or not check.label:
             self._critical.pop(key, None)
@@ -217,22 +224,22 @@ class CheckReaper:
             return
         record = self._reader().record(check.instance, check.label)
         if record is None or await self._deregister(record, check):
-            self._critical.pop(key, None)  # only now: what could not be written is tried again
+            self._critical.pop(key, None)  # only after success, so that a failed write is retried
 
     async def _deregister(self, record: ServiceRecord, check: CheckRecord) -> bool:
         """Remove a service unless its critical check has changed meanwhile; return whether it was removed."""
         detail = f"check {check.id} critical for {check.deregister_after_ms / 1000:g} s: {check.output}"
         fenced = self._registry.status().level < feature_levels.ATOMIC
-        if fenced and not await self._writer().run(lambda book: book.fence(check)):
+        if fenced and not await self._writer().run(lambda catalog: catalog.fence(check)):
             return False
 
-        def remove(book: CatalogPlan) -> bool:
-            due = fenced or book.unchanged(check)
+        def remove(catalog: CatalogPlan) -> bool:
+            due = fenced or catalog.unchanged(check)
             if due:
-                book.remove_service(record, "check_failed", detail)
+                catalog.remove_service(record, "check_failed", detail)
             return due
 
         removed = await self._writer().run(remove)
         if removed:
-            log.info("service %s of Consul's API goes: %s", record.id, detail)
+            log.info("deregistered Consul service %s: %s", record.id, detail)
         return removed

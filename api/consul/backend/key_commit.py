@@ -1,6 +1,6 @@
 """Commit a small plan of keys and leases with all its key guards, at any feature level.
 
-Locks depend on keys that they do not write, so :func:`discovery.api.consul.backend.plan.separate_commands` is not enough.
+Locks depend on keys that they do not write, so :func:`.plan.separate_commands` is not enough.
 """
 
 from __future__ import annotations

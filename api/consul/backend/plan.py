@@ -118,7 +118,7 @@ class Plan:
 
 
 def separate_commands(batch: Batch) -> Iterator[Command]:
-    """Split a batch into commands for a cluster below ``levels.ATOMIC``. Only guards on written items are kept.
+    """Split a batch into commands for a cluster below level ``ATOMIC``. Only guards on written items are kept.
 
     Keys are written before their instance and deleted after it, so a client can repeat an interrupted request.
     """

@@ -23,16 +23,16 @@ from discovery.errors import ClientError, Overloaded, PreconditionFailed, TooLar
 from discovery.store import Store
 
 BATCH_SIZE: Final = 32
-"""Keys that are let go side by side."""
+"""Number of locks released concurrently."""
 
 
 class SessionInvalidator:
-    """Ends sessions through one node.
+    """The operations that end sessions and release their locks through one node.
 
     Args:
-        store: the state as it is now.
-        write: applies a command and returns once this node has.
-        level: the feature level in force.
+        store: returns the current store.
+        write: applies a command and returns once the local state includes it.
+        level: returns the cluster's feature level.
     """
 
     def __init__(self, store: Callable[[], Store], write: Write, level: Callable[[], int]) -> None:
@@ -59,17 +59,17 @@ class SessionInvalidator:
             await self._write(Revoke(record.lease) if record.lease else Delete(key))
 
     async def release_locks(self, session: str) -> bool:
-        """Let go of some of what a dead session held; whether that was all."""
-        marks = self._store().keys(names.locks_prefix(session), None, BATCH_SIZE)
-        done = await asyncio.gather(*(self._release_lock(session, mark) for mark, _ in marks))
-        return all(done) and len(marks) < BATCH_SIZE
+        """Release one batch of the locks of an ended session. Return whether none are left."""
+        markers = self._store().keys(names.locks_prefix(session), None, BATCH_SIZE)
+        released = await asyncio.gather(*(self._release_lock(session, marker) for marker, _ in markers))
+        return all(released) and len(markers) < BATCH_SIZE
 
-    async def _release_lock(self, session: str, mark: str) -> bool:
-        """One key; False: it moved meanwhile."""
+    async def _release_lock(self, session: str, marker: str) -> bool:
+        """Release one lock. Return false if the session still exists or a concurrent write interfered."""
         plan = Plan(self._store())
         if plan.key(names.key(names.SESSIONS, session)) is not None:
             return False
-        _plan_release(plan, mark)
+        _plan_release(plan, marker)
         return await commit_keys(plan, self._write, self._level())
 
 
@@ -82,22 +82,22 @@ def _plan_destroy(store: Store, session: str) -> Plan | None:
     if len(store.keys(names.locks_prefix(session), None, limits.TXN_OPS_MAX + 1)) > limits.TXN_OPS_MAX:
         return None
     plan.delete(key)
-    for mark, _ in plan.keys(names.locks_prefix(session)):
+    for marker, _ in plan.keys(names.locks_prefix(session)):
         if plan.full:
             return None
-        _plan_release(plan, mark)
+        _plan_release(plan, marker)
     return plan
 
 
-def _plan_release(plan: Plan, mark: str) -> None:
-    """Remove a lock mark, and release or delete its key if the session still holds it."""
-    record = plan.key(mark)
-    plan.delete(mark)
+def _plan_release(plan: Plan, marker: str) -> None:
+    """Remove a lock marker, and release or delete its key if the session still holds it."""
+    record = plan.key(marker)
+    plan.delete(marker)
     lock = None if record is None else decode(record.value, LockRecord)
-    if lock is None or not _is_valid_marker(mark, lock) or (stored := plan.key(lock.key)) is None:
+    if lock is None or not _is_valid_marker(marker, lock) or (stored := plan.key(lock.key)) is None:
         return
-    held = kv_entry.read(stored)
-    released = kv_entry.unlocked(held, lock.session, held.value, held.flags)
+    entry = kv_entry.read(stored)
+    released = kv_entry.unlocked(entry, lock.session, entry.value, entry.flags)
     if released is None:
         return
     if lock.behavior == "delete":
@@ -108,7 +108,7 @@ def _plan_release(plan: Plan, mark: str) -> None:
         lock_delay.start(plan, lock.key, lock.delay_ms)
 
 
-def _is_valid_marker(mark: str, lock: LockRecord) -> bool:
-    """Whether this is what a lock leaves: the keys are public."""
-    ours = lock.key.startswith(names.KV) and not validation.key(lock.key)
-    return ours and mark == names.lock_key(lock.session, lock.key)
+def _is_valid_marker(marker: str, lock: LockRecord) -> bool:
+    """Return whether a marker matches its lock. Clients of ``/api/v1`` can write arbitrary values to these keys."""
+    is_consul_key = lock.key.startswith(names.KV) and not validation.key(lock.key)
+    return is_consul_key and marker == names.lock_key(lock.session, lock.key)

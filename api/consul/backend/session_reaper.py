@@ -1,7 +1,7 @@
-"""The warden's part for sessions: those that are over let go of what they held, those whose checks fail are ended.
+"""End sessions whose checks fail, and release the locks of sessions that have ended.
 
-Only the leader's warden acts. It is told of every change; when it begins to lead it looks at all sessions and at all
-that is still marked as held by one that is gone.
+The leader's :class:`.check_reaper.CheckReaper` drives this. It scans all sessions and lock markers when the node
+becomes leader, and then follows the applied changes.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ PAGE_SIZE: Final = 1_000
 
 
 class SessionReaper:
-    """What the warden knows of sessions.
+    """The leader's index of sessions and of the keys that they depend on.
 
     Args:
-        store: the state as it is now.
+        store: returns the current store.
         write: applies a command.
-        look: the directory as it is now.
-        level: the feature level in force.
+        reader: returns a reader of the current catalog.
+        level: returns the cluster's feature level.
 
     Attributes:
-        due: ids of sessions that are to be looked at.
+        due: IDs of the sessions to process, in order.
     """
 
     def __init__(
@@ -54,10 +54,10 @@ class SessionReaper:
         self._nodes: dict[str, str] = {}
         self.due: dict[str, None] = {}
 
-    # What happens
+    # Change notifications
 
     async def load(self) -> None:
-        """Look at all there is: what happened before was another's to see; what happens meanwhile is noted."""
+        """Queue all sessions and lock holders. Changes before this term were only tracked by the previous leader."""
         async for key, record in self._scan(names.SESSIONS):
             self._on_session_change(key, record)
         async for key, _ in self._scan(names.LOCKS):
@@ -65,19 +65,19 @@ class SessionReaper:
 
     async def _scan(self, prefix: str) -> AsyncIterator[tuple[str, KeyRecord]]:
         last: str | None = None
-        while found := self._store().keys(prefix, last, PAGE_SIZE):
-            for one in found:
-                yield one
-            last = found[-1][0]
+        while page := self._store().keys(prefix, last, PAGE_SIZE):
+            for item in page:
+                yield item
+            last = page[-1][0]
             await asyncio.sleep(0)
 
     def reset(self) -> None:
-        """Another leads."""
-        for known in (self._watchers, self._watched, self._nodes, self.due):
-            known.clear()
+        """Clear the tracked sessions after losing leadership."""
+        for table in (self._watchers, self._watched, self._nodes, self.due):
+            table.clear()
 
     def applied(self, group: Group) -> bool:
-        """A revision was applied; whether something is to be done."""
+        """Queue the sessions that a revision affects. Return whether any session is due."""
         for change in group.changes:
             if change.resource == "key":
                 self._on_key_change(change)
@@ -112,71 +112,72 @@ class SessionReaper:
             if not watchers:
                 self._watchers.pop(key, None)
 
-    # What is done about it
+    # Processing
 
     async def process_due(self) -> bool:
-        """Do what is due, each a portion: whoever held thousands of keys does not hold up the others.
+        """Process each due session once. Locks are released in batches, so a large session does not delay the others.
 
         Returns:
-            Whether nothing was refused; what was is to be tried again after a moment.
+            False if a write was rejected. The caller then retries after a pause.
 
         Raises:
-            RegistryError: the registry cannot be written now.
+            RegistryError: if the registry cannot be written now.
         """
-        well = True
+        ok = True
         for id in [*self.due, *self._sessions_on_failed_nodes()]:
-            self.due.pop(id, None)  # before it is looked at: what changes meanwhile makes it due again
+            self.due.pop(id, None)  # removed first, so that a concurrent change queues it again
             try:
                 done = await self._process_session(id)
             except ClientError as error:
-                log.info("session %s of Consul's API is looked at again: %s", id, error.detail)
-                done = well = False
+                log.info("cannot clean up Consul session %s, will retry: %s", id, error.detail)
+                done = ok = False
             except RegistryError:
                 self.due[id] = None
                 raise
             except Exception:
-                log.exception("defect at session %s, it is passed over: report it", id)
+                log.exception("internal error while processing Consul session %s, skipping it; please report this", id)
                 continue
             if not done:
                 self.due[id] = None
-        return well
+        return ok
 
     def _sessions_on_failed_nodes(self) -> list[str]:
-        """Sessions at nodes of ours that are not there any more: no key says so."""
+        """Return the sessions bound to unreachable members.
+
+        This is polled, because no key changes when a member fails.
+        """
         if not self._nodes:
             return []
-        directory = self._reader()
-        gone = {node.name for node in directory.servers() if directory.serf_check(node).status == "critical"}
-        return [id for id, node in self._nodes.items() if node in gone]
+        reader = self._reader()
+        failed = {node.name for node in reader.servers() if reader.serf_check(node).status == "critical"}
+        return [id for id, node in self._nodes.items() if node in failed]
 
     async def _process_session(self, id: str) -> bool:
-        """Whether nothing is left to do."""
+        """End the session if it is no longer valid, and release its locks. Return whether nothing is left to do."""
         store = self._store()
         key = names.key(names.SESSIONS, id)
-        found = store.key(key)
-        session = session_at(key, found)
-        if session is None and found is not None:
-            return True  # somebody wrote something else there: nobody locks by it
+        record = store.key(key)
+        session = session_at(key, record)
+        if session is None and record is not None:
+            return True  # the key holds something other than a session, so it has no locks
         if session is not None:
             cause = self._invalidation_reason(session)
             if not cause:
                 return True
-            log.info("session %s of Consul's API is ended: %s", id, cause)
+            log.info("invalidating Consul session %s: %s", id, cause)
             await self._invalidator.end(id)
         return await self._invalidator.release_locks(id)
 
     def _invalidation_reason(self, session: SessionRecord) -> str:
-        """Why a session cannot go on; empty when it can."""
+        """Return why a session must end, or an empty string if it is still valid."""
         store = self._store()
         for key in session.watched:
-            found = store.key(key)
-            if found is None:
+            record = store.key(key)
+            if record is None:
                 return f"{key} was deregistered"
-            check = check_at(key, found) if key.startswith(names.CHECKS) else None
+            check = check_at(key, record) if key.startswith(names.CHECKS) else None
             if check is not None and check.status == "critical":
                 return f"check {check.id} is critical"
-        directory = self._reader()
-        node = directory.node(session.node) if session.id in self._nodes else None
-        return (
-            "its node is not reachable" if node is not None and directory.serf_check(node).status == "critical" else ""
-        )
+        reader = self._reader()
+        node = reader.node(session.node) if session.id in self._nodes else None
+        return "its node is not reachable" if node is not None and reader.serf_check(node).status == "critical" else ""

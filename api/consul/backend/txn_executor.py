@@ -1,7 +1,7 @@
-"""Carrying out transactions on Consul's keys: tried on what this node sees, done if it still is so, else tried anew.
+"""Execute Consul KV transactions optimistically: plan on local state, commit with revision guards, retry on conflict.
 
-A node may be behind: what it would answer without writing (a key is held, its index is another, it is so already) is
-only said after it has caught up with all that was acknowledged before. So all of it is linear, at whichever node.
+The local state may be stale. An outcome that needs no write (the key is locked, the index differs, the value is
+unchanged) is therefore returned only after a read barrier. This makes every transaction linearizable on any node.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ _KEY_LOCKS: Final[WeakValueDictionary[tuple[int, str], asyncio.Lock]] = WeakValu
 
 
 class TxnOutcome(msgspec.Struct, frozen=True):
-    """What came of it: ``shown``, or why nothing was done."""
+    """The results of a transaction, or the errors that prevented it."""
 
     results: tuple[OpResult, ...] = ()
     errors: tuple[OpError, ...] = ()
 
 
 class TxnExecutor:
-    """Writes keys through one node.
+    """The executor of KV transactions on one node.
 
     Args:
-        store: the state as it is now.
-        write: applies a command and returns once this node has.
-        barrier: returns once this node has applied all that was acknowledged before.
-        remaining: asks the leader how much is left of leases.
+        store: returns the current store.
+        write: applies a command and returns once the local state includes it.
+        barrier: waits until the local state includes every acknowledged write.
+        remaining: requests the remaining time of leases from the leader.
     """
 
     def __init__(
@@ -56,72 +56,78 @@ class TxnExecutor:
         self._remaining = remaining
 
     async def execute(self, ops: Sequence[Op]) -> TxnOutcome:
-        """All of it, or nothing.
+        """Apply all operations, or none of them.
 
         Raises:
-            Refusal: it cannot be; or the keys change all the time.
-            RegistryError: it was not done, or nobody knows.
+            ConsulError: if the transaction is not supported, or keeps conflicting with other writes.
+            RegistryError: if the write failed or its outcome is unknown.
         """
-        fresh = False
+        caught_up = False
         elapsed: set[int] = set()
         for _ in range(ATTEMPTS_MAX):
-            run = TxnPlan(ops, self._store(), elapsed)
-            change = None if run.errors else run.transaction()
+            plan = TxnPlan(ops, self._store(), elapsed)
+            change = None if plan.errors else plan.transaction()
             if change is not None:
                 result = await self._write(change)
                 assert isinstance(result, TxnDone)
                 if result.succeeded:
-                    return _committed_outcome(ops, run, result, elapsed)
-            elif fresh:
-                if leases := await lock_delay.elapsed(run.delays, self._remaining):
+                    return _committed_outcome(ops, plan, result, elapsed)
+            elif caught_up:
+                if leases := await lock_delay.elapsed(plan.delays, self._remaining):
                     elapsed |= leases
                     continue
-                return TxnOutcome(tuple(run.results), tuple(run.errors))
+                return TxnOutcome(tuple(plan.results), tuple(plan.errors))
             await self._barrier()
-            fresh = True
-        reject("The keys change all the time; try again", 500)
+            caught_up = True
+        reject("Cannot commit the transaction because its keys keep changing; try again", 500)
 
 
-def _committed_outcome(ops: Sequence[Op], run: TxnPlan, result: TxnDone, elapsed: set[int]) -> TxnOutcome:
-    """What it answers, with the revision it got; a tree that was read may have grown since it was tried."""
-    if run.read_prefixes:
-        found = {prefix: one.items for prefix, one in zip(run.read_prefixes, result.results, strict=False)}
-        run = TxnPlan(ops, RecordedView(run.read_keys, found), elapsed)
-    return TxnOutcome(tuple(_with_revision(one, result.revision) for one in run.results))
+def _committed_outcome(ops: Sequence[Op], plan: TxnPlan, result: TxnDone, elapsed: set[int]) -> TxnOutcome:
+    """Return the results with the commit revision.
+
+    Trees come from the commit, since they may have grown after planning.
+    """
+    if plan.read_prefixes:
+        trees = {prefix: item.items for prefix, item in zip(plan.read_prefixes, result.results, strict=False)}
+        plan = TxnPlan(ops, RecordedView(plan.read_keys, trees), elapsed)
+    return TxnOutcome(tuple(_with_revision(item, result.revision) for item in plan.results))
 
 
-def _with_revision(shown: OpResult, revision: int) -> OpResult:
-    entry = shown.entry
+def _with_revision(result: OpResult, revision: int) -> OpResult:
+    entry = result.entry
     if entry is None or entry.modify:
-        return shown
-    dated = msgspec.structs.replace(entry, create=entry.create or revision, modify=revision)
-    return msgspec.structs.replace(shown, entry=dated)
+        return result
+    committed = msgspec.structs.replace(entry, create=entry.create or revision, modify=revision)
+    return msgspec.structs.replace(result, entry=committed)
 
 
-def executor_for(ask: ConsulRequest) -> TxnExecutor:
-    """The keeper of the node that was asked."""
-    registry = ask.call.registry
+def executor_for(request: ConsulRequest) -> TxnExecutor:
+    """Return an executor that writes with the identity of the client."""
+    registry = request.call.registry
 
     async def write(command: Command) -> Any:
-        return await registry.write(command, actor=ask.call.actor)
+        return await registry.write(command, actor=request.call.actor)
 
-    return TxnExecutor(lambda: ask.call.store, write, registry.barrier, registry.remaining)
+    return TxnExecutor(lambda: request.call.store, write, registry.barrier, registry.remaining)
 
 
-async def execute_txn(ask: ConsulRequest, ops: Sequence[Op]) -> TxnOutcome:
-    """What a client asks for; those who write one key at one node do it one after the other."""
-    async with _lock_keys(ask, sorted({op.key for op in ops})):
-        return await executor_for(ask).execute(ops)
+async def execute_txn(request: ConsulRequest, ops: Sequence[Op]) -> TxnOutcome:
+    """Execute a client's transaction.
+
+    Writes to the same key through the same node are serialized to avoid conflicts.
+    """
+    async with _lock_keys(request, sorted({op.key for op in ops})):
+        return await executor_for(request).execute(ops)
 
 
 @contextlib.asynccontextmanager
-async def _lock_keys(ask: ConsulRequest, keys: Sequence[str]) -> AsyncIterator[None]:
-    node = id(ask.call.app)
-    async with contextlib.AsyncExitStack() as held:
+async def _lock_keys(request: ConsulRequest, keys: Sequence[str]) -> AsyncIterator[None]:
+    node = id(request.call.app)
+    async with contextlib.AsyncExitStack() as stack:
         try:
             async with asyncio.timeout(limits.WRITE_TIMEOUT_S):
                 for key in keys:
-                    await held.enter_async_context(_KEY_LOCKS.setdefault((node, key), asyncio.Lock()))
+                    await stack.enter_async_context(_KEY_LOCKS.setdefault((node, key), asyncio.Lock()))
         except TimeoutError:
-            raise Unavailable("others who write the same key have waited for too long") from None
+            raise Unavailable("timed out waiting for concurrent writes to the same key") from None
         yield

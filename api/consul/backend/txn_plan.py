@@ -1,7 +1,7 @@
-"""Transactions on Consul's keys, tried on the state as it is here: what they would answer and write. Pure.
+"""Evaluate a Consul KV transaction against local state, yielding its results and its writes. No I/O.
 
-A run notes every key that it looked at, with its revision, and names them all as conditions of what it writes: the
-registry does all of it if they still are as they were, or nothing. Each operation sees what those before it did.
+A plan records the revision of every key that it reads, and makes its writes conditional on all of them. Each operation
+sees the effects of the earlier ones.
 """
 
 from __future__ import annotations
@@ -11,8 +11,7 @@ from typing import Final, Literal, Protocol, get_args
 
 import msgspec
 
-from discovery.api.consul.protocol import kv_entry as entry
-from discovery.api.consul.protocol import names
+from discovery.api.consul.protocol import kv_entry, names
 from discovery.api.consul.protocol.kv_entry import KVEntry
 from discovery.api.consul.protocol.records import LockRecord, SessionRecord, encode, session_at
 from discovery.api.consul.protocol.request import reject
@@ -28,7 +27,7 @@ READ_VERBS: Final = frozenset({"get", "get-or-empty", "get-tree", "check-index",
 
 
 class Op(msgspec.Struct, frozen=True):
-    """One operation."""
+    """One operation of a transaction."""
 
     verb: Verb
     key: str
@@ -39,7 +38,7 @@ class Op(msgspec.Struct, frozen=True):
 
 
 class OpError(msgspec.Struct, frozen=True):
-    """Why an operation is not done; ``session``: the one that it names is not there."""
+    """The reason why an operation failed. ``invalid_session`` means that its session does not exist."""
 
     position: int
     text: str
@@ -47,7 +46,7 @@ class OpError(msgspec.Struct, frozen=True):
 
 
 class OpResult(msgspec.Struct, frozen=True):
-    """A key that an operation answers; ``entry`` is ``None`` for one that is absent."""
+    """A key returned by an operation. ``entry`` is ``None`` if the key does not exist."""
 
     key: str
     entry: KVEntry | None
@@ -55,43 +54,43 @@ class OpResult(msgspec.Struct, frozen=True):
 
 
 class KeyView(Protocol):
-    """The state that a run looks at: keys of the registry."""
+    """The stored keys that a plan reads."""
 
     def key(self, key: str, /) -> KeyRecord | None:
-        """One of them."""
+        """Return one key."""
 
     def keys(self, prefix: str, /) -> list[tuple[str, KeyRecord]]:
-        """Those that begin with ``prefix``, sorted."""
+        """Return the keys that start with ``prefix``, sorted."""
 
 
 class RecordedView:
-    """A view of what a run saw before: its keys, and its trees as they were when it was done."""
+    """A replay of the keys that an earlier plan read, with its trees as of the commit."""
 
     def __init__(self, keys: Mapping[str, KeyRecord | None], trees: Mapping[str, Sequence[tuple[str, KeyRecord]]]):
         self._keys = keys
         self._trees = trees
 
     def key(self, key: str) -> KeyRecord | None:
-        """As it was."""
+        """Return the recorded key."""
         return self._keys[key]
 
     def keys(self, prefix: str) -> list[tuple[str, KeyRecord]]:
-        """As they were."""
+        """Return the recorded tree."""
         return list(self._trees[prefix])
 
 
 class TxnPlan:
-    """One attempt.
+    """One evaluation of a transaction.
 
     Args:
         elapsed: leases of lock delays that are over although their keys still exist.
 
     Attributes:
-        faults: why it is not to be done; empty when it is.
-        shown: what it answers.
-        seen: the registry's keys that it looked at.
-        trees: prefixes that it read.
-        delays: the lock delays that caused faults.
+        errors: why the transaction fails; empty if it can be committed.
+        results: the keys to return to the client.
+        read_keys: the stored keys that it read.
+        read_prefixes: the stored prefixes that it read.
+        delays: the lock delays that caused errors.
     """
 
     def __init__(self, ops: Sequence[Op], view: KeyView, elapsed: Set[int] = frozenset()) -> None:
@@ -106,11 +105,11 @@ class TxnPlan:
         self.results: list[OpResult] = []
         self.errors: list[OpError] = []
         for position, op in enumerate(ops):
-            fault = _HANDLERS[op.verb](self, op)
-            if fault is not None:
-                self.errors.append(msgspec.structs.replace(fault, position=position))
+            error = _HANDLERS[op.verb](self, op)
+            if error is not None:
+                self.errors.append(msgspec.structs.replace(error, position=position))
 
-    # Looking
+    # Reads
 
     def _record(self, key: str) -> KeyRecord | None:
         if key not in self.read_keys:
@@ -121,23 +120,25 @@ class TxnPlan:
         stored = names.kv_key(key)
         if stored not in self._entries:
             record = self._record(stored)
-            under_cut = any(stored.startswith(prefix) for prefix in self._deleted_prefixes)
-            self._entries[stored] = None if record is None or under_cut else entry.read(record)
+            deleted = any(stored.startswith(prefix) for prefix in self._deleted_prefixes)
+            self._entries[stored] = None if record is None or deleted else kv_entry.read(record)
         return self._entries[stored]
 
     def _tree(self, prefix: str) -> dict[str, KVEntry]:
-        found: dict[str, KVEntry] = {}
-        for place in names.kv_prefixes(prefix):
-            self.read_prefixes[place] = None
-            for stored, record in self._view.keys(place):
-                if stored not in self._entries and not any(stored.startswith(cut) for cut in self._deleted_prefixes):
-                    found[names.kv_name(stored)] = entry.read(record)
-        for stored, one in self._entries.items():
-            if one is not None and names.kv_name(stored).startswith(prefix):
-                found[names.kv_name(stored)] = one
-        return dict(sorted(found.items(), key=lambda item: item[0].encode()))
+        entries: dict[str, KVEntry] = {}
+        for stored_prefix in names.kv_prefixes(prefix):
+            self.read_prefixes[stored_prefix] = None
+            for stored, record in self._view.keys(stored_prefix):
+                if stored not in self._entries and not any(
+                    stored.startswith(deleted) for deleted in self._deleted_prefixes
+                ):
+                    entries[names.kv_name(stored)] = kv_entry.read(record)
+        for stored, pending in self._entries.items():
+            if pending is not None and names.kv_name(stored).startswith(prefix):
+                entries[names.kv_name(stored)] = pending
+        return dict(sorted(entries.items(), key=lambda item: item[0].encode()))
 
-    # Doing
+    # Operations
 
     def _put(self, op: Op, new: KVEntry) -> None:
         old = self._get(op.key)
@@ -154,29 +155,29 @@ class TxnPlan:
                 self._lock_markers[names.lock_key(old.session, stored)] = None
 
     def set(self, op: Op) -> OpError | None:
-        """Write it, whatever is there."""
-        self._put(op, entry.written(self._get(op.key), op.value, op.flags))
+        """Write the key unconditionally."""
+        self._put(op, kv_entry.written(self._get(op.key), op.value, op.flags))
         return None
 
     def cas(self, op: Op) -> OpError | None:
-        """Write it if it is as of ``index``, 0 for absent."""
+        """Write the key if its modify index equals ``index``. Index 0 requires that the key does not exist."""
         old = self._get(op.key)
         if (old.modify if old is not None else 0) != op.index or (old is not None and not op.index):
             return _error(f'failed to set key "{op.key}", index is stale')
         return self.set(op)
 
     def _session(self, id: str) -> SessionRecord | None:
-        """One that lives."""
-        where = names.key(names.SESSIONS, id)
-        return session_at(where, self._record(where)) if id else None
+        """Return the session with this ID, if it exists."""
+        key = names.key(names.SESSIONS, id)
+        return session_at(key, self._record(key)) if id else None
 
     def lock(self, op: Op) -> OpError | None:
-        """Write it and hold it."""
+        """Write the key and acquire its lock."""
         session = self._session(op.session)
         if session is None:
             return OpError(0, f'invalid session "{op.session}"', invalid_session=True)
         stored, old = names.kv_key(op.key), self._get(op.key)
-        new = entry.locked(old, op.session, op.value, op.flags)
+        new = kv_entry.locked(old, op.session, op.value, op.flags)
         if new is None:
             return _error(f'failed to lock key "{op.key}", lock is already held')
         delay = self._record(names.delay_key(stored)) if old is None or not old.session else None
@@ -190,9 +191,9 @@ class TxnPlan:
         return None
 
     def unlock(self, op: Op) -> OpError | None:
-        """Write it and let it go. A session that is dead has let go of it, and the lock-delay is about to begin."""
-        lives = self._session(op.session) is not None
-        new = entry.unlocked(self._get(op.key), op.session, op.value, op.flags) if lives else None
+        """Write the key and release its lock. This fails for an ended session, whose lock delay must still apply."""
+        exists = self._session(op.session) is not None
+        new = kv_entry.unlocked(self._get(op.key), op.session, op.value, op.flags) if exists else None
         if new is None:
             return _error(f'failed to unlock key "{op.key}", lock isn\'t held, or is held by another session')
         self._lock_markers[names.lock_key(op.session, names.kv_key(op.key))] = None
@@ -200,19 +201,19 @@ class TxnPlan:
         return None
 
     def delete(self, op: Op) -> OpError | None:
-        """Remove it."""
+        """Delete the key."""
         self._remove(op)
         return None
 
     def delete_cas(self, op: Op) -> OpError | None:
-        """Remove it if it is as of ``index``; what is absent is removed."""
+        """Delete the key if its modify index equals ``index``. Deleting a missing key succeeds."""
         old = self._get(op.key)
         if old is not None and (old.modify != op.index or not op.index):
             return _error(f'failed to delete key "{op.key}", index is stale')
         return self.delete(op)
 
     def delete_tree(self, op: Op) -> OpError | None:
-        """Remove all that begin with it."""
+        """Delete all keys with this prefix."""
         for stored in self._entries:
             if names.kv_name(stored).startswith(op.key):
                 self._entries[stored] = None
@@ -220,56 +221,56 @@ class TxnPlan:
         return None
 
     def get(self, op: Op) -> OpError | None:
-        """Answer it."""
-        found = self._get(op.key)
-        if found is None:
+        """Return the key, or fail if it does not exist."""
+        current = self._get(op.key)
+        if current is None:
             return _error(f'key "{op.key}" doesn\'t exist')
-        self.results.append(OpResult(op.key, found, with_value=True))
+        self.results.append(OpResult(op.key, current, with_value=True))
         return None
 
     def get_or_empty(self, op: Op) -> OpError | None:
-        """Answer it; one that is absent is no fault."""
+        """Return the key, or an empty result if it does not exist."""
         self.results.append(OpResult(op.key, self._get(op.key), with_value=True))
         return None
 
     def get_tree(self, op: Op) -> OpError | None:
-        """Answer all that begin with it."""
-        self.results.extend(OpResult(key, found, with_value=True) for key, found in self._tree(op.key).items())
+        """Return all keys with this prefix."""
+        self.results.extend(OpResult(key, current, with_value=True) for key, current in self._tree(op.key).items())
         return None
 
     def check_index(self, op: Op) -> OpError | None:
-        """It is as of ``index``."""
-        found = self._get(op.key)
-        if found is None:
+        """Fail unless the key's modify index equals ``index``."""
+        current = self._get(op.key)
+        if current is None:
             return _error(f'key "{op.key}" doesn\'t exist')
-        if found.modify != op.index:
-            return _error(f'failed index check for key "{op.key}", current modify index {found.modify} != {op.index}')
-        self.results.append(OpResult(op.key, found, with_value=False))
+        if current.modify != op.index:
+            return _error(f'failed index check for key "{op.key}", current modify index {current.modify} != {op.index}')
+        self.results.append(OpResult(op.key, current, with_value=False))
         return None
 
     def check_session(self, op: Op) -> OpError | None:
-        """It is held by ``session``."""
-        found = self._get(op.key)
-        if found is None:
+        """Fail unless ``session`` holds the key's lock."""
+        current = self._get(op.key)
+        if current is None:
             return _error(f'key "{op.key}" doesn\'t exist')
-        holder = found.session if self._session(found.session) is not None else ""
+        holder = current.session if self._session(current.session) is not None else ""
         if holder != op.session:
-            now = f'current session "{holder}" != "{op.session}"'
-            return _error(f'failed session check for key "{op.key}", {now}')
-        self.results.append(OpResult(op.key, found, with_value=False))
+            mismatch = f'current session "{holder}" != "{op.session}"'
+            return _error(f'failed session check for key "{op.key}", {mismatch}')
+        self.results.append(OpResult(op.key, current, with_value=False))
         return None
 
     def check_not_exists(self, op: Op) -> OpError | None:
-        """It is absent."""
+        """Fail if the key exists."""
         return None if self._get(op.key) is None else _error(f'key "{op.key}" exists')
 
-    # What is to be written
+    # Writes
 
     def transaction(self) -> Txn | None:
-        """All of it, if what was seen still is so; the trees first, as they were. ``None``: nothing is to be written.
+        """Return the conditional command, or ``None`` if nothing changes. It reads the trees before it writes.
 
         Raises:
-            Refusal: a key below a tree that is deleted is written as well.
+            ConsulError: if the transaction writes a key below a tree that it deletes.
         """
         ops: list[TxnOp] = [Delete(prefix, prefix=True) for prefix in self._deleted_prefixes]
         for stored, new in self._entries.items():
@@ -279,9 +280,9 @@ class TxnPlan:
             elif new is not None and not new.modify:
                 ops.append(Put(stored, new.encoded()))
                 if any(stored.startswith(prefix) for prefix in self._deleted_prefixes):
-                    reject("A transaction that deletes a tree must not write below it as well: make two of it")
-        for mark, held in self._lock_markers.items():
-            ops.append(Delete(mark) if held is None else Put(mark, encode(held)))
+                    reject("A transaction cannot write below a tree that it deletes: split it into two")
+        for marker, lock in self._lock_markers.items():
+            ops.append(Delete(marker) if lock is None else Put(marker, encode(lock)))
         if not self._changes_keys(ops):
             return None
         compares = tuple(
@@ -291,7 +292,7 @@ class TxnPlan:
         return Txn(compares, (*(Get(prefix, prefix=True) for prefix in self.read_prefixes), *ops), ())
 
     def _changes_keys(self, ops: Sequence[TxnOp]) -> bool:
-        """Whether more than marks would be written: those follow from the keys."""
+        """Return whether the operations change more than lock markers, which only mirror the keys."""
         return any(not op.key.startswith(names.LOCKS) for op in ops)
 
 

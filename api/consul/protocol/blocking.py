@@ -1,4 +1,4 @@
-"""Waiting reads of Consul's API: for one of several topics, by an index that may be of another history."""
+"""Blocking queries of the Consul API, which wait on several topics with an index that may be from another history."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from discovery.registry.waiters import Waiter, WaiterGroup
 
 
 async def catch_up(call: Call, index: int, wait_s: float) -> bool:
-    """Whether this node came to ``index``: one that is behind must not let it fall.
+    """Wait until this node has applied ``index``, so that a client's index never goes backwards. Return whether it has.
 
-    When the whole cluster is before it, it is of another history: of a cluster that was founded anew, or of Consul
-    itself. Its clients start over by an answer with a lower one, and never by an error.
+    An index ahead of the whole cluster is from another history: a cluster that was bootstrapped again, or Consul
+    itself. Consul clients reset their index when a response has a lower one, but not after an error.
 
     Raises:
-        Unavailable: nobody knows.
+        Unavailable: if the cluster's revision cannot be determined.
     """
     if _reached(call, index):
         return True
@@ -36,22 +36,22 @@ async def catch_up(call: Call, index: int, wait_s: float) -> bool:
 
 
 def _reached(call: Call, index: int) -> bool:
-    return index <= max(1, call.store.revision)  # 1 is said of a registry at 0
+    return index <= max(1, call.store.revision)  # revision 0 is reported as index 1
 
 
 async def wait_for_change(
-    call: Call, about: Sequence[Topic], index: int, wait_s: float, key: Key | None = None
+    call: Call, watched: Sequence[Topic], index: int, wait_s: float, key: Key | None = None
 ) -> bool:
-    """Whether one of ``about`` came to exceed ``index`` within the time; False, too, if one did already.
+    """Wait until one of the topics exceeds ``index``. Return false after a timeout, or if one already exceeds it.
 
     Args:
-        key: of the answer, when it may be that of others.
+        key: identifies the response if it can be shared with other requests.
 
     Raises:
-        Unavailable: this node is ending.
-        Overloaded: too many wait.
-        BadRequest: the client went away.
-        Told: the client was answered meanwhile.
+        Unavailable: if this node is shutting down.
+        Overloaded: if too many requests are waiting.
+        BadRequest: if the client disconnected.
+        ResponseReady: if a shared response was sent to the client meanwhile.
     """
     waiting, app = call.registry.waiting, call.app
     future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
@@ -60,9 +60,9 @@ async def wait_for_change(
     connection = call.request.protocol
     assert isinstance(connection, Connection)
     if connection.transport is None:  # it disconnected while queued, so nothing would end the wait
-        raise BadRequest("the client went away")
+        raise BadRequest("the client disconnected")
     try:
-        for topic in about:
+        for topic in watched:
             waiter = waiting.add_waiter(topic, index, future)
             if waiter is None:
                 return False
@@ -74,10 +74,10 @@ async def wait_for_change(
                     woken = await future
     finally:
         connection.long_poll = None
-        for one in waiters:
-            one.close()
+        for added in waiters:
+            added.close()
     if connection.transport is None:
-        raise BadRequest("the client went away")
+        raise BadRequest("the client disconnected")
     if waiting.closed:
-        raise Unavailable("this node is ending: ask another")
+        raise Unavailable("this node is shutting down: try another node")
     return woken

@@ -1,6 +1,6 @@
-"""Consul's ``filter=`` expressions: text to a predicate over the objects that are answered. Pure.
+"""Compile a Consul ``filter=`` expression into a predicate over response objects. No I/O.
 
-Source: Consul's documentation, "Filtering" (the language of go-bexpr)::
+The grammar is that of go-bexpr (Consul documentation, "Filtering")::
 
     expression  =  and { "or" and }
     and         =  not { "and" not }
@@ -12,8 +12,8 @@ Source: Consul's documentation, "Filtering" (the language of go-bexpr)::
     selector    =  name { "." name | "[" text "]" }
     value       =  "text"  |  `text`  |  name  |  number
 
-A field that is not there is an error, as is a comparison that its type cannot make: a filter that was passed over would
-answer what nobody asked for. A key that a map lacks equals nothing.
+An unknown field, or a comparison that the field's type does not support, is an error: ignoring it would return results
+that the client did not want. A key that is missing from a map equals no value.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from discovery.api.consul.protocol.request import reject
 
 Predicate = Callable[[Mapping[str, Any]], bool]
 Fields = Mapping[str, Any]
-"""What may be selected: a name to ``str``, ``int``, ``bool``, :data:`STRING_LIST`, :data:`STRING_MAP`, :data:`OBJECT_LIST`, or more."""
+"""The selectable fields. Each maps to ``str``, ``int``, ``bool``, one of the constants below, or nested fields."""
 
 Selector = tuple[Callable[[Any], Any], Any, str]
-"""How to get at a value, its type, and the selector's text."""
+"""A getter for the selected value, the value's type, and the selector's text."""
 
 STRING_LIST: Final = "list of strings"
 STRING_MAP: Final = "map of strings"
@@ -44,10 +44,10 @@ _ABSENT: Final = object()
 
 
 def parse(text: str, fields: Fields) -> Predicate:
-    """The predicate that ``text`` says; everything for an empty one.
+    """Compile a filter expression. An empty expression matches everything.
 
     Raises:
-        Refusal: 400, with what is wrong and where.
+        ConsulError: with status 400 if the expression is invalid.
     """
     if len(text) > limits.CONSUL_FILTER_CHARS_MAX:
         reject(
@@ -58,26 +58,26 @@ def parse(text: str, fields: Fields) -> Predicate:
     return _Parser(_tokenize(text), fields).parse()
 
 
-def _fail(what: str) -> NoReturn:
-    reject(f"Failed to create boolean expression evaluator: {what}")
+def _fail(reason: str) -> NoReturn:
+    reject(f"Failed to create boolean expression evaluator: {reason}")
 
 
 def _tokenize(text: str) -> list[tuple[str, str]]:
-    """(kind, text) of each token: ``text``, ``op``, ``word`` or ``end``."""
-    found: list[tuple[str, str]] = []
-    place = 0
-    while text[place:].strip():
-        match = _TOKEN.match(text, place)
+    """Return the kind and text of each token. The kinds are ``text``, ``op``, ``word`` and ``end``."""
+    tokens: list[tuple[str, str]] = []
+    position = 0
+    while text[position:].strip():
+        match = _TOKEN.match(text, position)
         if match is None:
-            _fail(f"{text[place : place + 20].strip()!r} cannot be read at {place}")
+            _fail(f"invalid token {text[position : position + 20].strip()!r} at position {position}")
         kind = match.lastgroup or ""
-        found.append((kind, match[kind]))
-        place = match.end()
-    return [*found, ("end", "the end")]
+        tokens.append((kind, match[kind]))
+        position = match.end()
+    return [*tokens, ("end", "the end")]
 
 
 class _Parser:
-    """Recursive descent over the tokens; parentheses and ``not`` are bounded in depth."""
+    """A recursive descent parser. The nesting depth of parentheses and ``not`` is limited."""
 
     def __init__(self, tokens: Sequence[tuple[str, str]], fields: Fields) -> None:
         self._tokens = tokens
@@ -86,15 +86,19 @@ class _Parser:
         self._depth = 0
 
     def parse(self) -> Predicate:
-        found = self._or()
-        if self._tokens[self._position][0] != "end":
-            _fail(f"nothing is expected before {self._tokens[self._position][1]!r}")
-        return found
+        predicate = self._or()
+        if self._peek()[0] != "end":
+            _fail(f"unexpected {self._peek()[1]!r}")
+        return predicate
 
     # Tokens
 
+    def _peek(self, ahead: int = 0) -> tuple[str, str]:
+        """Return an upcoming token. The list ends with an ``end`` token, so any other token has a successor."""
+        return self._tokens[self._position + ahead]
+
     def _accept(self, *texts: str) -> bool:
-        """Whether these words or operators come next; takes them if so."""
+        """Consume these keywords or operators if they come next, and return whether they did."""
         upcoming = self._tokens[self._position : self._position + len(texts)]
         if [text for kind, text in upcoming if kind != "text"] != list(texts):
             return False
@@ -102,25 +106,25 @@ class _Parser:
         return True
 
     def _take(self) -> tuple[str, str]:
-        token = self._tokens[self._position]
+        token = self._peek()
         if token[0] == "end":
-            _fail("more is expected at the end")
+            _fail("unexpected end of expression")
         self._position += 1
         return token
 
     # Grammar
 
     def _or(self) -> Predicate:
-        found = [self._and()]
+        parts = [self._and()]
         while self._accept("or"):
-            found.append(self._and())
-        return found[0] if len(found) == 1 else lambda one: any(part(one) for part in found)
+            parts.append(self._and())
+        return parts[0] if len(parts) == 1 else lambda item: any(part(item) for part in parts)
 
     def _and(self) -> Predicate:
-        found = [self._not()]
+        parts = [self._not()]
         while self._accept("and"):
-            found.append(self._not())
-        return found[0] if len(found) == 1 else lambda one: all(part(one) for part in found)
+            parts.append(self._not())
+        return parts[0] if len(parts) == 1 else lambda item: all(part(item) for part in parts)
 
     def _not(self) -> Predicate:
         self._depth += 1
@@ -129,11 +133,11 @@ class _Parser:
         try:
             if self._accept("not"):
                 inner = self._not()
-                return lambda one: not inner(one)
+                return lambda item: not inner(item)
             if self._accept("("):
                 inner = self._or()
                 if not self._accept(")"):
-                    _fail(f"')' is expected, not {self._tokens[self._position][1]!r}")
+                    _fail(f"expected ')', got {self._peek()[1]!r}")
                 return inner
             return self._match()
         finally:
@@ -142,10 +146,8 @@ class _Parser:
     def _match(self) -> Predicate:
         start = self._position
         kind, _ = self._take()
-        negated_in = self._tokens[self._position][1] == "not" and self._tokens[
-            self._position + 1 : self._position + 2
-        ] == [("word", "in")]
-        if self._tokens[self._position] == ("word", "in") or negated_in:
+        negated_in = self._peek()[1] == "not" and self._peek(1) == ("word", "in")
+        if self._peek() == ("word", "in") or negated_in:
             self._position = start
             value = self._value()
             positive = not self._accept("not", "in")
@@ -153,11 +155,11 @@ class _Parser:
                 self._accept("in")
             return _negate_unless(self._contains(self._selector(), value), positive)
         if kind == "text":
-            _fail(f"'in' is expected after {self._tokens[start][1]}")
+            _fail(f"expected 'in' after {self._tokens[start][1]}")
         self._position = start
         return self._comparison(self._selector())
 
-    def _comparison(self, selected: Selector) -> Predicate:
+    def _comparison(self, selector: Selector) -> Predicate:
         operators: tuple[tuple[tuple[str, ...], Callable[[Selector, str], Predicate], bool], ...] = (
             (("==",), self._equals, True),
             (("!=",), self._equals, False),
@@ -166,25 +168,23 @@ class _Parser:
             (("matches",), self._matches, True),
             (("not", "matches"), self._matches, False),
         )
-        for words, make, positive in operators:
+        for words, build, positive in operators:
             if self._accept(*words):
-                return _negate_unless(make(selected, self._value()), positive)
+                return _negate_unless(build(selector, self._value()), positive)
         if self._accept("is", "empty"):
-            return self._empty(selected)
+            return self._empty(selector)
         if self._accept("is", "not", "empty"):
-            return _negate_unless(self._empty(selected), False)
-        _fail(f"an operator is expected after {selected[2]}, not {self._tokens[self._position][1]!r}")
+            return _negate_unless(self._empty(selector), False)
+        _fail(f"expected an operator after {selector[2]}, got {self._peek()[1]!r}")
 
     def _value(self) -> str:
         kind, text = self._take()
         if kind == "text":
             return text[1:-1] if text[0] == "`" else re.sub(r"\\(.)", r"\1", text[1:-1])
         if kind == "op" or text in _KEYWORDS:
-            _fail(f"a value is expected, not {text!r}")
-        while (
-            self._tokens[self._position] == ("op", ".") and self._tokens[self._position + 1][0] == "word"
-        ):  # 1.5, web.v2
-            text += "." + self._tokens[self._position + 1][1]
+            _fail(f"expected a value, got {text!r}")
+        while self._peek() == ("op", ".") and self._peek(1)[0] == "word":  # 1.5, web.v2
+            text += "." + self._peek(1)[1]
             self._position += 2
         return text
 
@@ -196,64 +196,66 @@ class _Parser:
             elif self._accept("["):
                 names.append(self._value())
                 if not self._accept("]"):
-                    _fail(f"']' is expected, not {self._tokens[self._position][1]!r}")
+                    _fail(f"expected ']', got {self._peek()[1]!r}")
             else:
                 break
-        shown = ".".join(names)
-        return (lambda one: _get(one, names)), self._type(names, shown), shown
+        path = ".".join(names)
+        return (lambda item: _get(item, names)), self._type(names, path), path
 
     def _name(self) -> str:
         kind, text = self._take()
         if kind != "word" or text in _KEYWORDS:
-            _fail(f"the name of a field is expected, not {text!r}")
+            _fail(f"expected a field name, got {text!r}")
         return text
 
-    def _type(self, names: Sequence[str], shown: str) -> Any:
-        known: Any = self._fields
-        for place, name in enumerate(names):
-            if known == STRING_MAP and place == len(names) - 1:
+    def _type(self, names: Sequence[str], path: str) -> Any:
+        kind: Any = self._fields
+        for position, name in enumerate(names):
+            if kind == STRING_MAP and position == len(names) - 1:
                 return str
-            if not isinstance(known, Mapping) or name not in known:
-                _fail(f"Selector {shown!r} is not valid")
-            known = known[name]
-        return known
+            if not isinstance(kind, Mapping) or name not in kind:
+                _fail(f"Selector {path!r} is not valid")
+            kind = kind[name]
+        return kind
 
-    # Comparisons: each knows the types it takes
+    # Comparisons. Each validates the type of its field.
 
-    def _equals(self, selected: Selector, value: str) -> Predicate:
-        get, kind, shown = selected
-        wanted: Any = value
+    def _equals(self, selector: Selector, value: str) -> Predicate:
+        get, kind, path = selector
+        expected: Any = value
         if kind is int:
             if not re.fullmatch(r"-?[0-9]{1,19}", value):
-                _fail(f"{shown} is a number, {value!r} is none")
-            wanted = int(value)
+                _fail(f"{path} is a number, but {value!r} is not an integer")
+            expected = int(value)
         elif kind is bool:
             if value not in ("true", "false"):
-                _fail(f"{shown} is true or false, {value!r} is neither")
-            wanted = value == "true"
+                _fail(f"{path} is a boolean, but {value!r} is neither true nor false")
+            expected = value == "true"
         elif kind is not str:
-            _fail(f"{shown} is a {_type_name(kind)}, which == and != do not compare")
-        return lambda one: bool(get(one) == wanted)
+            _fail(f"== and != cannot be applied to {path} (type {_type_name(kind)})")
+        return lambda item: bool(get(item) == expected)
 
-    def _contains(self, selected: Selector, value: str) -> Predicate:
-        get, kind, shown = selected
+    def _contains(self, selector: Selector, value: str) -> Predicate:
+        get, kind, path = selector
         if kind not in (str, STRING_LIST, STRING_MAP):
-            _fail(f"{shown} is a {_type_name(kind)}, in which nothing can be")
-        return lambda one: (found := get(one)) is not _ABSENT and value in (found or ())
+            _fail(f"'in' and 'contains' cannot be applied to {path} (type {_type_name(kind)})")
+        return lambda item: (field := get(item)) is not _ABSENT and value in (field or ())
 
-    def _matches(self, selected: Selector, value: str) -> Predicate:
-        _, _, shown = selected
-        _fail(f"'matches' is not supported, as a pattern may take for ever: {shown}; use ==, contains or in")
+    def _matches(self, selector: Selector, value: str) -> Predicate:
+        _, _, path = selector
+        _fail(
+            f"'matches' is not supported because a pattern can take unbounded time: test {path} with ==, contains or in"
+        )
 
-    def _empty(self, selected: Selector) -> Predicate:
-        get, kind, shown = selected
+    def _empty(self, selector: Selector) -> Predicate:
+        get, kind, path = selector
         if kind not in (str, STRING_LIST, STRING_MAP, OBJECT_LIST):
-            _fail(f"{shown} is a {_type_name(kind)}, which is never empty")
-        return lambda one: (found := get(one)) is _ABSENT or not found
+            _fail(f"'is empty' cannot be applied to {path} (type {_type_name(kind)})")
+        return lambda item: (field := get(item)) is _ABSENT or not field
 
 
 def _negate_unless(predicate: Predicate, positive: bool) -> Predicate:
-    return predicate if positive else lambda one: not predicate(one)
+    return predicate if positive else lambda item: not predicate(item)
 
 
 def _type_name(kind: Any) -> str:
@@ -262,9 +264,9 @@ def _type_name(kind: Any) -> str:
     return "object" if isinstance(kind, Mapping) else {str: "string", int: "number", bool: "boolean"}[kind]
 
 
-def _get(one: Any, names: Sequence[str]) -> Any:
+def _get(value: Any, names: Sequence[str]) -> Any:
     for name in names:
-        if not isinstance(one, Mapping) or name not in one:
+        if not isinstance(value, Mapping) or name not in value:
             return _ABSENT
-        one = one[name]
-    return one
+        value = value[name]
+    return value

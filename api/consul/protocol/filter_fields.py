@@ -1,4 +1,4 @@
-"""What ``filter=`` may select of each kind of answer. Pure."""
+"""The fields that ``filter=`` can select in each kind of response. No I/O."""
 
 from __future__ import annotations
 

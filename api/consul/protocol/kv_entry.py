@@ -1,7 +1,7 @@
-"""What one of Consul's keys holds, and the rules of its locks. Pure.
+"""The stored form of a Consul key, and the rules for locking it. No I/O.
 
-A key's value is one line of JSON with what Consul knows of it, and then the value as it is: ``discovery kv get`` shows
-both. A value that was written otherwise, by ``/api/v1``, is one without flags that nobody holds.
+The stored value is one line of JSON with Consul's metadata, followed by the raw value. ``discovery kv get`` prints
+both. A value without that header, written through ``/api/v1``, has no flags and is not locked.
 """
 
 from __future__ import annotations
@@ -14,18 +14,20 @@ from discovery.model import KeyRecord
 
 
 class _Header(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The JSON line that precedes a stored value."""
+
     flags: int
     lock_index: int
     session: str
 
 
 class KVEntry(msgspec.Struct, frozen=True):
-    """One key.
+    """The value and metadata of a Consul key.
 
     Args:
-        session: who holds it, empty for nobody.
-        lock_index: how often it was locked.
-        create, modify: revisions; 0 for those of the transaction that is being made.
+        session: the ID of the session that holds the lock, or empty.
+        lock_index: how many times the lock was acquired.
+        create, modify: revisions; 0 stands for the revision of the pending transaction.
     """
 
     value: bytes
@@ -36,11 +38,11 @@ class KVEntry(msgspec.Struct, frozen=True):
     modify: int = 0
 
     def same(self, other: KVEntry) -> bool:
-        """Whether nothing is to be written."""
+        """Return whether both entries have the same stored form."""
         return self.encoded() == other.encoded()
 
     def encoded(self) -> bytes:
-        """The value of the registry's key."""
+        """Return the stored form."""
         return _encode(_Header(self.flags, self.lock_index, self.session)) + b"\n" + self.value
 
 
@@ -51,36 +53,36 @@ _decode: Final = msgspec.json.Decoder(_Header).decode
 
 
 def read(record: KeyRecord) -> KVEntry:
-    """What a key of the registry holds."""
+    """Decode a stored key."""
     line, separator, value = record.value.partition(b"\n")
     revisions = record.create_revision, record.mod_revision
     try:
-        head = _decode(line) if separator else None
+        header = _decode(line) if separator else None
     except (msgspec.MsgspecError, ValueError, RecursionError):
-        head = None
-    if head is None or not (0 <= head.flags <= _FLAGS_MAX and 0 <= head.lock_index <= _LOCK_INDEX_MAX):
+        header = None
+    if header is None or not (0 <= header.flags <= _FLAGS_MAX and 0 <= header.lock_index <= _LOCK_INDEX_MAX):
         return KVEntry(record.value, create=revisions[0], modify=revisions[1])
-    return KVEntry(value, head.flags, head.session, head.lock_index, *revisions)
+    return KVEntry(value, header.flags, header.session, header.lock_index, *revisions)
 
 
 def written(old: KVEntry | None, value: bytes, flags: int) -> KVEntry:
-    """A plain write: whoever holds the key goes on to hold it, as locks are advice."""
+    """Return the entry after a plain write. Locks are advisory, so the holder keeps its lock."""
     if old is None:
         return KVEntry(value, flags)
     return msgspec.structs.replace(old, value=value, flags=flags)
 
 
 def locked(old: KVEntry | None, session: str, value: bytes, flags: int) -> KVEntry | None:
-    """The key held by ``session``, which may hold it already; ``None`` when another does."""
+    """Return the entry locked by ``session``, which may already hold it, or ``None`` if another session holds it."""
     if old is not None and old.session not in ("", session):
         return None
-    again = old is not None and old.session == session
-    index = (old.lock_index if old is not None else 0) + (not again)
+    already_held = old is not None and old.session == session
+    index = (old.lock_index if old is not None else 0) + (not already_held)
     return msgspec.structs.replace(written(old, value, flags), session=session, lock_index=index)
 
 
 def unlocked(old: KVEntry | None, session: str, value: bytes, flags: int) -> KVEntry | None:
-    """The key let go by ``session``; ``None`` when that does not hold it."""
+    """Return the entry released by ``session``, or ``None`` if that session does not hold the lock."""
     if old is None or not session or old.session != session:
         return None
     return msgspec.structs.replace(written(old, value, flags), session="")

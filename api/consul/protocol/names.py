@@ -1,8 +1,8 @@
-"""From the names that Consul's clients choose to those of the registry, and back. Pure.
+"""Map Consul names to registry names and keys, and back. No I/O.
 
-Consul takes nearly any text as the name of a service, node or id; here a service is an RFC 1123 label and an instance
-id has its own alphabet. A name that fits is itself, so that both APIs and DNS speak of the same thing; any other
-becomes what it can keep of its letters and a digest, always the same one, and the name itself stands in the record.
+Consul accepts almost any text as a service name, node name or ID. In the registry, a service name is an RFC 1123 label
+and an instance ID has a restricted alphabet. A valid name is used unchanged, so that both APIs and DNS agree on it. Any
+other name becomes its valid characters plus a stable digest, and the original is stored in the record.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ SERVICE_IDS: Final = "consul/service-id/"
 CHECKS: Final = "consul/check/"
 CHECK_IDS: Final = "consul/check-id/"
 ALIVE: Final = consul_names.ALIVE
-OUTPUTS: Final = "consul/says/"  # no longer than CHECKS: what fits there fits here
+OUTPUTS: Final = "consul/says/"  # not longer than CHECKS, so that any valid check key has a valid output key
 SESSIONS: Final = "consul/session/"
 LOCKS: Final = "consul/lock/"
 DELAYS: Final = "consul/lock-delay/"
@@ -42,13 +42,13 @@ label: Final = consul_names.label
 
 
 def instance_id(node: str, id: str) -> str:
-    """The registry's instance id for a service of a node; those of our own node keep their id when it fits."""
+    """Return the instance ID of a Consul service. A service of the agent node keeps its ID if that is valid."""
     if node == NODE and model.is_instance_id(id):
         return id
     text = id if node == NODE else f"{node}.{id}"
     digest = consul_names.digest(f"{node}/{id}")
-    kept = _INVALID_ID_CHARS.sub("-", text)[: limits.INSTANCE_ID_CHARS_MAX - len(digest) - 1]
-    return f"{kept}-{digest}"
+    stem = _INVALID_ID_CHARS.sub("-", text)[: limits.INSTANCE_ID_CHARS_MAX - len(digest) - 1]
+    return f"{stem}-{digest}"
 
 
 def service_ids_prefix(node: str) -> str:
@@ -57,68 +57,69 @@ def service_ids_prefix(node: str) -> str:
 
 
 def escape(part: str) -> str:
-    """A text as one segment of a key: no slash, no NUL, no ``.`` or ``..``."""
-    text = _NEEDS_ESCAPE.sub(lambda found: f"%{ord(found[0]):02X}", part)
+    """Escape text for use as one key segment, which cannot contain a slash or NUL, or be ``.`` or ``..``."""
+    text = _NEEDS_ESCAPE.sub(lambda match: f"%{ord(match[0]):02X}", part)
     return f"%2E{text[1:]}" if text in (".", "..") else text
 
 
 def unescape(segment: str) -> str:
-    """What :func:`escape` was given."""
-    return _ESCAPE_SEQUENCE.sub(lambda found: chr(int(found[1], 16)), segment) if "%" in segment else segment
+    """Reverse :func:`escape`."""
+    return _ESCAPE_SEQUENCE.sub(lambda match: chr(int(match[1], 16)), segment) if "%" in segment else segment
 
 
 def key(prefix: str, *parts: str) -> str:
-    """A key below ``prefix`` with each part as one segment."""
+    """Build a key under ``prefix`` with one escaped segment per part."""
     return prefix + "/".join(map(escape, parts))
 
 
 def parts(key: str, prefix: str) -> list[str]:
-    """The parts of such a key."""
+    """Reverse :func:`key`."""
     return list(map(unescape, key.removeprefix(prefix).split("/")))
 
 
 def kv_key(key: str) -> str:
-    """The registry's key for one of Consul's: the same text but for what our keys may not hold."""
+    """Return the stored key for a Consul key. Only text that the store does not allow is escaped."""
     return KV + "/".join(escape(segment) for segment in key.split("/"))
 
 
 def kv_name(key: str) -> str:
-    """Consul's key for one of the registry's under :data:`KV`."""
+    """Reverse :func:`kv_key`."""
     return "/".join(unescape(segment) for segment in key.removeprefix(KV).split("/"))
 
 
 def kv_prefixes(prefix: str) -> list[str]:
-    """Where the registry keeps Consul's keys that begin with ``prefix``: one place, or two that do not overlap.
+    """Return the one or two disjoint stored prefixes that cover the Consul keys starting with ``prefix``.
 
-    A last segment of only dots is written otherwise than the beginning of a longer one.
+    Two are needed if the last segment is ``.`` or ``..``: it is escaped as a complete segment, but not as the start of
+    a longer one.
     """
-    *above, last = prefix.split("/")
-    begin = KV + "".join(f"{escape(segment)}/" for segment in above)
-    plain = begin + _NEEDS_ESCAPE.sub(lambda found: f"%{ord(found[0]):02X}", last)
-    return [plain, begin + escape(last)] if last in (".", "..") else [plain]
+    *parents, last = prefix.split("/")
+    head = KV + "".join(f"{escape(segment)}/" for segment in parents)
+    plain = head + _NEEDS_ESCAPE.sub(lambda match: f"%{ord(match[0]):02X}", last)
+    return [plain, head + escape(last)] if last in (".", "..") else [plain]
 
 
 def output_key(check: str) -> str:
-    """Where the latest output of a check is kept, by the key of the check."""
+    """Return the key of a check's latest output, given the key of the check."""
     return OUTPUTS + check.removeprefix(CHECKS)
 
 
 def locks_prefix(session: str) -> str:
-    """Where it stands what a session holds."""
+    """Return the prefix of a session's lock markers."""
     return f"{LOCKS}{escape(session)}/"
 
 
 def lock_key(session: str, stored: str) -> str:
-    """The key that says that a session holds the key ``stored``: what is to be looked at when it ends."""
+    """Return the marker key that records a session's lock on ``stored``, so that it can be released when it ends."""
     return f"{locks_prefix(session)}{hashlib.sha256(stored.encode()).hexdigest()[:32]}"
 
 
 def delay_key(stored: str) -> str:
-    """The key that keeps ``stored`` from being locked for a while."""
+    """Return the key whose presence puts ``stored`` under a lock delay."""
     return f"{DELAYS}{hashlib.sha256(stored.encode()).hexdigest()[:32]}"
 
 
 def node_id(name: str) -> str:
-    """A UUID for a node, always the same one: Consul's nodes have one each."""
+    """Return a stable UUID for a node name. Every Consul node has one."""
     digest = hashlib.sha256(f"node {name}".encode()).hexdigest()
     return "-".join((digest[:8], digest[8:12], digest[12:16], digest[16:20], digest[20:32]))

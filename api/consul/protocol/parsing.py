@@ -1,6 +1,6 @@
-"""Bodies of registrations as Consul's clients send them, judged: folded JSON to records. Pure.
+"""Validate Consul registration bodies and convert them from folded JSON to records. No I/O.
 
-What cannot be honoured is refused by name, never passed over: a client that was told 200 relies on it.
+An unsupported feature is rejected with its name and never ignored, because a client that gets 200 relies on it.
 """
 
 from __future__ import annotations
@@ -19,22 +19,14 @@ from discovery.core import validation
 
 TTL_MS_MIN: Final = limits.LEASE_TTL_MS_MIN
 _ACTIVE_CHECK_FIELDS: Final = (
-    "http",
-    "tcp",
-    "udp",
-    "grpc",
-    "h2ping",
-    "aliasnode",
-    "aliasservice",
-    "dockercontainerid",
-    "osservice",
-)
+    "http", "tcp", "udp", "grpc", "h2ping", "aliasnode", "aliasservice", "dockercontainerid", "osservice",
+)  # fmt: skip
 _SCRIPT_FIELDS: Final = ("args", "script", "scriptargs")
 _WEIGHT_MAX: Final = 65_535
 
 
 class ServiceRegistration(msgspec.Struct, frozen=True):
-    """A service that is to be registered."""
+    """A validated service registration."""
 
     record: ServiceRecord
     address: str
@@ -42,15 +34,17 @@ class ServiceRegistration(msgspec.Struct, frozen=True):
     checks: tuple[CheckRecord, ...]
 
 
-def service(node: str, fields: Mapping[str, Any], requester: str, *, catalog: bool = False) -> ServiceRegistration:
-    """The service of a folded body: of ``agent/service/register``, or ``Service`` of ``catalog/register``.
+def service(
+    node: str, fields: Mapping[str, Any], default_address: str, *, catalog: bool = False
+) -> ServiceRegistration:
+    """Parse the folded body of ``agent/service/register``, or the ``Service`` object of ``catalog/register``.
 
     Args:
-        requester: the address that counts when the body names none.
-        catalog: the service's name stands in ``Service`` instead of ``Name``.
+        default_address: the address to use if the body has none.
+        catalog: the name is in the field ``Service`` instead of ``Name``.
 
     Raises:
-        Refusal: a field that cannot be.
+        ConsulError: if a field is invalid or unsupported.
     """
     _check_scope(fields)
     name = string_field(fields, "Service" if catalog else "Name")
@@ -58,7 +52,7 @@ def service(node: str, fields: Mapping[str, Any], requester: str, *, catalog: bo
         reject("Missing service name")
     for kind in ("kind", "connect", "proxy"):
         if fields.get(kind) not in (None, "", {}, "typical") and not is_empty(fields[kind]):
-            reject(f"{kind} is not supported: there is no service mesh here")
+            reject(f"{kind} is not supported: service mesh features are not implemented")
     id = string_field(fields, "ID") or name
     tags = string_list(fields, "Tags")
     weights = fold_keys(object_field(fields, "Weights"))
@@ -74,31 +68,33 @@ def service(node: str, fields: Mapping[str, Any], requester: str, *, catalog: bo
         enable_tag_override=bool_field(fields, "EnableTagOverride"),
         tagged_addresses=_tagged_addresses(fields),
     )
-    given = [check for check in (fields.get("check"), *list_field(fields, "Checks")) if check]
+    check_bodies = [check for check in (fields.get("check"), *list_field(fields, "Checks")) if check]
     checks = [
-        _check(node, one, f"service:{id}" if len(given) == 1 else f"service:{id}:{number}", record)
-        for number, one in enumerate(given, 1)
+        _check(node, body, f"service:{id}" if len(check_bodies) == 1 else f"service:{id}:{number}", record)
+        for number, body in enumerate(check_bodies, 1)
     ]
     _check_unique_ids(checks)
     port = _integer("Port", _or_zero(fields.get("port")), validation.PORT_MAX)
-    return ServiceRegistration(record, _address(string_field(fields, "Address") or requester), port, tuple(checks))
+    return ServiceRegistration(
+        record, _address(string_field(fields, "Address") or default_address), port, tuple(checks)
+    )
 
 
 def node(fields: Mapping[str, Any]) -> NodeRecord:
-    """The node of a folded ``catalog/register``. Raises :class:`Refusal`."""
+    """Parse the node in the folded body of ``catalog/register``. Raises :class:`ConsulError`."""
     _check_scope(fields)
     name, address = string_field(fields, "Node"), string_field(fields, "Address")
     if not name or not address:
         reject("Must provide node and address")
     return NodeRecord(
         _check_name("Node", name), address, string_field(fields, "ID"),
-        {kind: str(one) for kind, one in object_field(fields, "TaggedAddresses").items()},
+        {kind: str(value) for kind, value in object_field(fields, "TaggedAddresses").items()},
         string_map(fields, "NodeMeta"),
     )  # fmt: skip
 
 
 def check(node: str, fields: Mapping[str, Any], service: ServiceRecord | None) -> CheckRecord:
-    """A check that is registered by itself, of a service or (``None``) of a node. Raises :class:`Refusal`."""
+    """Parse a separately registered check of a service, or of the node if ``service`` is ``None``."""
     _check_scope(fields)
     id = string_field(fields, "ID") or string_field(fields, "CheckID") or string_field(fields, "Name")
     if not id:
@@ -106,10 +102,10 @@ def check(node: str, fields: Mapping[str, Any], service: ServiceRecord | None) -
     return _check(node, fields, id, service)
 
 
-def _check(node: str, given: object, id: str, service: ServiceRecord | None) -> CheckRecord:
-    if not isinstance(given, Mapping):
+def _check(node: str, body: object, id: str, service: ServiceRecord | None) -> CheckRecord:
+    if not isinstance(body, Mapping):
         reject("Request decode failed: a check must be an object")
-    fields: Mapping[str, Any] = given
+    fields: Mapping[str, Any] = body
     kind = _kind(fields)
     ttl_ms = max(TTL_MS_MIN, duration_ms("TTL", fields["ttl"])) if kind == "ttl" else 0
     if ttl_ms > limits.LEASE_TTL_MS_MAX:
@@ -138,42 +134,42 @@ def _check(node: str, given: object, id: str, service: ServiceRecord | None) -> 
 
 
 def _durations(fields: Mapping[str, Any]) -> dict[str, str]:
-    """As Go's clients can read them back: for one that they cannot they refuse the whole list that it is in."""
-    given = {name: fields[name] for name in ("interval", "timeout") if fields.get(name) is not None}
-    return {name: f"{duration_ms(name.capitalize(), value)}ms" for name, value in given.items()}
+    """Normalize the interval and timeout to Go durations. Go clients reject a whole list if one of them is invalid."""
+    values = {name: fields[name] for name in ("interval", "timeout") if fields.get(name) is not None}
+    return {name: f"{duration_ms(name.capitalize(), value)}ms" for name, value in values.items()}
 
 
 def _kind(fields: Mapping[str, Any]) -> str:
-    """``ttl``; ``script``, which is listed and never run; empty for one that its client reports by ``catalog``."""
-    run = next((name for name in _ACTIVE_CHECK_FIELDS if fields.get(name)), None)
-    if run is not None:
-        reject(f"A check of kind {run} is not run here: register a TTL check, and pass it from where the service runs")
+    """Return ``ttl``, ``script`` (listed but never run), or an empty string if a catalog client reports the status."""
+    active = next((name for name in _ACTIVE_CHECK_FIELDS if fields.get(name)), None)
+    if active is not None:
+        reject(f"Check type {active} is not supported: register a TTL check, or register the service through /api/v1")
     if fields.get("ttl") not in (None, "", 0):
         return "ttl"
     return "script" if any(fields.get(name) for name in _SCRIPT_FIELDS) else ""
 
 
 def status(text: str) -> Status:
-    """A check's status. Raises :class:`Refusal`."""
-    for one in STATUSES:
-        if text == one:
-            return one
+    """Parse a check status. Raises :class:`ConsulError`."""
+    for candidate in STATUSES:
+        if text == candidate:
+            return candidate
     reject(f"Invalid check status: {text[:40]!r}, must be one of {', '.join(STATUSES)}")
 
 
 def _check_scope(fields: Mapping[str, Any]) -> None:
-    """There is one namespace, partition and datacenter, and no peer."""
+    """Reject any namespace, partition or datacenter other than the default, and any peer."""
     for name in ("namespace", "partition"):
         if fields.get(name) not in (None, "", "default"):
-            reject(f"{name} must be default: there are no others")
+            reject(f"{name} must be default: no other value is supported")
     if fields.get("datacenter") not in (None, "", "dc1"):
         reject("No path to datacenter", 500)
     if fields.get("peername"):
-        reject("PeerName is not supported: there is no peering")
+        reject("PeerName is not supported: cluster peering is not implemented")
 
 
 def is_empty(value: object) -> bool:
-    """Whether a value says nothing, or an object nothing in any field: Go's clients send all fields of a struct."""
+    """Return whether a value is a zero value, or an object of zero values. Go clients send every field of a struct."""
     if isinstance(value, Mapping):
         return all(map(is_empty, value.values()))
     return value in (None, "", False, 0, [])
@@ -184,7 +180,7 @@ def _address(text: str) -> str:
     try:
         ipaddress.ip_address(address)
     except ValueError:
-        reject(f"Invalid service address: {text[:60]!r} is no IP address; names are not resolved here")
+        reject(f"Invalid service address: {text[:60]!r} is not an IP address; host names are not supported")
     if rule := validation.address_rule(address):
         reject(f"Invalid service address: {text[:60]!r} {rule}")
     return address
@@ -197,60 +193,60 @@ def _check_name(name: str, text: str) -> str:
 
 
 def list_field(fields: Mapping[str, Any], name: str) -> list[Any]:
-    """A list of a folded body, empty when absent. Raises :class:`Refusal`."""
-    found = fields.get(fold(name))
-    found = [] if found is None else found
-    if not isinstance(found, list):
+    """Return a list field of a folded body, or an empty list. Raises :class:`ConsulError`."""
+    value = fields.get(fold(name))
+    value = [] if value is None else value
+    if not isinstance(value, list):
         reject(f"Request decode failed: {name} must be a list")
-    if len(found) > limits.CONSUL_LIST_MAX:
+    if len(value) > limits.CONSUL_LIST_MAX:
         reject(f"Invalid {name}: must be at most {limits.CONSUL_LIST_MAX} items")
-    return found
+    return value
 
 
 def string_list(fields: Mapping[str, Any], name: str) -> list[str]:
-    """A list of strings, each as long as a tag may be. Raises :class:`Refusal`."""
-    found = list_field(fields, name)
-    if not all(isinstance(one, str) and len(one) <= limits.TAG_CHARS_MAX for one in found):
-        reject(f"Invalid {name}: must hold strings of at most {limits.TAG_CHARS_MAX} characters")
-    return found
+    """Return a list of strings, each limited to the length of a tag. Raises :class:`ConsulError`."""
+    values = list_field(fields, name)
+    if not all(isinstance(value, str) and len(value) <= limits.TAG_CHARS_MAX for value in values):
+        reject(f"Invalid {name}: must contain strings of at most {limits.TAG_CHARS_MAX} characters")
+    return values
 
 
 def object_field(fields: Mapping[str, Any], name: str) -> Mapping[str, Any]:
-    """An object within a body, empty when it is not there. Raises :class:`Refusal`."""
-    found = fields.get(fold(name))
-    found = {} if found is None else found
-    if not isinstance(found, Mapping):
+    """Return an object field of a folded body, or an empty object. Raises :class:`ConsulError`."""
+    value = fields.get(fold(name))
+    value = {} if value is None else value
+    if not isinstance(value, Mapping):
         reject(f"Request decode failed: {name} must be an object")
-    return found
+    return value
 
 
 def string_map(fields: Mapping[str, Any], name: str) -> dict[str, str]:
-    """An object of strings, as metadata are. Raises :class:`Refusal`."""
-    found = object_field(fields, name)
-    if not all(isinstance(one, str) for one in found.values()):
-        reject(f"Request decode failed: {name} must hold strings")
-    if faults := validation.meta(tuple(sorted(found.items()))):
-        reject(f"Invalid {name}: {faults[0].rule}")
-    return dict(found)
+    """Return a metadata field: an object with string values. Raises :class:`ConsulError`."""
+    mapping = object_field(fields, name)
+    if not all(isinstance(value, str) for value in mapping.values()):
+        reject(f"Request decode failed: {name} must contain strings")
+    if errors := validation.meta(tuple(sorted(mapping.items()))):
+        reject(f"Invalid {name}: {errors[0].rule}")
+    return dict(mapping)
 
 
 def _tagged_addresses(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """``{"lan": {"Address", "Port"}}``, the inner names as Consul writes them."""
-    found: dict[str, Any] = {}
-    for name, given in object_field(fields, "TaggedAddresses").items():
-        one = fold_keys(given)
-        if not isinstance(one, Mapping):
-            reject("Request decode failed: TaggedAddresses must hold objects")
-        port = _integer(f"TaggedAddresses.{name}.Port", _or_zero(one.get("port")), validation.PORT_MAX)
-        found[name] = {"Address": string_field(one, "Address"), "Port": port}
-    return found
+    """Parse ``TaggedAddresses`` into ``{"lan": {"Address", "Port"}}``, with Consul's spelling of the inner fields."""
+    addresses: dict[str, Any] = {}
+    for name, value in object_field(fields, "TaggedAddresses").items():
+        inner = fold_keys(value)
+        if not isinstance(inner, Mapping):
+            reject("Request decode failed: TaggedAddresses must contain objects")
+        port = _integer(f"TaggedAddresses.{name}.Port", _or_zero(inner.get("port")), validation.PORT_MAX)
+        addresses[name] = {"Address": string_field(inner, "Address"), "Port": port}
+    return addresses
 
 
-def _integer(name: str, value: object, most: int) -> int:
+def _integer(name: str, value: object, maximum: int) -> int:
     if isinstance(value, float) and value.is_integer():
         value = int(value)
-    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= most:
-        reject(f"Invalid {name}: must be a whole number 0..{most}")
+    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= maximum:
+        reject(f"Invalid {name}: must be an integer from 0 to {maximum}")
     return value
 
 
@@ -259,7 +255,7 @@ def _or_zero(value: object) -> object:
 
 
 def bool_field(fields: Mapping[str, Any], name: str) -> bool:
-    """A boolean, false when it is not there. Raises :class:`Refusal`."""
+    """Return a boolean field of a folded body, false by default. Raises :class:`ConsulError`."""
     value = fields.get(fold(name), False)
     if not isinstance(value, bool | None):
         reject(f"Request decode failed: {name} must be true or false")
@@ -267,6 +263,6 @@ def bool_field(fields: Mapping[str, Any], name: str) -> bool:
 
 
 def _check_unique_ids(checks: Iterable[CheckRecord]) -> None:
-    found = [one.id for one in checks]
-    if len(set(found)) != len(found):
-        reject("Invalid checks: a check id stands twice")
+    ids = [check.id for check in checks]
+    if len(set(ids)) != len(ids):
+        reject("Invalid checks: duplicate check ID")

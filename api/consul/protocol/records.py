@@ -1,6 +1,6 @@
-"""What Consul's API keeps in public keys, for what the registry itself has no field for. Pure.
+"""Records that the Consul API stores in keys under ``consul/``, for data that the registry has no field for. No I/O.
 
-All are JSON, so that ``discovery kv get consul/…`` shows them.
+All records are JSON, so ``discovery kv get consul/…`` can print them. Their field names are a stored format.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ Status = Literal["passing", "warning", "critical"]
 STATUSES: Final[tuple[Status, ...]] = ("passing", "warning", "critical")
 MAINTENANCE: Final = "maintenance"
 LOCK_DELAY_MS_MAX: Final = 60_000
-"""Consul's own."""
+"""The same limit as in Consul."""
 _SEVERITY: Final[dict[str, int]] = {"passing": 0, "warning": 1, "critical": 2}
 
 
 class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A node that ``catalog/register`` named (``consul/node/NODE``).
+    """A node registered through ``catalog/register`` (key ``consul/node/NODE``).
 
     Args:
-        create: revision of its first record; this and ``modify`` are filled in when it is read.
+        create, modify: the revisions of the key, filled in by :func:`read`.
     """
 
     name: str
@@ -40,12 +40,13 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ServiceRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A service of Consul's API (``consul/service/LABEL/INSTANCE``), beside the instance that it is.
+    """The Consul-specific fields of an instance (key ``consul/service/LABEL/INSTANCE``).
 
     Args:
-        label: the registry's service.
-        name: as the client wrote it.
-        tagged_addresses: as Consul shows them.
+        label: the service name in the registry.
+        name: the service name as the client spelled it.
+        passing, warning: the DNS weights for these statuses.
+        tagged_addresses: in Consul's JSON form.
     """
 
     node: str
@@ -61,17 +62,17 @@ class ServiceRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class CheckRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A check (``consul/check/LABEL/INSTANCE/CHECK``; of a node, with an empty label, ``consul/check//NODE/CHECK``).
+    """A check (key ``consul/check/LABEL/INSTANCE/CHECK``, or ``consul/check//NODE/CHECK`` for a node check).
 
     Args:
-        instance: the instance, or the node when ``label`` is empty.
-        kind: ``ttl``, ``script``, ``maintenance``, or empty when somebody else watches over it.
-        ttl_ms: of a TTL check, milliseconds.
-        output: as of the last change of the status; a later one is kept apart (``consul/says/…``), so that those who
-            watch the service are not woken by each pass that says something else.
-        lease: on which the check's life hangs since it was last passed, 0 before.
-        deregister_after_ms: how long critical until the service goes, milliseconds; 0: for ever.
-        definition: as the client gave it, folded; its times are Go's.
+        instance: the instance ID, or the node name if ``label`` is empty.
+        kind: ``ttl``, ``script``, ``maintenance``, or empty if an external monitor reports the status.
+        ttl_ms: the TTL of a TTL check.
+        output: the output at the last status change. Later outputs have their own key (``consul/says/…``), so that they
+            do not wake blocking queries on the service.
+        lease: the lease that times a TTL check; 0 while the check is critical.
+        deregister_after_ms: how long the check may be critical before its service is removed; 0 means no limit.
+        definition: fields of the client's folded definition, with times as Go durations.
     """
 
     node: str
@@ -94,13 +95,13 @@ class CheckRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class SessionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A session (``consul/session/ID``, on a lease of its TTL).
+    """A session (key ``consul/session/ID``, attached to a lease if it has a TTL).
 
     Args:
-        lock_delay_ms: how long after its end nobody may lock what it held, milliseconds.
-        behavior: what becomes of the keys that it holds when it ends.
-        ttl: as the client wrote it; empty: until it is destroyed.
-        watched: keys of the node and the checks whose loss, or being critical, ends it.
+        lock_delay_ms: how long its keys cannot be locked after it ends.
+        behavior: what happens to its locked keys when it ends.
+        ttl: as the client sent it; empty if the session does not expire.
+        watched: the keys of its node and checks. The session ends if one is removed or becomes critical.
     """
 
     id: str
@@ -117,7 +118,7 @@ class SessionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class LockRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """That a session holds a key (``consul/lock/SESSION/…``), with what its end will mean; it may be out of date."""
+    """A lock marker (key ``consul/lock/SESSION/…``): a key to release when the session ends. It may be stale."""
 
     key: str
     session: str
@@ -126,7 +127,7 @@ class LockRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class EventRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A user event (``consul/event/SLOT``)."""
+    """A user event (key ``consul/event/SLOT``)."""
 
     id: UUID
     name: str
@@ -138,11 +139,11 @@ class EventRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class QueryRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A prepared query (``consul/query/ID``).
+    """A prepared query (key ``consul/query/ID``).
 
     Args:
-        ignored: ids of checks that do not count.
-        ttl_ms: as DNS would tell it, milliseconds.
+        ignored: the IDs of checks to ignore.
+        ttl_ms: the TTL of its DNS answers.
     """
 
     id: str
@@ -165,58 +166,58 @@ encode: Final = msgspec.json.Encoder(order="deterministic").encode
 
 
 def decode(value: bytes, kind: type[_Record]) -> _Record | None:
-    """The record in a key's value; ``None`` when somebody else wrote something else there: the keys are public."""
+    """Decode a record, or return ``None`` if it is invalid. Clients of ``/api/v1`` can write anything to these keys."""
     try:
         return msgspec.json.decode(value, type=kind)
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return None
 
 
-def read(found: KeyRecord, kind: type[_Versioned]) -> _Versioned | None:
-    """The record of a key, with its revisions."""
-    record = decode(found.value, kind)
+def read(stored: KeyRecord, kind: type[_Versioned]) -> _Versioned | None:
+    """Decode a record and fill in the revisions of its key."""
+    record = decode(stored.value, kind)
     if record is None:
         return None
-    return msgspec.structs.replace(record, create=found.create_revision, modify=found.mod_revision)
+    return msgspec.structs.replace(record, create=stored.create_revision, modify=stored.mod_revision)
 
 
-def service_at(label: str, instance: str, found: KeyRecord | None) -> ServiceRecord | None:
+def service_at(label: str, instance: str, stored: KeyRecord | None) -> ServiceRecord | None:
     """Decode the service record of an instance; ``None`` if it is absent, invalid or belongs to another instance."""
-    record = None if found is None else decode(found.value, ServiceRecord)
+    record = None if stored is None else decode(stored.value, ServiceRecord)
     if record is None or (record.label, names.instance_id(record.node, record.id)) != (label, instance):
         return None
     return record
 
 
 def key_of(check: CheckRecord) -> str:
-    """Where a check is kept."""
+    """Return the key of a check."""
     return names.key(names.CHECKS, check.label, check.instance, check.id)
 
 
-def check_at(key: str, found: KeyRecord | None, output: KeyRecord | None = None) -> CheckRecord | None:
-    """The check in a key, with its latest output; ``None`` for what somebody copied there from elsewhere, too."""
-    check = None if found is None else read(found, CheckRecord)
+def check_at(key: str, stored: KeyRecord | None, output: KeyRecord | None = None) -> CheckRecord | None:
+    """Decode a check with its latest output; ``None`` if it is absent, invalid or belongs to another key."""
+    check = None if stored is None else read(stored, CheckRecord)
     if check is None or key_of(check) != key:
         return None
-    if output is None or output.mod_revision < check.modify:  # nodes of former versions leave it behind
+    if output is None or output.mod_revision < check.modify:  # older versions leave a stale output key behind
         return check
     return msgspec.structs.replace(check, output=output.value.decode("utf-8", "replace"))
 
 
-def session_at(key: str, found: KeyRecord | None) -> SessionRecord | None:
-    """The session in a key; ``None`` for what somebody copied there from elsewhere, too."""
-    session = None if found is None else read(found, SessionRecord)
+def session_at(key: str, stored: KeyRecord | None) -> SessionRecord | None:
+    """Decode a session; ``None`` if it is absent, invalid or belongs to another key."""
+    session = None if stored is None else read(stored, SessionRecord)
     return session if session is not None and names.key(names.SESSIONS, session.id) == key else None
 
 
 def instance_status(checks: Iterable[CheckRecord]) -> model.Status:
-    """What an instance is by its checks: DNS answers what passes or warns, as Consul's does."""
-    found = list(checks)
-    if any(one.kind == MAINTENANCE for one in found):
+    """Derive an instance status from its checks. As in Consul, DNS includes instances that pass or warn."""
+    all_checks = list(checks)
+    if any(check.kind == MAINTENANCE for check in all_checks):
         return "maintenance"
-    return "not_ready" if worst([one.status for one in found]) == "critical" else "ready"
+    return "not_ready" if worst([check.status for check in all_checks]) == "critical" else "ready"
 
 
 def worst(statuses: list[Status]) -> Status:
-    """The worst of several; passing when there is none."""
+    """Return the worst status, or ``passing`` for an empty list."""
     return max(statuses, key=_SEVERITY.__getitem__, default="passing")

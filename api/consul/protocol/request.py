@@ -1,8 +1,8 @@
-"""What every request of Consul's API has in common: Go's query and JSON manners, blocking, headers, plain-text errors.
+"""Request handling shared by all Consul endpoints: parameters, JSON, blocking queries, headers and plain-text errors.
 
-Source: Consul's API documentation ("Blocking queries", "Consistency modes"), and what its clients send and read. JSON
-comes under any Content-Type, its keys in any case and with underscores, unknown ones are passed over; flags of the
-query come with and without a value; booleans and durations are Go's. Who may ask is judged before.
+This follows Consul's API documentation ("Blocking queries", "Consistency modes") and what its clients send. JSON is
+accepted with any Content-Type. Field names are *folded*: case and underscores are ignored, and so are unknown fields.
+Query flags may omit their value. Booleans and durations use Go's syntax. Authorization happens before these handlers.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ Result = TypeVar("Result")
 
 
 class ConsulError(Exception):
-    """A request that is not done: the status and the plain text that Consul's clients branch on."""
+    """An error response: the status and the plain text that Consul clients match on."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)
@@ -67,11 +67,11 @@ def reject(text: str, status: int = 400) -> NoReturn:
 
 
 class ConsulRequest:
-    """One request: its query as Go reads it, its body, and the ways to answer.
+    """A request to the Consul API, with methods to parse it and to build its response.
 
     Attributes:
-        call: the request below it; ``call.parameters`` are the decoded parts of the path.
-        made: the answer, when others wait for it too.
+        call: the underlying request context; ``call.parameters`` are the decoded path parameters.
+        shared: the response in preparation, if other requests wait for it too.
     """
 
     __slots__ = ("_values", "call", "shared")
@@ -84,57 +84,57 @@ class ConsulRequest:
     # Query
 
     def param(self, name: str, default: str = "") -> str:
-        """The first value of a parameter."""
+        """Return the first value of a query parameter."""
         return self._values.get(name, [default])[0]
 
     def params(self, name: str) -> list[str]:
-        """All values of a parameter."""
+        """Return all values of a query parameter."""
         return self._values.get(name, [])
 
     def has(self, name: str) -> bool:
-        """Whether a parameter stands in the query."""
+        """Return whether a query parameter is present."""
         return name in self._values
 
     def flag(self, name: str) -> bool:
-        """A flag, with or without a value (``?stale``, ``passing=1``)."""
+        """Parse a boolean parameter, whose value is optional (``?stale``, ``?passing=1``)."""
         value = self._values.get(name, ["false"])[0]
         if value not in _TRUE | _FALSE:
             reject(f"Invalid {name}: must be true or false")
         return value in _TRUE
 
     def present(self, name: str) -> bool:
-        """A flag that Consul takes from its being there, whatever its value (``recurse=None``); false stays false."""
+        """Parse a flag for which any value but an explicit false means true. Some clients send ``recurse=None``."""
         return name in self._values and self.param(name) not in _FALSE
 
     def number(self, name: str) -> int | None:
-        """A whole number from 0 to 2^64 - 1, ``None`` when it is not given."""
+        """Parse an unsigned 64-bit parameter, or return ``None`` if it is absent."""
         if name not in self._values:
             return None
         value = self.param(name)
         if not re.fullmatch(r"[0-9]{1,20}", value) or int(value) >= 2**64:
-            reject(f"Invalid {name}: must be a whole number")
+            reject(f"Invalid {name}: must be a non-negative integer")
         return int(value)
 
     def check_datacenter(self) -> None:
-        """There is one datacenter, ours."""
+        """Reject a request for any other datacenter."""
         if self.param("dc", DATACENTER) not in ("", DATACENTER):
             reject("No path to datacenter", 500)
 
     # Body
 
-    async def raw_body(self, most: int = limits.HTTP_BODY_BYTES_MAX) -> bytes:
-        """The body as it is."""
-        return await read_body(self.call.app.bodies, self.call.request, most)
+    async def raw_body(self, max_bytes: int = limits.HTTP_BODY_BYTES_MAX) -> bytes:
+        """Read the body as bytes."""
+        return await read_body(self.call.app.bodies, self.call.request, max_bytes)
 
-    async def body(self, most: int = limits.HTTP_BODY_BYTES_MAX) -> dict[str, Any]:
-        """The body's JSON object with its keys in lower case and without underscores; empty for an empty body."""
-        data = await self.raw_body(most)
+    async def body(self, max_bytes: int = limits.HTTP_BODY_BYTES_MAX) -> dict[str, Any]:
+        """Read the body as a JSON object with folded field names. An empty body is an empty object."""
+        data = await self.raw_body(max_bytes)
         return decode_object(data) if data.strip() else {}
 
     # Reading
 
-    async def wait(self, *about: Topic, consistent: bool = False) -> None:
-        """Block until one of ``about`` exceeds ``?index=``, if that is given, and then :meth:`admit` the read."""
+    async def wait(self, *watched: Topic, consistent: bool = False) -> None:
+        """Block until a watched topic exceeds ``?index=``, if that is given, and then :meth:`admit` the read."""
         self.check_datacenter()
         index, wait_s = self.number("index"), self._wait_s()
         consistent = self.flag("consistent") or consistent
@@ -142,15 +142,15 @@ class ConsulRequest:
         if index:
             key = self._coalescing_key() if is_shareable(self.call.request) and not consistent else None
             woken = await catch_up(self.call, index, wait_s) and await wait_for_change(
-                self.call, about, index, wait_s, key
+                self.call, watched, index, wait_s, key
             )
             self.call.app.recheck_token(self.call)
         await self.admit(consistent=consistent, woken=woken)
 
     async def admit(self, *, consistent: bool = False, woken: bool = False) -> None:
-        """Wait for the read budget, after a read barrier if ``consistent``. Raises as ``Sharing.admit``.
+        """Wait for the read budget, after a read barrier if ``consistent``. Raises as ``call.app.coalescer.admit``.
 
-        Every read whose cost grows with the state calls this or :meth:`wait`, once, before it looks at the state.
+        Every read whose cost grows with the state calls this or :meth:`wait`, once, before it reads the state.
         """
         call = self.call
         if consistent:
@@ -159,9 +159,12 @@ class ConsulRequest:
         call.app.recheck_token(call)
 
     async def wait_until_differs(
-        self, known: object, look: Callable[[], tuple[Version, Result]], *about: Topic
+        self, known: object, read: Callable[[], tuple[Version, Result]], *watched: Topic
     ) -> tuple[Version, Result]:
-        """What ``look`` finds once its mark is not ``known``, or after the wait: of what clients know by no index."""
+        """Call ``read`` until the version that it returns differs from ``known`` or the wait times out.
+
+        This implements blocking queries whose clients track a hash or an event ID instead of a revision.
+        """
         clock = asyncio.get_running_loop().time
         end = clock() + self._wait_s()
         self.call.app.coalescer.release(self.shared)  # other requests must not inherit this wait
@@ -169,18 +172,21 @@ class ConsulRequest:
         while True:
             await read_budget.wait_in_lane(self.call.request.path)
             self.call.app.recheck_token(self.call)
-            revision, found = self.call.store.revision, look()
+            revision, result = self.call.store.revision, read()
             left_s = end - clock()
-            if found[0] != known or left_s <= 0 or self.call.registry.waiting.closed:
-                return found
-            await wait_for_change(self.call, about, revision, left_s)
+            if result[0] != known or left_s <= 0 or self.call.registry.waiting.closed:
+                return result
+            await wait_for_change(self.call, watched, revision, left_s)
 
     def _wait_s(self) -> float:
         wait_ms = duration_ms("wait", self.param("wait")) if self.param("wait") else WAIT_MS_DEFAULT
         return min(wait_ms, WAIT_MS_MAX) / 1000
 
     def _coalescing_key(self) -> Key | None:
-        """What makes the answer: the path, the query, and the address of ours that was asked, which some show."""
+        """Return the key under which requests share a response.
+
+        It includes the local address, because some responses report it as the address of the agent.
+        """
         request = self.call.request
         if request.method != "GET" or request.transport is None:
             return None
@@ -188,46 +194,46 @@ class ConsulRequest:
         address = request.transport.get_extra_info("sockname")
         return ("consul", request.raw_path.partition("?")[0], *sorted(query), str(address), self.call.access)
 
-    def index(self, *about: Topic) -> int:
-        """The index of what was read: never 0, and within a history never falling."""
-        return max(1, *(index_of(self.call.store, topic) for topic in about))
+    def index(self, *watched: Topic) -> int:
+        """Return the ``X-Consul-Index`` of these topics. It is never 0, and never decreases within a history."""
+        return max(1, *(index_of(self.call.store, topic) for topic in watched))
 
-    def respond(self, value: object, *about: Topic, status: int = 200, index: int = 0) -> web.Response:
-        """``value`` as JSON with the headers of a reading of ``about``, or with an ``index`` of its own."""
-        return self._read_response(_encode(value), index or self.index(*about), JSON, status)
+    def respond(self, value: object, *watched: Topic, status: int = 200, index: int = 0) -> web.Response:
+        """Return a JSON read response. Its index is ``index`` if given, or else that of the watched topics."""
+        return self._read_response(_encode(value), index or self.index(*watched), JSON, status)
 
     async def respond_list(
-        self, items: Iterable[object], *about: Topic, index: int = 0, envelope: Envelope = None
+        self, items: Iterable[object], *watched: Topic, index: int = 0, envelope: Envelope = None
     ) -> web.Response:
-        """A list as JSON that may be long: made in slices, others have their turn in between.
+        """Return a JSON list as a read response, yielding to other tasks while it is encoded.
 
-        The index is that of now, so that what changes while the list is made wakes who asks with it. What is passed
-        over comes as ``None``: to look at it takes its time too. A caller that has paused since it read the state
-        passes the ``index`` of that time.
+        The index is taken before encoding, so a change in the meantime wakes the client's next blocking query. An item
+        of ``None`` is omitted; it lets a long scan of skipped items yield too. A caller that has yielded since it read
+        the state passes the ``index`` of that read.
         """
-        index = index or self.index(*about)
-        parts = [_encode(one) async for one in in_slices(items) if one is not None]
+        index = index or self.index(*watched)
+        parts = [_encode(item) async for item in in_slices(items) if item is not None]
         return self._read_response(_wrap(b"[%b]" % b",".join(parts), envelope), index)
 
     async def respond_map(
-        self, items: Iterable[tuple[str, object] | None], *about: Topic, index: int = 0, envelope: Envelope = None
+        self, items: Iterable[tuple[str, object] | None], *watched: Topic, index: int = 0, envelope: Envelope = None
     ) -> web.Response:
-        """As :meth:`respond_list`, an object by names; of a name that stands twice the last counts.
+        """Like :meth:`respond_list`, but return an object from (name, value) pairs. The last duplicate name wins.
 
         Args:
-            index: that of the reading when it began, instead of ``about``.
-            within: an object that it is a further field of, and the name of the field.
+            index: the index at the start of the read, instead of that of the watched topics.
+            envelope: an outer object, and the name of the field in which to nest the result.
         """
-        index = index or self.index(*about)
-        found = {one[0]: _encode(one[1]) async for one in in_slices(items) if one is not None}
-        parts = [b"%b:%b" % (_encode(name), one) async for name, one in in_slices(found.items())]
+        index = index or self.index(*watched)
+        encoded = {item[0]: _encode(item[1]) async for item in in_slices(items) if item is not None}
+        parts = [b"%b:%b" % (_encode(name), item) async for name, item in in_slices(encoded.items())]
         return self._read_response(_wrap(b"{%b}" % b",".join(parts), envelope), index)
 
     def respond_bytes(
-        self, body: bytes, content_type: str, *about: Topic, status: int = 200, index: int = 0
+        self, body: bytes, content_type: str, *watched: Topic, status: int = 200, index: int = 0
     ) -> web.Response:
-        """A body as it is, with the headers of a reading of ``about``, or with an ``index`` of its own."""
-        return self._read_response(body, index or self.index(*about), content_type, status)
+        """Like :meth:`respond`, but with a raw body."""
+        return self._read_response(body, index or self.index(*watched), content_type, status)
 
     def _read_response(self, body: bytes, index: int, content_type: str = JSON, status: int = 200) -> web.Response:
         registry = self.call.registry
@@ -241,91 +247,91 @@ class ConsulRequest:
     # Writing
 
     async def write(self, command: Command) -> Written:
-        """Apply a command, and return when this node shows it by HTTP and DNS."""
+        """Apply a command, and wait until this node serves the result over HTTP and DNS."""
         result = await self.call.write(command)
         await self.call.registry.visible(result)
         return result
 
     def respond_empty(self) -> web.Response:
-        """200 without a body."""
+        """Return 200 without a body."""
         return self.call.app.respond(200, b"", TEXT)
 
     def respond_json(self, value: object) -> web.Response:
-        """A value as JSON that is no reading: without an index."""
+        """Return a JSON response without the index headers of a read."""
         return self.call.app.respond(200, _encode(value), JSON)
 
 
-def _wrap(body: bytes, within: Envelope) -> bytes:
-    """``body``, or the object that it is a field of."""
-    return body if within is None else b"%b,%b:%b}" % (_encode(within[0])[:-1], _encode(within[1]), body)
+def _wrap(body: bytes, envelope: Envelope) -> bytes:
+    """Nest an encoded value in its envelope, if there is one."""
+    return body if envelope is None else b"%b,%b:%b}" % (_encode(envelope[0])[:-1], _encode(envelope[1]), body)
 
 
 Item = TypeVar("Item", bound=Mapping[str, Any])
 
 
-def filter_items(wanted: Callable[[Item], bool], items: Iterable[Item | None]) -> Iterator[Item | None]:
-    """The items, with ``None`` for each that is not wanted."""
-    return (one if one is not None and wanted(one) else None for one in items)
+def filter_items(predicate: Callable[[Item], bool], items: Iterable[Item | None]) -> Iterator[Item | None]:
+    """Replace the items that do not match with ``None``, so that a long scan can still yield."""
+    return (item if item is not None and predicate(item) else None for item in items)
 
 
 Handler = Callable[[ConsulRequest], Awaitable[web.Response]]
 
 
 def with_plain_errors(handler: Handler) -> Callable[[Call], Awaitable[web.StreamResponse]]:
-    """A handler for the route table: every error becomes plain text with Consul's status."""
+    """Adapt a handler for the route table. Errors become plain text with the status that Consul would use."""
 
-    async def answer(call: Call) -> web.StreamResponse:
-        ask = None
+    async def handle(call: Call) -> web.StreamResponse:
+        request = None
         try:
-            ask = ConsulRequest(call)
-            response = await handler(ask)
+            request = ConsulRequest(call)
+            response = await handler(request)
             await call.app.coalescer.publish(
-                ask.shared, response, int(response.headers.get(INDEX_HEADER, 0)), call.request
+                request.shared, response, int(response.headers.get(INDEX_HEADER, 0)), call.request
             )
             return response
-        except ResponseReady as told:
-            return told.response
+        except ResponseReady as ready:
+            return ready.response
         except ReadRejected:
             raise  # keeps its 503 and Retry-After
-        except ConsulError as refusal:
-            return call.app.respond(refusal.status, refusal.text.encode(), TEXT)
+        except ConsulError as rejection:
+            return call.app.respond(rejection.status, rejection.text.encode(), TEXT)
         except RegistryError as error:
             return call.app.respond(_STATUS.get(error.status, error.status), problem_text(error), TEXT)
         finally:
-            if ask is not None:
-                call.app.coalescer.release(ask.shared)
+            if request is not None:
+                call.app.coalescer.release(request.shared)
 
-    answer.__doc__ = handler.__doc__
-    return answer
+    handle.__doc__ = handler.__doc__
+    return handle
 
 
 _STATUS: Final[Mapping[int, int]] = {401: 403, 503: 500, 504: 500}
-"""Consul says 500 for what it could not do; clients try again at that. Its 401 is that there are no tokens at all."""
+"""Consul returns 500 for temporary failures, and its clients retry on that. Its 401 means that ACLs are disabled."""
 
 
 def problem_text(error: RegistryError) -> bytes:
-    """An error of ours as one line."""
-    faults = "; ".join(f"{one.field} {one.rule}" for one in error.errors)
-    text = error.detail if not faults or faults in error.detail else f"{error.detail}: {faults}"
+    """Format a registry error as one line."""
+    fields = "; ".join(f"{item.field} {item.rule}" for item in error.errors)
+    text = error.detail if not fields or fields in error.detail else f"{error.detail}: {fields}"
     return text.encode("utf-8", "replace")
 
 
-# Go's manners. Pure.
+# Go's conventions for queries, JSON and durations
 
 
 def _parse_query(raw: str) -> dict[str, list[str]]:
-    found: dict[str, list[str]] = {}
+    values: dict[str, list[str]] = {}
     parts = [part for part in raw.split("&", limits.QUERY_PARAMETERS_MAX + 1) if part]
     if len(parts) > limits.QUERY_PARAMETERS_MAX:
         reject(f"Too many query parameters: at most {limits.QUERY_PARAMETERS_MAX}")
     for part in parts:
         name, _, value = part.partition("=")
-        found.setdefault(unquote_plus(name), []).append(unquote_plus(value))
-    return found
+        values.setdefault(unquote_plus(name), []).append(unquote_plus(value))
+    return values
 
 
 def decode_json(data: bytes) -> Any:
-    """JSON. Raises :class:`ConsulError`."""
+    """Decode JSON. Raises :class:`ConsulError`."""
     if has_too_many_values(data):
         reject(f"Request decode failed: more than {limits.JSON_VALUES_MAX} values")
     try:
@@ -335,21 +341,18 @@ def decode_json(data: bytes) -> Any:
 
 
 def decode_object(data: bytes) -> dict[str, Any]:
-    """A JSON object with its names folded. Raises :class:`ConsulError`."""
+    """Decode a JSON object and fold its field names. Raises :class:`ConsulError`."""
     try:
-        found = fold_keys(decode_json(data))
+        value = fold_keys(decode_json(data))
     except RecursionError:
-        reject("Request decode failed: nested too deep")
-    if not isinstance(found, dict):
+        reject("Request decode failed: nested too deeply")
+    if not isinstance(value, dict):
         reject("Request decode failed: must be a JSON object")
-    return found
+    return value
 
 
 def fold_keys(value: Any) -> Any:
-    """JSON with the names of all objects folded: lower case, no underscores (Go's decoder is as tolerant).
-
-    What is data, and no name of a field, must be taken before: see :data:`DATA_FIELDS`.
-    """
+    """Fold the field names of all nested objects, except inside :data:`DATA_FIELDS`. See :func:`fold`."""
     if isinstance(value, dict):
         return {
             key: item if key in DATA_FIELDS else fold_keys(item)
@@ -363,19 +366,19 @@ def fold_keys(value: Any) -> Any:
 DATA_FIELDS: Final = frozenset(
     {"meta", "servicemeta", "nodemeta", "taggedaddresses", "servicetaggedaddresses", "header"}
 )
-"""Fields whose objects hold names that clients chose."""
+"""Fields whose objects have client-defined keys, which must not be folded."""
 
 
 def fold(name: str) -> str:
-    """The name of a field as it is compared."""
+    """Return a field name in lower case and without underscores. Consul's decoder is equally tolerant."""
     return name.replace("_", "").lower()
 
 
 def duration_ms(name: str, value: object) -> int:
-    """A duration as Go writes it (``10s``, ``1m30s``, ``1.5h``), or nanoseconds as a number; milliseconds, at least 1.
+    """Parse a Go duration (``10s``, ``1m30s``, ``1.5h``) or a number of nanoseconds. Only zero rounds to 0 ms.
 
     Raises:
-        Refusal: it is none, or is negative.
+        ConsulError: if the value is not a duration or is negative.
     """
     if isinstance(value, bool) or not isinstance(value, int | float | str):
         reject(f"Invalid {name}: must be a duration such as 10s")
@@ -384,21 +387,21 @@ def duration_ms(name: str, value: object) -> int:
     if value == "0":
         return 0
     if not re.fullmatch(rf"(?:{_DURATION.pattern})+", value):
-        reject(f"Invalid {name}: {value[:40]!r} is no duration such as 10s, 1m30s or 500ms")
+        reject(f"Invalid {name}: {value[:40]!r} is not a duration such as 10s, 1m30s or 500ms")
     try:
         return _round_ms(name, sum(float(number) * _UNIT_MS[unit] for number, unit in _DURATION_PART.findall(value)))
     except ValueError:
-        reject(f"Invalid {name}: {value[:40]!r} is no duration")
+        reject(f"Invalid {name}: {value[:40]!r} is not a duration")
 
 
 def _round_ms(name: str, milliseconds: float) -> int:
-    if not 0 <= milliseconds < 2**63 / 1e6:  # Go's are nanoseconds
-        reject(f"Invalid {name}: must be a duration from 0")
+    if not 0 <= milliseconds < 2**63 / 1e6:  # Go durations are 64-bit nanoseconds
+        reject(f"Invalid {name}: duration is negative or too large")
     return max(1, round(milliseconds)) if milliseconds else 0
 
 
 def string_field(fields: Mapping[str, Any], name: str, default: str = "") -> str:
-    """A text of a folded body; null counts as absent. Raises :class:`ConsulError`."""
+    """Return a string field of a folded body. ``null`` counts as absent. Raises :class:`ConsulError`."""
     value = fields.get(fold(name))
     if value is None:
         return default
@@ -407,8 +410,8 @@ def string_field(fields: Mapping[str, Any], name: str, default: str = "") -> str
     return value
 
 
-def local_address(ask: ConsulRequest) -> str:
-    """The address of our node that was asked, as the client reached it."""
-    connection = ask.call.request.protocol
+def local_address(request: ConsulRequest) -> str:
+    """Return the local address on which the client reached this node."""
+    connection = request.call.request.protocol
     assert isinstance(connection, Connection)
     return connection.local or "127.0.0.1"

@@ -1,6 +1,6 @@
-"""A Kubernetes API server as far as ``discovery sync kubernetes`` asks one: lists in pages, watches, 410, and faults.
+"""A fake Kubernetes API server for ``discovery sync kubernetes``: paginated lists, watches, 410 and injected faults.
 
-Objects are what the tests put in; versions, bookmarks and ends of watches are as the API concepts describe them.
+Tests supply the objects. Resource versions, bookmarks and watch termination follow the Kubernetes API concepts.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, Final
 from urllib.parse import parse_qs, urlsplit
 
-PAGE_MAX: Final = 2  # smaller than any client asks for, so that every list has pages
+PAGE_MAX: Final = 2  # smaller than any client's limit, so that lists are paginated
 BOOKMARK_S: Final = 0.2
 RESOURCES: Final = ("services", "endpointslices")
 
 
 class ApiServer:
-    """Listens on loopback.
+    """A fake API server that listens on loopback.
 
     Attributes:
-        asked: the request lines in the order they came.
-        refuse: a status for every request from now on, 0 for none.
-        silent: accept requests and answer nothing.
-        token: the bearer token that requests must carry, ``""`` for none.
+        requests: the paths of all requests, in order.
+        error_status: if not 0, the status of every response.
+        silent: accept requests but never respond.
+        token: the bearer token that requests must carry, or ``""`` for none.
     """
 
     def __init__(self) -> None:
@@ -50,14 +50,14 @@ class ApiServer:
         self._server.shutdown()
         self._server.server_close()
 
-    def put(self, resource: str, one: dict[str, Any]) -> None:
+    def put(self, resource: str, obj: dict[str, Any]) -> None:
         """Create an object or replace it."""
         with self._changed:
             self._version += 1
-            meta = {"namespace": "default", **one["metadata"], "resourceVersion": str(self._version)}
+            meta = {"namespace": "default", **obj["metadata"], "resourceVersion": str(self._version)}
             key = (resource, meta["namespace"], meta["name"])
             kind = "MODIFIED" if key in self._objects else "ADDED"
-            self._objects[key] = {**one, "metadata": meta}
+            self._objects[key] = {**obj, "metadata": meta}
             self._changes.append((self._version, resource, kind, self._objects[key]))
             self._changed.notify_all()
 
@@ -65,17 +65,17 @@ class ApiServer:
         """Remove an object."""
         with self._changed:
             self._version += 1
-            one = self._objects.pop((resource, namespace, name))
-            one = {**one, "metadata": {**one["metadata"], "resourceVersion": str(self._version)}}
-            self._changes.append((self._version, resource, "DELETED", one))
+            obj = self._objects.pop((resource, namespace, name))
+            obj = {**obj, "metadata": {**obj["metadata"], "resourceVersion": str(self._version)}}
+            self._changes.append((self._version, resource, "DELETED", obj))
             self._changed.notify_all()
 
     def service(self, name: str, namespace: str = "default", **spec: Any) -> None:
-        """Put a Service."""
+        """Create or replace a Service."""
         self.put("services", {"metadata": {"name": name, "namespace": namespace}, "spec": spec})
 
     def slice(self, service: str, *endpoints: dict[str, Any], name: str = "", **more: Any) -> None:
-        """Put an EndpointSlice of a Service in the namespace ``default``."""
+        """Create or replace an EndpointSlice of a Service in the namespace ``default``."""
         meta = {"name": name or f"{service}-abc12", "labels": {"kubernetes.io/service-name": service}}
         ports = [{"name": "http", "port": 8080, "protocol": "TCP"}]
         self.put(
@@ -84,7 +84,7 @@ class ApiServer:
         )
 
     def compact(self) -> None:
-        """Compact: no version so far can be watched from (410), and end all watches."""
+        """End all watches, and make every earlier version return 410."""
         with self._changed:
             self._version += 1
             self._changes.clear()
@@ -92,7 +92,7 @@ class ApiServer:
         self.end_watches()
 
     def end_watches(self) -> None:
-        """End all watches and waits, as a restart does."""
+        """End all watches and hanging requests, as a restart does."""
         with self._changed:
             self._epoch += 1
             self._changed.notify_all()
@@ -102,11 +102,11 @@ class ApiServer:
 
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
-                """Any request."""
+                """Handle any GET request."""
                 server._handle(self)
 
             def log_message(self, format: str, *args: Any) -> None:
-                """Say nothing."""
+                """Suppress the access log."""
 
         return Handler
 
@@ -120,11 +120,8 @@ class ApiServer:
             self._wait_for_end()
         elif self.error_status or (self.token and handler.headers.get("Authorization") != f"Bearer {self.token}"):
             code = self.error_status or 401
-            _send(
-                handler,
-                code,
-                {"kind": "Status", "code": code, "message": "not now" if self.error_status else "who is it"},
-            )
+            message = "unavailable" if self.error_status else "Unauthorized"
+            _send(handler, code, {"kind": "Status", "code": code, "message": message})
         elif resource not in RESOURCES:
             _send(handler, 404, {"kind": "Status", "code": 404, "message": "no such resource"})
         elif query.get("watch"):
@@ -153,8 +150,8 @@ class ApiServer:
         handler.send_header("Content-Type", "application/json")
         handler.end_headers()
         try:
-            for kind, one in self._events(resource, namespace, version):
-                handler.wfile.write(json.dumps({"type": kind, "object": one}).encode() + b"\n")
+            for kind, obj in self._events(resource, namespace, version):
+                handler.wfile.write(json.dumps({"type": kind, "object": obj}).encode() + b"\n")
         except OSError:
             return
 
@@ -168,13 +165,17 @@ class ApiServer:
                 self._changed.wait_for(partial(self._has_changed, version, epoch), BOOKMARK_S)
                 if self._epoch != epoch:
                     return
-                found = [(kind, one) for number, of, kind, one in self._changes if number > version and of == resource]
+                events = [
+                    (kind, obj)
+                    for number, changed, kind, obj in self._changes
+                    if number > version and changed == resource
+                ]
                 version = self._version
-            for kind, one in found:
-                if namespace in ("", one["metadata"]["namespace"]):
-                    yield kind, one
-            mark = {"name": "", "resourceVersion": str(version)}
-            yield "BOOKMARK", {"kind": "Service", "metadata": mark}
+            for kind, obj in events:
+                if namespace in ("", obj["metadata"]["namespace"]):
+                    yield kind, obj
+            bookmark = {"name": "", "resourceVersion": str(version)}
+            yield "BOOKMARK", {"kind": "Service", "metadata": bookmark}
 
 
 def _send(handler: BaseHTTPRequestHandler, status: int, body: dict[str, Any]) -> None:
@@ -187,7 +188,7 @@ def _send(handler: BaseHTTPRequestHandler, status: int, body: dict[str, Any]) ->
 
 
 def pod(name: str, address: str, **conditions: bool) -> dict[str, Any]:
-    """An endpoint that is a pod; ready unless told otherwise."""
+    """Return an endpoint for a pod, which is ready by default."""
     return {
         "addresses": [address],
         "conditions": {"ready": True, **conditions},
