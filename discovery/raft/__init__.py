@@ -1,6 +1,6 @@
-"""Raft on PySyncObj: guarded core, own log, transport and snapshots, driven by one asyncio task.
+"""Raft consensus, built on PySyncObj with its own log, snapshots and transport, and driven by one asyncio task.
 
-The facade is :class:`Raft`; the codecs and the log are pure, the engine is without I/O.
+:class:`Raft` is the entry point. See ``docs/internals/raft.md`` for the design and for the numbered hazards.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ if TYPE_CHECKING:
 
 __all__ = ["Raft", "RaftConfig"]
 
-# PySyncObj imports cryptography for an encryption of its own where it finds that library: 9 MB and 15 ms of every node
-# process for what is never called. It finds this in its place.
-_encryptor_stub = ModuleType("pysyncobj.encryptor", "Nothing: peers speak TLS.")
+# PySyncObj imports the cryptography package, if it is installed, for encryption that we never use. That costs every
+# node process 9 MB and 15 ms, so it gets this stub instead.
+_encryptor_stub = ModuleType("pysyncobj.encryptor", "Stub: peers use TLS.")
 _encryptor_stub.HAS_CRYPTO, _encryptor_stub.getEncryptor = False, None  # type: ignore[attr-defined]
 sys.modules.setdefault("pysyncobj.encryptor", _encryptor_stub)
 
-# It also puts a socket.inet_ntop for Windows in the place of everybody's: every call in the process would raise.
-sys.modules.setdefault("pysyncobj.win_inet_pton", ModuleType("pysyncobj.win_inet_pton", "Nothing: sockets have it."))
+# PySyncObj also replaces socket.inet_ntop process-wide with a Windows version that raises on every call.
+sys.modules.setdefault("pysyncobj.win_inet_pton", ModuleType("pysyncobj.win_inet_pton", "Stub: not needed on Linux."))
 
 
 def __getattr__(name: str) -> Any:
-    """Import the facade only when it is asked for: simulator and pure rooms need neither asyncio nor sockets."""
+    """Import :mod:`.node` on first use, so that the I/O-free modules can be used without asyncio or sockets."""
     if name in __all__:
         from discovery.raft import node
 

@@ -1,7 +1,7 @@
-"""What operators ask of a cluster: members added and removed, leadership handed over. Any node takes the question.
+"""Cluster administration: add, update and remove members, and transfer leadership. Any node accepts these requests.
 
-The leader does it (:mod:`.changes`); the node that was asked goes on asking whoever leads until it has an outcome or
-its time is over. That is safe: each question says what is to hold, and is answered alike when it holds already.
+The leader makes the change (:mod:`.core.conf_change`). The receiving node retries against the current leader until it
+has a definite result or the timeout expires. Retrying is safe because each request describes the desired state.
 """
 
 from __future__ import annotations
@@ -28,33 +28,33 @@ _RETRY_S: Final = 0.02
 
 
 class RaftNode(Protocol):
-    """What this room needs of :class:`.raft.Raft`."""
+    """The part of :class:`.node.Raft` that administration uses."""
 
     @property
     def node(self) -> str:
-        """Own id."""
+        """The id of this node."""
 
     def status(self) -> RaftStatus:
-        """Role, leader and members."""
+        """Return the role, the leader and the members."""
 
     def request(self, peer: str, kind: str, payload: bytes, timeout_s: float) -> asyncio.Future[bytes]:
-        """Ask a member."""
+        """Send a request to a member."""
 
     def on_request(self, kind: str, handler: Callable[[str, bytes], bytes | Awaitable[bytes]]) -> None:
-        """Answer such questions."""
+        """Register the handler for one kind of request."""
 
     async def read_barrier(self, timeout_s: float) -> None:
-        """Wait until this node has applied everything that was acknowledged."""
+        """Wait until this node has applied every acknowledged write."""
 
     async def change(self, change: Change, timeout_s: float) -> Any:
-        """At the leader: make a change; returns once it is applied here."""
+        """Make a membership change and wait until it is applied here (leader only)."""
 
     async def hand_over(self, peer: str | None = None) -> str | None:
-        """At the leader: make ``peer`` (``None``: who is furthest) the leader; who leads now."""
+        """Transfer leadership to ``peer``, or to the most up-to-date voter, and return the new leader."""
 
 
 class Admin:
-    """The operators' side of one node's Raft."""
+    """The administrative operations of one node."""
 
     def __init__(self, raft: RaftNode) -> None:
         self._raft = raft
@@ -62,11 +62,11 @@ class Admin:
         raft.on_request(_TRANSFER_RPC, self._on_transfer_request)
 
     async def add(self, node: str, raft: str, http: str, timeout_s: float = limits.MEMBERSHIP_TIMEOUT_S) -> None:
-        """Add a node as a learner; it becomes a voter by itself. Nothing happens when it was added already.
+        """Add a node as a learner, which is promoted once it has caught up. Adding it again has no effect.
 
         Raises:
-            Conflict: the id is a member's already, or there are too many members, or too long addresses.
-            NotApplied, OutcomeUnknown: no leader did it in time.
+            Conflict: the id is already a member, there are too many members, or the addresses are too long.
+            NotApplied, OutcomeUnknown: no leader made the change in time.
         """
         self._check_size(node, raft)
         await self._send_to_leader(_CHANGE_RPC, msgspec.msgpack.encode(Add(node, raft, http)), timeout_s)
@@ -83,8 +83,8 @@ class Admin:
         status = self._raft.status()
         if status.level < feature_levels.RECOVERY:
             raise Conflict(
-                f"changing an address needs feature level {feature_levels.RECOVERY}, but the cluster is at {status.level}; "
-                f"upgrade all members first, and give them the new address with --peer until then"
+                f"changing an address needs feature level {feature_levels.RECOVERY}, but the cluster is at "
+                f"{status.level}; upgrade all members first, and give them the new address with --peer until then"
             )
         for other in status.members:
             if other.id != node and other.alive and same_address(other.raft_mismatch or other.raft, raft):
@@ -93,17 +93,17 @@ class Admin:
         await self._send_to_leader(_CHANGE_RPC, msgspec.msgpack.encode(Update(node, raft, http)), timeout_s)
 
     def _check_size(self, node: str, raft: str) -> None:
-        places = {member.id: member.raft for member in self._raft.status().members}
-        if members_bytes({**places, node: raft}) > MEMBERS_BYTES_MAX:
-            raise Conflict("ids and Raft addresses of all members are too long for a handshake")
+        addresses = {member.id: member.raft for member in self._raft.status().members}
+        if members_bytes({**addresses, node: raft}) > MEMBERS_BYTES_MAX:
+            raise Conflict("the members' ids and Raft addresses are too long for a handshake; use shorter ones")
 
     async def remove(self, node: str, timeout_s: float = limits.MEMBERSHIP_TIMEOUT_S) -> None:
-        """Remove a member. One that leads hands its leadership over first.
+        """Remove a member. If it is the leader, it transfers leadership first.
 
         Raises:
             NotFound: there is no such member.
-            Conflict: the rest could decide nothing.
-            NotApplied, OutcomeUnknown: no leader did it in time.
+            Conflict: the remaining members would have no quorum.
+            NotApplied, OutcomeUnknown: no leader made the change in time.
         """
         with contextlib.suppress(_AlreadyRemoved):
             await self._send_to_leader(_CHANGE_RPC, msgspec.msgpack.encode(Remove(node)), timeout_s)
@@ -113,36 +113,36 @@ class Admin:
 
         Raises:
             NotFound: there is no such member.
-            Conflict: it has no vote.
-            NotApplied, OutcomeUnknown: it did not take over in time.
+            Conflict: it is a learner.
+            NotApplied, OutcomeUnknown: it did not become the leader in time.
         """
         member = next((member for member in self._raft.status().members if member.id == node), None)
         if member is None:
-            raise NotFound(f"{node} is no member")
+            raise NotFound(f"{node} is not a member")
         if member.role == "learner":
             raise Conflict(f"{node} is a learner: it has no vote yet, so it cannot lead")
         await self._send_to_leader(_TRANSFER_RPC, node.encode(), timeout_s)
 
     async def _send_to_leader(self, kind: str, payload: bytes, timeout_s: float) -> None:
-        """Ask whoever leads, again after each answer that says nothing for good."""
+        """Send a request to the current leader, and retry until the result is definite or the timeout expires."""
         deadline = time.monotonic() + timeout_s
-        unsure: NotApplied | OutcomeUnknown = Unavailable("no leader is known")
-        while (left := deadline - time.monotonic()) > 0:
+        last_error: NotApplied | OutcomeUnknown = Unavailable("no leader is known")
+        while (remaining_s := deadline - time.monotonic()) > 0:
             leader = self._raft.status().leader
             if leader is not None:
                 try:
-                    await self._raft.request(leader, kind, payload, left)
+                    await self._raft.request(leader, kind, payload, remaining_s)
                     return
                 except NotApplied as error:
-                    unsure = unsure if isinstance(unsure, OutcomeUnknown) else error
+                    last_error = last_error if isinstance(last_error, OutcomeUnknown) else error
                 except OutcomeUnknown as error:
-                    unsure = error
+                    last_error = error
                 except NotFound as error:
-                    if isinstance(unsure, OutcomeUnknown):
+                    if isinstance(last_error, OutcomeUnknown):
                         raise _AlreadyRemoved(error.detail) from error
                     raise
             await asyncio.sleep(_RETRY_S)
-        raise unsure
+        raise last_error
 
     def _on_change_request(self, peer: str, payload: bytes) -> Awaitable[bytes]:
         return self._change(decode_change(payload))
@@ -154,15 +154,15 @@ class Admin:
                 and not await self._raft.hand_over()
                 and self._is_only_live_voter()
             ):
-                raise Conflict(f"{change.node} leads, and nobody is there to take over: it cannot be removed")
-            raise Unavailable(f"{change.node} led and hands over first: the next leader removes it")
+                raise Conflict(f"cannot remove {change.node}: it is the leader, and no other voter can take over")
+            raise Unavailable(f"{change.node} is transferring leadership; the next leader will remove it")
         await self._raft.change(change, limits.MEMBERSHIP_TIMEOUT_S)
         return b""
 
     def _is_only_live_voter(self) -> bool:
-        """Whether no other voter lives. One that does may only have been slow, and is asked again."""
-        others = (one for one in self._raft.status().members if one.id != self._raft.node)
-        return not any(one.alive and one.role != "learner" for one in others)
+        """Return whether no other voter is alive. A live one may just have been slow, so the transfer is retried."""
+        others = (member for member in self._raft.status().members if member.id != self._raft.node)
+        return not any(member.alive and member.role != "learner" for member in others)
 
     def _is_leader(self) -> bool:
         return self._raft.status().leader == self._raft.node
@@ -171,15 +171,15 @@ class Admin:
         try:
             return self._transfer(payload.decode())
         except UnicodeDecodeError as error:
-            raise InvalidInput(f"not an id: {error}") from error
+            raise InvalidInput(f"invalid node id: {error}") from error
 
     async def _transfer(self, node: str) -> bytes:
         if not self._is_leader():
-            raise Unavailable("this node does not lead (any more)")
+            raise Unavailable("this node is not the leader")
         if node != self._raft.node and await self._raft.hand_over(node) != node:
-            raise Unavailable(f"{node} did not take over: it is out of reach, or too far behind")
+            raise Unavailable(f"leadership transfer to {node} failed: it is unreachable or too far behind")
         return b""
 
 
 class _AlreadyRemoved(NotFound):
-    """What was to be removed is not there any more: the attempt whose outcome was unknown did it."""
+    """The member is gone, so an earlier attempt whose outcome was unknown must have removed it."""

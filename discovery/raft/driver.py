@@ -1,8 +1,8 @@
-"""The one task that drives the engine: receive, step, send, sync, send the rest, answer; then sleep until woken.
+"""The asyncio task that drives the engine: step, send, sync, send the rest, resolve futures, and sleep until woken.
 
-The order within a pass is the heart of durability and belongs to the engine's contract (:mod:`.types`). Blocking
-work is done by threads: one writes the log, others write and load snapshots. An exception in a pass or a failed sync
-ends the process at once, by ``os._exit``: what is in memory may not be what is on the disk any more.
+Durability depends on this order, which :mod:`.protocol.types` specifies. Blocking work runs in threads: one writes the
+log, and others write and load snapshots. An exception in a pass or a failed sync ends the process at once with
+``os._exit``, because memory and disk may no longer agree.
 """
 
 from __future__ import annotations
@@ -29,36 +29,36 @@ _SWITCH_INTERVAL_S: Final = 0.001
 
 
 class WritableLog(Protocol):
-    """The log, as far as the writing thread needs it."""
+    """The part of the log that the writer thread uses."""
 
     def write(self, batch: bytes) -> None:
-        """Append and sync; blocks."""
+        """Append a batch and sync it (blocking)."""
 
 
 class PeerTransport(Protocol):
-    """The transport, as far as the driver needs it."""
+    """The part of the transport that the driver uses."""
 
     def send(self, peer: str, frames: list[bytes]) -> bool:
-        """Hand frames to the stream of the peer."""
+        """Send frames on the connection to ``peer``."""
 
     def mark_processed(self) -> None:
-        """All that was received is done."""
+        """Report that all received messages are processed, so that paused connections resume reading."""
 
 
-def abort_process(what: str, error: BaseException) -> NoReturn:
-    """Log and exit with code 1, now: no handler, no flush of half-true state."""
-    # Whatever blocks the log (a full pipe, a lock that another thread holds) must not keep this process alive.
-    last = threading.Timer(_FATAL_LOG_TIMEOUT_S, os._exit, (1,))
-    last.daemon = True
-    last.start()
-    _log.critical("%s: the node stops at once", what, exc_info=error)
+def abort_process(operation: str, error: BaseException) -> NoReturn:
+    """Log the failure and exit with code 1 immediately, without exit handlers that could write inconsistent state."""
+    # Blocked logging (a full pipe, or a lock held by another thread) must not keep the process alive.
+    exit_timer = threading.Timer(_FATAL_LOG_TIMEOUT_S, os._exit, (1,))
+    exit_timer.daemon = True
+    exit_timer.start()
+    _log.critical("fatal error, stopping the node: %s", operation, exc_info=error)
     for handler in (*logging.getLogger().handlers, *logging.getLogger("discovery").handlers):
         handler.flush()
     os._exit(1)
 
 
 class LogWriter:
-    """A thread that writes batches in order; cheaper and steadier than a pool for something that never overlaps."""
+    """A thread that writes batches in order. Writes never overlap, so this is cheaper and steadier than a pool."""
 
     def __init__(self, wal: WritableLog, fatal: Callable[[str, BaseException], object]) -> None:
         self._wal = wal
@@ -69,36 +69,39 @@ class LogWriter:
         self._thread.start()
 
     def write(self, batch: bytes) -> asyncio.Future[None]:
-        """Done when the batch is on the disk; raises DiskFull. Any other failure ends the process instead."""
-        done: asyncio.Future[None] = self._loop.create_future()
-        self._batches.put((batch, done))
-        return done
+        """Queue a batch and return a future that completes when it is durable.
+
+        The future raises DiskFull if the disk is full. Any other failure ends the process.
+        """
+        future: asyncio.Future[None] = self._loop.create_future()
+        self._batches.put((batch, future))
+        return future
 
     def close(self) -> None:
-        """Finish what was given and end the thread."""
+        """Finish the queued writes and stop the thread."""
         self._batches.put(None)
         self._thread.join(_CLOSE_TIMEOUT_S)
 
     def _run(self) -> None:
         while (work := self._batches.get()) is not None:
-            batch, done = work
-            full: DiskFull | None = None
+            batch, future = work
+            disk_full: DiskFull | None = None
             try:
                 self._wal.write(batch)
             except DiskFull as error:
-                full = error
+                disk_full = error
             except BaseException as error:
-                self._fatal("the log cannot be written", error)
+                self._fatal("cannot write the Raft log", error)
                 return
-            self._loop.call_soon_threadsafe(_resolve, done, full)
+            self._loop.call_soon_threadsafe(_resolve, future, disk_full)
 
 
 class Driver:
-    """Runs an engine.
+    """The event loop side of an engine: it runs passes and performs their I/O.
 
     Args:
-        stream: where frames go.
-        fatal: what ends the process (a test gives another).
+        transport: sends frames to peers.
+        fatal: ends the process; tests replace it.
     """
 
     def __init__(
@@ -115,7 +118,7 @@ class Driver:
         self._engine, self._snapshots, self._machine, self._transport = engine, snapshots, machine, transport
         self._clock, self._fatal = clock, fatal
         self._loop = asyncio.get_running_loop()
-        # A thread that builds a snapshot must not keep the loop waiting for 5 ms whenever it wants to go on.
+        # By default a thread that builds a snapshot would hold the GIL, and block the event loop, for 5 ms at a time.
         sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
         self._writer = LogWriter(wal, fatal)
         self._workers = ThreadPoolExecutor(2, "snapshot")
@@ -126,7 +129,7 @@ class Driver:
         self._pass_waiters: list[asyncio.Future[None]] = []
         self._task: asyncio.Task[None] | None = None
         self.after_pass: Callable[[], None] = _noop
-        """Called when a pass has ended, with what it wrote on the disk."""
+        """Called after each pass and its sync."""
         self.passes = 0
         self._disk_full = False
         self.disk_full_count = 0
@@ -136,7 +139,7 @@ class Driver:
         self._sync_started_at: float | None = None
 
     def start(self) -> None:
-        """Begin."""
+        """Start the driver task."""
         self._task = self._loop.create_task(self._run(), name="raft driver")
 
     async def stop(self) -> None:
@@ -147,39 +150,39 @@ class Driver:
             await asyncio.wait([self._task])
         await self._loop.run_in_executor(None, self._writer.close)
         self._workers.shutdown(wait=False, cancel_futures=True)
-        if self._jobs:  # whoever uses the directory next clears away what is unfinished
+        if self._jobs:  # the next process to use the directory would delete their unfinished files
             await asyncio.wait(self._jobs, timeout=_CLOSE_TIMEOUT_S)
 
     async def next_pass(self) -> None:
-        """Return when a pass has ended that is not over yet."""
-        watcher: asyncio.Future[None] = self._loop.create_future()
-        self._pass_waiters.append(watcher)
-        await watcher
+        """Wait until the current or next pass ends."""
+        waiter: asyncio.Future[None] = self._loop.create_future()
+        self._pass_waiters.append(waiter)
+        await waiter
 
     @property
     def pending_sync_s(self) -> float:
-        """Seconds since the write that is under way was given to the disk; 0 when none is."""
+        """Seconds that the current log write has been in progress; 0 if there is none."""
         return 0.0 if self._sync_started_at is None else self._clock() - self._sync_started_at
 
     # -- events ---------------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Something was given to the engine: run a pass soon."""
+        """Run a pass soon, because the engine has a new event."""
         self._wakeup.set()
 
     def receive(self, peer: str, message: codec.RaftMessage) -> None:
-        """A Raft message of a member."""
+        """Pass a Raft message to the engine."""
         self._engine.receive(peer, message)
         self._wakeup.set()
 
     def connected(self, peer: str, incarnation: str = "") -> None:
-        """A stream to a node of this cluster begins."""
+        """Report a new connection to a node of this cluster."""
         self._epochs[peer] = self._epochs.get(peer, 0) + 1
         self._engine.connected(peer, incarnation)
         self._wakeup.set()
 
     def disconnected(self, peer: str, hint: bool) -> None:
-        """It ended."""
+        """Report a lost connection."""
         self._epochs[peer] = self._epochs.get(peer, 0) + 1
         self._engine.disconnected(peer, hint)
         self._wakeup.set()
@@ -189,7 +192,7 @@ class Driver:
     async def _run(self) -> None:
         try:
             while not self._stopping:
-                # One turn of the loop for the others first: whoever was just answered can join this pass's batch.
+                # Yield first, so that callers that just got a result can add their next write to this batch.
                 await asyncio.sleep(0)
                 self._wakeup.clear()
                 await self._run_pass()
@@ -202,41 +205,43 @@ class Driver:
     async def _run_pass(self) -> None:
         self._transport.mark_processed()
         epochs = dict(self._epochs)
-        begin = self._clock()
+        started_at = self._clock()
         output = self._engine.step()
         self._send(output.early, epochs)
         for job in output.jobs:
             self._start_job(job)
         self.passes += 1
-        self.pass_s_max = max(self.pass_s_max, self._clock() - begin)
+        self.pass_s_max = max(self.pass_s_max, self._clock() - started_at)
         if output.batch is None or await self._sync(output.batch):
             self._engine.synced()
             self._send(output.late, epochs)
         _resolve_futures(output)
         self.after_pass()
-        watchers, self._pass_waiters = self._pass_waiters, []
-        for watcher in watchers:
-            _resolve(watcher)
+        waiters, self._pass_waiters = self._pass_waiters, []
+        for waiter in waiters:
+            _resolve(waiter)
 
     async def _sync(self, batch: bytes) -> bool:
-        """Whether the batch is on the disk; without room the engine is told instead, and nothing of it is sent."""
-        begin = self._sync_started_at = self._clock()
+        """Write the batch and return whether it is durable. If the disk is full, notify the engine instead."""
+        started_at = self._sync_started_at = self._clock()
         try:
             await self._writer.write(batch)
         except DiskFull as error:
             self.disk_full_count += 1
             if not self._disk_full:
-                _log.error("no writes, no votes and no leadership for now: %s", error.detail)
+                _log.error(
+                    "cannot write the Raft log; this node will not vote, lead or accept writes: %s", error.detail
+                )
             self._disk_full = True
             self._engine.sync_failed(error.detail)
             return False
         finally:
             self._sync_started_at = None
         if self._disk_full:
-            _log.warning("the disk has room again: this node takes part as before")
+            _log.warning("disk space is available again; resuming normal operation")
         self._disk_full = False
         self.syncs += 1
-        self.sync_s += self._clock() - begin
+        self.sync_s += self._clock() - started_at
         return True
 
     async def _wait_for_work(self) -> None:
@@ -251,7 +256,7 @@ class Driver:
             timer.cancel()
 
     def _send(self, messages: Iterable[tuple[str, codec.RaftMessage]], epochs: dict[str, int]) -> None:
-        """Send, a write a peer; what was meant for a stream that ended since the pass began is dropped with it."""
+        """Send messages with one write per peer. Drop those whose connection ended after the pass started."""
         if not messages:
             return
         encoded: dict[int, bytes] = {}
@@ -273,34 +278,34 @@ class Driver:
         self._jobs.add(work)
         work.add_done_callback(lambda done: self._on_job_done(job, done))
 
-    def _on_job_done(self, job: Job, done: asyncio.Future[object]) -> None:
-        self._jobs.discard(done)
-        if done.cancelled():
+    def _on_job_done(self, job: Job, future: asyncio.Future[object]) -> None:
+        self._jobs.discard(future)
+        if future.cancelled():
             return
-        error = done.exception()
+        error = future.exception()
         if isinstance(error, DiskFull):
-            _log.error("a snapshot cannot be kept for now; it is tried again: %s", error.detail)
+            _log.error("cannot store a snapshot, will retry: %s", error.detail)
         elif error is not None and not isinstance(error, CorruptData):
-            self._fatal("a snapshot cannot be written or loaded", error)
+            self._fatal("cannot write or load a snapshot", error)
             return
-        self._engine.job_done(job, error if error is not None else done.result())
+        self._engine.job_done(job, error if error is not None else future.result())
         self._wakeup.set()
 
 
 def _noop() -> None:
-    """Nobody asked."""
+    """Do nothing; the default for ``after_pass``."""
 
 
 def _resolve_futures(output: Output) -> None:
-    for answers in (output.resolved, output.confirmed, output.readable):
-        for token, result in answers:
+    for results in (output.resolved, output.confirmed, output.readable):
+        for token, result in results:
             if not isinstance(token, asyncio.Future):
-                raise InvalidInput(f"the engine answered a token that is none: {token!r}")
+                raise InvalidInput(f"the engine returned a token that is not a future: {token!r}")
             _resolve(token, result)
 
 
 def _resolve(future: asyncio.Future[object] | asyncio.Future[None], result: object = None) -> None:
-    """Give the result to whoever still waits."""
+    """Set the result or exception, unless the future is already done."""
     if future.done():
         return
     if isinstance(result, Exception):

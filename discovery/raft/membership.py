@@ -1,6 +1,6 @@
-"""Who counts: the identity, what peers announced, founding and adoption, and the addresses to dial.
+"""The local view of the cluster: the node's identity, the peers' announcements, and the addresses to dial.
 
-Shell around :mod:`.founding`: it keeps the data directory's identity and tells the facade what changed.
+This module applies the rules of :mod:`.protocol.bootstrap` and maintains the identity in the data directory.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ _log: Final = logging.getLogger(__name__)
 _INDEX_MAX: Final = 2**63 - 1  # a log index that no configuration reaches
 _COPIES_MAX: Final = 16
 _REMOVED_MESSAGE: Final = (
-    "was removed from the cluster: it neither votes nor takes writes, and its DNS answers grow old. Stop it. To use "
-    "the machine again, move its data directory aside, start it, and add it (discovery members add)"
+    "was removed from the cluster. It does not vote or accept writes, and its DNS answers are out of date. Stop it. To "
+    "reuse the machine, move its data directory aside, start it, and add it with `discovery members add`"
 )
 
 
 class Membership:
-    """The members as this node knows them.
+    """The cluster members as this node knows them.
 
     Args:
-        directory: where the identity is stored.
-        configured: Raft address by id, this node included.
-        raft, http, version, level: what this node announces of itself.
+        directory: stores the identity.
+        configured: Raft addresses by node id, from ``--peer``, including this node.
+        http, version, level: the values that this node announces.
 
     Raises:
-        Beyond: the directory is at a higher feature level.
+        UnsupportedFeatureLevel: the data directory is at a higher feature level than ``level``.
     """
 
     def __init__(
@@ -64,51 +64,51 @@ class Membership:
         self.configured = dict(configured)
         self._http, self.version, self.level = http, version, level
         self.announcements: dict[str, Announcement] = {}
-        """What the peers that are connected now said of themselves last."""
+        """The latest announcement of each connected peer."""
         self._rejection_reasons: dict[str, str] = {}
         self._rejected_reason = ""
         self._http_addresses: dict[str, str] = {}
         self.peer_versions: dict[str, tuple[int, str]] = {}
-        """Feature level and version that peers announced last, connected now or not."""
+        """The feature level and version that each peer last announced, whether or not it is still connected."""
         self.active = self.identity.configuration()
         self._newer_members: tuple[tuple[str, str, str], ...] = ()
         self._newer_index = 0
         self.has_backup = self.starts_empty = False
         """See :class:`Announcement`."""
         self.replaced = False
-        """Whether another data directory has this node's id: two of one id must not dial the same peers."""
+        """Whether another data directory now has this node's id. Two nodes with one id must not dial the same peers."""
 
     @property
     def node(self) -> str:
-        """Own id."""
+        """The id of this node."""
         return self.identity.node
 
     def update(self, active: Configuration, applied: Configuration) -> bool:
-        """Snapshot and log say this of the members; whether the identity, to be stored, is another one now.
+        """Adopt the engine's configurations, and return whether the identity changed and must be stored.
 
-        Only what is applied goes into the identity: what is merely in the log may be cut again. Who was added and
-        catches up goes through what is long over, even through a time in which his lost disk was the member: the
-        members by which he was added hold until he is past them.
+        Only the applied configuration goes into the identity, because later entries may still be truncated. A newly
+        added node replays old configurations, possibly including one in which its lost disk was the member. The
+        configuration that added it therefore stays in effect until the log has passed it.
         """
-        before, identity = self.active, self.identity
+        previous, identity = self.active, self.identity
         self.active = active = active if active.index >= identity.index else self.identity.configuration()
         if active.index >= self._newer_index:
             self._newer_members = ()
             self._update_replaced(active.members.get(self.node))
-        if active.member_role(self.node, identity.incarnation) != before.member_role(self.node, identity.incarnation):
+        if active.member_role(self.node, identity.incarnation) != previous.member_role(self.node, identity.incarnation):
             self._log_member_role()
         if applied.index <= identity.index:
             return False
-        kept = {name: getattr(applied, name) for name in ("members", "former", "index", "level")}
-        self.identity = msgspec.structs.replace(identity, **kept)
+        fields = {name: getattr(applied, name) for name in ("members", "former", "index", "level")}
+        self.identity = msgspec.structs.replace(identity, **fields)
         if applied.level > identity.level:
-            _log.info("feature level %d is in force: all members know it", applied.level)
-        _log.info("members by entry %d: %s", applied.index, format_ids(applied.members))
+            _log.info("cluster raised to feature level %d: all members support it", applied.level)
+        _log.info("applied the configuration at index %d; members: %s", applied.index, format_ids(applied.members))
         return True
 
     @property
     def removed(self) -> bool:
-        """Whether this node was removed, by its own log or by what others told."""
+        """Whether this node was removed, according to its own log or to other nodes."""
         identity = self.identity
         if identity.removed_at > self.active.index:
             return True
@@ -116,7 +116,7 @@ class Membership:
 
     @property
     def removal_message(self) -> str:
-        """The reason why a removed node takes no part, and the remedy; completes "this node ..."."""
+        """The reason why a removed node is inactive, and the remedy. It completes the sentence "this node ..."."""
         if not self.identity.fenced_by:
             return _REMOVED_MESSAGE
         return (
@@ -130,16 +130,16 @@ class Membership:
             self.replaced = own.incarnation not in ("", self.identity.incarnation)
 
     def _log_member_role(self) -> None:
-        standing = self.active.member_role(self.node, self.identity.incarnation)
+        role = self.active.member_role(self.node, self.identity.incarnation)
         if self.removed:
-            _log.warning("this node %s", self.removal_message)
-        elif standing == "learner":
-            _log.info("this node is a learner: it becomes a voter once it has caught up")
-        elif standing == "voter":
+            _log.warning("no longer a cluster member: this node %s", self.removal_message)
+        elif role == "learner":
+            _log.info("this node is a learner: it will become a voter once it has caught up")
+        elif role == "voter":
             _log.info("this node is a voter")
 
     def announcement(self) -> Announcement:
-        """What to say of this node now."""
+        """Return this node's current announcement."""
         identity = self.identity
         members = tuple((node, member.incarnation, member.raft) for node, member in sorted(identity.members.items()))
         learners = tuple(node for node, member in sorted(identity.members.items()) if member.role == "learner")
@@ -163,123 +163,126 @@ class Membership:
         )
 
     def check_size(self) -> None:
-        """Refuse ids and addresses that would not fit into a handshake, before and after the founding.
+        """Check that the ids and addresses fit into a handshake, both before and after bootstrap.
 
         Raises:
-            ConfigError: names what is too long.
+            ConfigError: they are too long.
         """
-        members = tuple((peer, self.identity.incarnation, place) for peer, place in sorted(self.configured.items()))
-        told = self.announcement()
-        for announced in (told, msgspec.structs.replace(told, members=members)):
+        members = tuple((peer, self.identity.incarnation, address) for peer, address in sorted(self.configured.items()))
+        current = self.announcement()
+        for announcement in (current, msgspec.structs.replace(current, members=members)):
             try:
-                encode_announcement(announced)
+                encode_announcement(announcement)
             except ValueError as error:
                 raise ConfigError(f"--peer, --raft-advertise, --http-advertise: {error}") from error
 
     def addresses(self) -> dict[str, tuple[str, ...]]:
-        """Where to dial each peer: the founded list holds; a configured address that differs is tried after it.
+        """Return the addresses to dial for each peer: the stored one first, then a different ``--peer`` address.
 
-        So is a configured peer that is not in it: those that are may have been replaced while this node was away. Where
-        a removed one was, its successor is not looked for: its machine may run on.
+        Peers that appear only in ``--peer`` are dialed too, because all stored members may have been replaced while
+        this node was down. A replacement is never dialed at the removed member's address, where the old machine may
+        still run.
         """
         identity = self.identity
         if not identity.bootstrapped:
-            return {peer: (place,) for peer, place in self.configured.items()}
+            return {peer: (address,) for peer, address in self.configured.items()}
         if self.replaced:
             return {}
-        gone = {(former.node, former.raft) for former in self.active.former}
-        others = {peer: place for peer, place in self.configured.items() if (peer, place) not in gone}
-        places = {peer: place for peer, place in self.configured.items() if peer != self.node}
-        places |= {former.node: former.raft for former in self.active.former}
-        places |= {peer: member.raft for peer, member in identity.members.items()}
-        places |= {peer: member.raft for peer, member in self.active.members.items()}
-        # A node that is behind may be led by one that its log does not know yet, or that has moved.
-        places |= {peer: raft for peer, _, raft in self._newer_members}
-        return {peer: tuple(dict.fromkeys((raft, others.get(peer, raft)))) for peer, raft in places.items()}
+        removed = {(former.node, former.raft) for former in self.active.former}
+        configured = {peer: address for peer, address in self.configured.items() if (peer, address) not in removed}
+        addresses = {peer: address for peer, address in self.configured.items() if peer != self.node}
+        addresses |= {former.node: former.raft for former in self.active.former}
+        addresses |= {peer: member.raft for peer, member in identity.members.items()}
+        addresses |= {peer: member.raft for peer, member in self.active.members.items()}
+        # This node's log may be behind: the leader may be a member that it does not know yet, or one that has moved.
+        addresses |= {peer: raft for peer, _, raft in self._newer_members}
+        return {peer: tuple(dict.fromkeys((raft, configured.get(peer, raft)))) for peer, raft in addresses.items()}
 
     def replaced_elsewhere(self) -> frozenset[tuple[str, str]]:
-        """``(id, Raft address)`` of removed data directories whose id a member has now at another address.
+        """Return ``(id, Raft address)`` of each removed member whose id now belongs to a member at another address.
 
-        Nobody dials them by :meth:`addresses`, and they must know it: started again they answer DNS from the past.
+        :meth:`addresses` does not include them, but they must be notified. If restarted, they would otherwise serve
+        outdated DNS answers forever.
         """
         members = self.identity.members
-        taken = {member.raft for member in members.values()}
+        used_addresses = {member.raft for member in members.values()}
         return frozenset(
-            (one.node, one.raft)
-            for one in self.identity.former
-            if one.node in members
-            and members[one.node].incarnation not in ("", one.incarnation)
-            and one.raft not in taken
+            (former.node, former.raft)
+            for former in self.identity.former
+            if former.node in members
+            and members[former.node].incarnation not in ("", former.incarnation)
+            and former.raft not in used_addresses
         )
 
     def non_members(self) -> frozenset[str]:
-        """Peers that are dialed though they are no members: removed ones, to tell them so, and merely configured.
+        """Return the peers that are dialed but are not members: removed ones, to notify them, and ``--peer`` entries.
 
-        These are dialed rarely. A survivor that is still alone dials the old members often, to fence them off promptly.
+        These are dialed rarely. A recovered node that is still alone dials the old members often, to fence them off
+        promptly.
         """
         if self.identity.supersedes and len(self.active.members) == 1:
             return frozenset()
-        known = {peer for peer, _, _ in self._newer_members}.union(self.identity.members, self.active.members)
-        return frozenset(self.addresses()) - known
+        members = {peer for peer, _, _ in self._newer_members}.union(self.identity.members, self.active.members)
+        return frozenset(self.addresses()) - members
 
     def stale_peers(self) -> tuple[str, ...]:
-        """Connected peers that are not the member of their id, which is elsewhere: they hang, or were not stopped.
+        """Return the connected peers whose id belongs to a member at another address, such as a hung predecessor.
 
-        Who has applied later members than this node knows is not judged: they may say that it is the one.
+        A peer that has applied a newer configuration is skipped, because that configuration may make it the member.
         """
         active = self.active
         return tuple(
             peer
-            for peer, said in self.announcements.items()
-            if (said.index < active.index or is_foreign(self.identity, said))
+            for peer, announcement in self.announcements.items()
+            if (announcement.index < active.index or is_foreign(self.identity, announcement))
             and (member := active.members.get(peer)) is not None
-            and said.incarnation != member.incarnation
-            and said.raft != member.raft
+            and announcement.incarnation != member.incarnation
+            and announcement.raft != member.raft
         )
 
     def raft_address(self, peer: str) -> str:
-        """Raft address of a member, as the founded list has it."""
+        """Return the stored Raft address of a member, or else its ``--peer`` address."""
         member = self.active.members.get(peer)
         return member.raft if member is not None else self.configured.get(peer, "")
 
     def address_mismatch(self, peer: str) -> str:
         """Return the Raft address that a connected member advertises if it contradicts the stored one, else ""."""
-        member, announced = self.active.members.get(peer), self.announcements.get(peer)
+        member, announcement = self.active.members.get(peer), self.announcements.get(peer)
         if peer == self.node:
             incarnation, address = self.identity.incarnation, self.configured[peer]
-        elif announced is not None and announced.cluster == self.identity.cluster:
-            incarnation, address = announced.incarnation, announced.raft
+        elif announcement is not None and announcement.cluster == self.identity.cluster:
+            incarnation, address = announcement.incarnation, announcement.raft
         else:
             return ""
         return address if member and member.incarnation == incarnation and is_mismatch(member.raft, address) else ""
 
     def http_address(self, peer: str) -> str:
-        """Advertised HTTP address, as the peer told it last, else as it was added; empty when neither is known."""
+        """Return the HTTP address that a peer last announced, or else the stored one; empty if neither is known."""
         if peer == self.node:
             return self._http
         member = self.active.members.get(peer)
         return self._http_addresses.get(peer) or ("" if member is None else member.http)
 
     def role_of(self, peer: str) -> str:
-        """``learner`` or ``voter``."""
+        """Return ``learner`` or ``voter``."""
         member = self.active.members.get(peer)
         return "voter" if member is None else member.role
 
     def on_announcement(self, peer: str, data: bytes | Announcement) -> None:
-        """A connected peer announced itself (again)."""
+        """Record an announcement from a connected peer."""
         try:
-            announced = decode_announcement(data) if isinstance(data, bytes) else data
+            announcement = decode_announcement(data) if isinstance(data, bytes) else data
         except Refused as error:
-            _log.warning("announcement refused: peer %s %s", peer, error)
+            _log.warning("ignoring an invalid announcement: peer %s %s", peer, error)
             return
-        if announced.node == peer:
+        if announcement.node == peer:
             self._rejected_reason = ""
-            self.announcements[peer] = announced
-            if not is_foreign(self.identity, announced):
-                self.peer_versions[peer] = announced.level, announced.version
-                if announced.http:
-                    self._http_addresses[peer] = announced.http
-            self._learn_configuration(announced)
+            self.announcements[peer] = announcement
+            if not is_foreign(self.identity, announcement):
+                self.peer_versions[peer] = announcement.level, announcement.version
+                if announcement.http:
+                    self._http_addresses[peer] = announcement.http
+            self._learn_configuration(announcement)
             self._update_starts_empty()
 
     def _update_starts_empty(self) -> None:
@@ -288,21 +291,22 @@ class Membership:
         if not identity.bootstrapped:
             return
         peers = self.announcements.values()
-        without = {peer.incarnation for peer in (*peers, self.announcement()) if not peer.has_backup}
-        self.starts_empty |= all(member.incarnation in without for member in identity.members.values())
+        without_backup = {peer.incarnation for peer in (*peers, self.announcement()) if not peer.has_backup}
+        self.starts_empty |= all(member.incarnation in without_backup for member in identity.members.values())
         self.starts_empty |= any(peer.starts_empty and peer.cluster == identity.cluster for peer in peers)
 
-    def on_rejected(self, announced: Announcement) -> None:
-        """A peer did not take this node, but had proved who it is: what it said of the members holds."""
-        if announced.cluster:
-            self._rejected_reason = classify_peer(self.identity, announced)[1]
-        self._learn_configuration(announced)
+    def on_rejected(self, announcement: Announcement) -> None:
+        """Learn from a peer that rejected this node. It was authenticated, so its member list can be trusted."""
+        if announcement.cluster:
+            self._rejected_reason = classify_peer(self.identity, announcement)[1]
+        self._learn_configuration(announcement)
 
     def duplicate_reason(self, newcomer: Announcement) -> str:
-        """Why another data directory must not take the place of the connected one of its id; empty: it may.
+        """Return why ``newcomer`` must not replace the connected peer with the same id, or "" if it may.
 
-        Otherwise two of one id would cut each other off many times a second. A member keeps its place, and who was
-        removed takes nobody's. Whoever has applied a later configuration is let in: it is this node that is behind.
+        Otherwise two nodes with one id would disconnect each other many times per second. A connected member is never
+        replaced, and a removed node never replaces another. A newcomer that has applied a newer configuration is
+        accepted, because this node is then the one that is behind.
         """
         identity, connected = self.identity, self.announcements.get(newcomer.node)
         if connected is None:
@@ -317,8 +321,8 @@ class Membership:
         if not removed and classify_peer(identity, connected)[0] != "member":
             return ""
         return (
-            f"is a second node with the id {newcomer.node}, on another data directory than the one at {connected.raft} "
-            f"that is connected: stop it, or give it another --id"
+            f"is a second node with the id {newcomer.node}; the one at {connected.raft}, which has a different data "
+            f"directory, is already connected. Stop it, or give it a different --id"
         )
 
     def is_new_copy(self, newcomer: Announcement) -> bool:
@@ -339,31 +343,35 @@ class Membership:
             _log.warning("ignoring a recovered copy of %s at %s: the original is still running", copy.node, copy.raft)
 
     def check_levels(self) -> None:
-        """Whether a cluster that this node belongs or would belong to is beyond it.
+        """Check that this version supports the feature level of the cluster that it belongs to or would join.
 
         Raises:
-            Beyond: it is, as a connected peer says.
+            UnsupportedFeatureLevel: a connected peer reports a higher level.
         """
         for peer in self.announcements.values():
             if self.identity.cluster in ("", peer.cluster) and peer.zone == self.identity.zone:
                 feature_levels.check(peer.cluster_level, self.level, f"{peer.node} is a member of a cluster")
 
-    def _learn_configuration(self, announced: Announcement) -> None:
-        """A node of this cluster that has applied a later configuration says whom to look for, and whether we count."""
+    def _learn_configuration(self, announcement: Announcement) -> None:
+        """Learn from a peer with a newer configuration which members to dial, and whether this node was removed."""
         identity = self.identity
-        if identity.bootstrapped and identity.cluster in announced.supersedes:
-            if announced.cluster not in identity.copies:
-                self._fence(announced)
+        if identity.bootstrapped and identity.cluster in announcement.supersedes:
+            if announcement.cluster not in identity.copies:
+                self._fence(announcement)
             return
-        known = max(self.active.index, identity.index)  # who was added and catches up goes through what is long over
-        if not identity.bootstrapped or announced.cluster != identity.cluster or announced.index <= known:
+        known_index = max(self.active.index, identity.index)  # a newly added node replays old configurations
+        if not identity.bootstrapped or announcement.cluster != identity.cluster or announcement.index <= known_index:
             return
-        self._newer_members, self._newer_index = announced.members, announced.index
-        own = {incarnation for node, incarnation, _ in announced.members if node == self.node}
-        self.replaced = bool(own - {identity.incarnation, ""})
-        if identity.incarnation not in own and "" not in own and announced.index > identity.removed_at:
-            self.identity = msgspec.structs.replace(identity, removed_at=announced.index)
-            _log.warning("this node %s (says %s)", self.removal_message, announced.node)
+        self._newer_members, self._newer_index = announcement.members, announcement.index
+        own_incarnations = {incarnation for node, incarnation, _ in announcement.members if node == self.node}
+        self.replaced = bool(own_incarnations - {identity.incarnation, ""})
+        if (
+            identity.incarnation not in own_incarnations
+            and "" not in own_incarnations
+            and announcement.index > identity.removed_at
+        ):
+            self.identity = msgspec.structs.replace(identity, removed_at=announcement.index)
+            _log.warning("removal reported by %s: this node %s", announcement.node, self.removal_message)
 
     def _fence(self, successor: Announcement) -> None:
         """Leave the superseded cluster, and stop dialing once the new one has a member with this id."""
@@ -373,20 +381,20 @@ class Membership:
             self._log_member_role()
 
     def on_disconnected(self, peer: str) -> None:
-        """The connection ended."""
+        """Forget a peer's announcement when its connection ends."""
         self.announcements.pop(peer, None)
         self._rejection_reasons.pop(peer, None)
 
     def try_join(self, first_write: Callable[[], None]) -> bool:
-        """Adopt or found a cluster if that is right now; whether this node became a member.
+        """Join or bootstrap a cluster if that is possible now, and return whether this node became a member.
 
         Args:
-            first_write: makes the log durable before the identity is, so that a log lost later is noticed.
+            first_write: makes the log durable before the identity, so that a later loss of the log is detected.
         """
         if self.identity.bootstrapped:
             return False
-        adopted = (join_cluster(self.identity, peer) for peer in self.announcements.values())
-        identity = next(filter(None, adopted), None) or bootstrap_cluster(
+        candidates = (join_cluster(self.identity, peer) for peer in self.announcements.values())
+        identity = next(filter(None, candidates), None) or bootstrap_cluster(
             self.identity, self.configured, self.announcements
         )
         if identity is None:
@@ -396,26 +404,28 @@ class Membership:
         self.identity = identity
         self.active = self.identity.configuration()
         self._update_starts_empty()
-        _log.info("member of cluster %s: %s", identity.cluster, format_ids(identity.members))
+        _log.info("joined cluster %s; members: %s", identity.cluster, format_ids(identity.members))
         return True
 
     def accepts(self, peer: str) -> bool:
-        """Whether a connected peer is of this cluster; the reason why it is no member is logged once."""
-        verdict, why = classify_peer(self.identity, self.announcements[peer])
-        if verdict == "member":
+        """Return whether a connected peer belongs to this cluster. Log once why it is not a member."""
+        kind, reason = classify_peer(self.identity, self.announcements[peer])
+        if kind == "member":
             self._rejection_reasons.pop(peer, None)
             return True
-        if why != self._rejection_reasons.get(peer):
-            self._rejection_reasons[peer] = why
-            _log.log(logging.WARNING if verdict == "stranger" else logging.DEBUG, "peer not counted: %s", why)
-        return verdict == "outsider"
+        if reason != self._rejection_reasons.get(peer):
+            self._rejection_reasons[peer] = reason
+            _log.log(
+                logging.WARNING if kind == "stranger" else logging.DEBUG, "peer is not counted as a member: %s", reason
+            )
+        return kind == "outsider"
 
     def waiting_for(self) -> str:
-        """What stands in the way of being a member."""
+        """Describe what this node needs to become a member. The text follows "waiting for"."""
         missing = set(self.configured) - set(self.announcements) - {self.node}
         if missing and not any(peer.cluster for peer in self.announcements.values()):
-            return self._rejected_reason or f"peers {format_ids(missing)}, to found the cluster"
-        return "; ".join(sorted(self._rejection_reasons.values())) or "the founding of the cluster"
+            return self._rejected_reason or f"peers {format_ids(missing)} to bootstrap the cluster"
+        return "; ".join(sorted(self._rejection_reasons.values())) or "the cluster to be bootstrapped"
 
     def warn_about_peer_options(self) -> None:
         """Log how ``--peer`` differs from the stored members, with the remedy for each kind of difference."""
@@ -437,5 +447,5 @@ class Membership:
 
 
 def format_ids(ids: Iterable[str]) -> str:
-    """Ids for a sentence."""
+    """Return the ids as a sorted, comma-separated list, or "none"."""
     return ", ".join(sorted(ids)) or "none"

@@ -1,7 +1,7 @@
-"""The facade: one member of a cluster with its data directory, its connections and its engine.
+"""The public interface of the package: one cluster member with its data directory, connections and engine.
 
-Until the cluster is founded (:mod:`.founding`) there is no engine, and everything that needs one raises
-:class:`NotApplied` with what is waited for.
+There is no engine until the cluster is bootstrapped (:mod:`.protocol.bootstrap`). Until then, operations that need one
+raise :class:`NotApplied` with the reason.
 """
 
 from __future__ import annotations
@@ -43,17 +43,18 @@ _log: Final = logging.getLogger(__name__)
 
 
 class RaftConfig(msgspec.Struct, frozen=True):
-    """What a member must be told.
+    """The configuration of one member.
 
     Args:
-        directory: the data directory; locked while the member lives.
-        peers: Raft ``host:port`` by id, as configured; may name this node too.
-        raft, http: advertised addresses of this node.
-        secret: of the cluster, or ``None``.
-        keeper: of this node's certificate, or ``None``; with neither, peers on loopback only.
-        version: of the program, for the others.
-        level: the highest feature level that it knows.
-        segment_bytes, retained_bytes: of the log, see :meth:`.wal.Wal.open`.
+        directory: the data directory, which is locked while the member runs.
+        peers: configured Raft ``host:port`` addresses by node id; may include this node.
+        raft, http: the advertised addresses of this node.
+        secret: the cluster secret, or ``None``.
+        keeper: the reloader of this node's TLS certificate, or ``None``. Without a certificate or a secret, only
+            loopback peers are accepted.
+        version: the program version announced to peers.
+        level: the highest feature level that this node supports.
+        segment_bytes, retained_bytes: log sizes, see :meth:`.storage.wal.Wal.open`.
     """
 
     node: str
@@ -72,14 +73,14 @@ class RaftConfig(msgspec.Struct, frozen=True):
 
 
 class Raft:
-    """A member of a cluster.
+    """A member of a Raft cluster. The constructor blocks while it reads the data directory.
 
     Args:
-        machine: the state machine; its ``role`` hears of every change of leadership.
-        fatal: what ends the process when memory and disk may differ (a test gives another).
+        machine: the state machine. Its ``role`` method is called on every leadership change.
+        fatal: ends the process when memory and disk may disagree; tests replace it.
 
-    Raises (from the constructor, which reads the log and the snapshot, blocking):
-        ConfigError: the directory is in use, or another node's, zone's or cluster's.
+    Raises:
+        ConfigError: the directory is in use, or belongs to another node, zone or cluster.
         CorruptData: a file is damaged or missing.
     """
 
@@ -105,8 +106,8 @@ class Raft:
             raise CorruptData(f"{self._disk.path}: the log of this member is missing. {REPLACE_MEMBER}")
         self._snapshots = SnapshotStore(self._disk)
         configured = {**config.peers, config.node: config.raft}
-        says = {"http": config.http, "version": config.version}
-        self._members = Membership(self._directory, identity, configured, **says, level=config.level)
+        announced_fields = {"http": config.http, "version": config.version}
+        self._members = Membership(self._directory, identity, configured, **announced_fields, level=config.level)
         self._members.check_size()
         self._members.warn_about_peer_options()
         self._peers = PeerManager(
@@ -126,16 +127,16 @@ class Raft:
         self._before_round: Callable[[], None] | None = None
         self._before_transfer: Callable[[], Awaitable[None]] = _no_hook
         self._after_transfer: Callable[[], Awaitable[None]] = _no_hook
-        self._last_transfer = 0, ""  # with the term: while that lasts it has not taken over, and another goes first
+        self._last_transfer = 0, ""  # (term, peer): if the term is unchanged, that transfer failed
         self._created_at = time.monotonic()
 
-    # -- life -------------------------------------------------------------------------------------------------------
+    # -- lifecycle --------------------------------------------------------------------------------------------------
 
     async def start(self, sockets: Sequence[socket.socket]) -> None:
-        """Accept peers on bound sockets, dial the others, take part as soon as the cluster is founded.
+        """Accept peers on the bound sockets, dial the others, and start the engine once the cluster is bootstrapped.
 
         Raises:
-            ConfigError: a socket is bound beyond loopback and there is neither certificate nor secret.
+            ConfigError: a socket is bound to a non-loopback address, and there is no certificate or secret.
         """
         for sock in sockets:
             _validate_socket(sock, protected=self._peers.transport.is_protected)
@@ -144,7 +145,7 @@ class Raft:
         self._relocation.start()
 
     async def stop(self) -> None:
-        """Hand leadership over if there is somebody to take it, then end; pending calls get "outcome unknown"."""
+        """Transfer leadership if possible, then shut down. Pending calls fail with OutcomeUnknown."""
         await self._relocation.stop()
         if self._driver is not None:
             await self.hand_over()
@@ -157,31 +158,34 @@ class Raft:
         self._disk.close()
         self._directory.close()
 
-    # -- what the registry calls --------------------------------------------------------------------------------------
+    # -- operations ---------------------------------------------------------------------------------------------------
 
     async def propose(self, command: bytes, timeout_s: float, term: int | None = None) -> Any:
-        """Replicate a command; gives what ``machine.apply`` gave, after the write is durable on a majority.
+        """Replicate a command, and return the result of ``machine.apply`` once it is durable on a majority.
 
         Args:
             command: at most ``COMMAND_BYTES_MAX`` bytes.
             timeout_s: how long to try.
-            term: given: decided by the leader of that term; dropped by any change of role or term, never forwarded.
+            term: binds the command to this node's leadership of that term. It is never forwarded, and any change of
+                role or term drops it.
 
         Raises:
-            NotApplied: surely not applied (no leader in time, leadership changed, queue full).
+            NotApplied: it was definitely not applied (no leader in time, leadership changed, or the queue is full).
             OutcomeUnknown: it may or may not have been applied.
         """
         engine, driver = self._require_engine()
-        future = self._calls.create(timeout_s, OutcomeUnknown, "the log did not take it within the time given")
+        future = self._calls.create(
+            timeout_s, OutcomeUnknown, "timed out writing to the Raft log; the write may still apply"
+        )
         engine.propose(future, command, time.monotonic() + timeout_s, term)
         driver.wake()
         return await self._calls.wait(future)
 
     async def confirm(self) -> int:
-        """A leadership round that begins after this call; gives the term.
+        """Confirm leadership with a round that starts after this call, and return the term.
 
         Raises:
-            NotApplied: this node does not lead, or no longer, or could not know it within HEARTBEAT_TIMEOUT_S.
+            NotApplied: this node is not the leader, or could not confirm it within HEARTBEAT_TIMEOUT_S.
         """
         engine, driver = self._require_engine()
         future = self._calls.create(limits.HEARTBEAT_TIMEOUT_S, NotApplied, "leadership was not confirmed in time")
@@ -191,10 +195,10 @@ class Raft:
         return term
 
     async def read_barrier(self, timeout_s: float) -> None:
-        """Return once this node's state holds everything that was acknowledged before the call (on any node).
+        """Wait until this node has applied every write that any node acknowledged before the call.
 
         Raises:
-            Unavailable: not within ``timeout_s``.
+            Unavailable: the timeout expired.
         """
         if self._engine is None or self._driver is None:
             raise Unavailable(self.waiting())
@@ -204,15 +208,15 @@ class Raft:
         await self._calls.wait(future)
 
     def request(self, peer: str, kind: str, payload: bytes, timeout_s: float) -> asyncio.Future[bytes]:
-        """Ask a member now, await the answer; see :meth:`.rpc.Rpc.request`."""
+        """Send a request to a member now and return a future; see :meth:`.transport.rpc.Rpc.request`."""
         return self._peers.rpc.request(peer, kind, payload, timeout_s)
 
     def on_request(self, kind: str, handler: Handler) -> None:
-        """Answer members' questions of this kind; see :data:`.rpc.Handler`."""
+        """Register the handler for one kind of peer request; see :data:`.transport.rpc.Handler`."""
         self._peers.rpc.on_request(kind, handler)
 
     def before_round(self, callback: Callable[[], None]) -> None:
-        """``callback`` runs before this node answers a leader's round: what it asks stands before the answer."""
+        """Call ``callback`` before this node acknowledges a round. Requests that it sends reach the leader first."""
         self._before_round = callback
         if self._engine is not None:
             self._engine.before_round = callback
@@ -222,53 +226,58 @@ class Raft:
         self._before_transfer, self._after_transfer = before, after
 
     async def hand_over(self, peer: str | None = None) -> str | None:
-        """Give leadership away and wait until it is taken: the heir may need this node's vote.
+        """Transfer leadership and wait for the result, because the target may need this node's vote.
 
         Args:
-            peer: the voter to lead; ``None``: who is furthest.
+            peer: the voter that should lead; ``None`` selects the most up-to-date one. After a failed attempt a
+                different voter is preferred.
 
         Returns:
-            The other node that leads now; ``None``: nobody took over within ``transfer_s``.
+            The new leader, or ``None`` if no other node took over within ``transfer_s``.
         """
         engine, driver = self._require_engine()
         status = engine.status()
-        able = [one for one in status.peers if self._members.role_of(one.id) == "voter" and one.connected]
-        wanted = (one for one in able if peer in (None, one.id))
-        heir = max(wanted, key=lambda one: ((status.term, one.id) != self._last_transfer, one.match or 0), default=None)
-        if status.role != "leader" or heir is None:
+        voters = [voter for voter in status.peers if self._members.role_of(voter.id) == "voter" and voter.connected]
+        candidates = (voter for voter in voters if peer in (None, voter.id))
+        target = max(
+            candidates,
+            key=lambda voter: ((status.term, voter.id) != self._last_transfer, voter.match or 0),
+            default=None,
+        )
+        if status.role != "leader" or target is None:
             return None
-        self._last_transfer = status.term, heir.id
+        self._last_transfer = status.term, target.id
         await self._before_transfer()
-        engine.transfer(heir.id)
+        engine.transfer(target.id)
         driver.wake()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._config.settings.transfer_s):
-                while heir.id in self._peers.accepted and engine.status().leader in (None, self.node):
+                while target.id in self._peers.accepted and engine.status().leader in (None, self.node):
                     await driver.next_pass()
         await self._after_transfer()
         leader = engine.status().leader
         return None if leader == self.node else leader
 
     async def change(self, change: Change, timeout_s: float) -> Configuration:
-        """At the leader: add, update or remove a member; returns once that is applied here.
+        """Add, update or remove a member, and wait until the change is applied here (leader only).
 
         Raises:
-            NotApplied: this node does not lead, or another change is under way.
-            Conflict, NotFound: see :class:`.configuration.Configuration`.
-            OutcomeUnknown: it is in the log, and may be committed or not.
+            NotApplied: this node is not the leader, or another change is in progress.
+            Conflict, NotFound: see :class:`.protocol.configuration.Configuration`.
+            OutcomeUnknown: the change is in the log, and may or may not be committed.
         """
         engine, driver = self._require_engine()
-        future = self._calls.create(timeout_s, OutcomeUnknown, "the change was not committed within the time given")
+        future = self._calls.create(timeout_s, OutcomeUnknown, "timed out waiting for the membership change to commit")
         engine.change(future, change)
         driver.wake()
         members: Configuration = await self._calls.wait(future)
         return members
 
-    # -- what is told -------------------------------------------------------------------------------------------------
+    # -- status -------------------------------------------------------------------------------------------------------
 
     @property
     def node(self) -> str:
-        """Own id."""
+        """The id of this node."""
         return self._config.node
 
     def announce_backup(self) -> None:
@@ -281,34 +290,34 @@ class Raft:
 
     @property
     def cluster(self) -> str:
-        """Id of the cluster, empty until founded."""
+        """The cluster id; empty before bootstrap."""
         return self._members.identity.cluster
 
     @property
     def driver(self) -> Driver | None:
-        """For metrics: passes, syncs and their times."""
+        """The driver, whose counters feed the metrics; ``None`` before bootstrap."""
         return self._driver
 
     def waiting(self) -> str:
-        """What this node waits for before it can take part, or an empty text."""
+        """Describe what this node is waiting for, or return "" if it is operational. The text follows "waiting for"."""
         if self._members.removed:
-            return f"nothing: it {self._members.removal_message}"
+            return f"nothing: this node {self._members.removal_message}"
         if self._engine is not None:
             return "" if self._engine.status().leader else f"a leader (connected: {format_ids(self._peers.accepted)})"
         return self._members.waiting_for()
 
     def status(self) -> RaftStatus:
-        """Role, term, indices and all members as this node sees them."""
+        """Return the role, term, indices and members as this node sees them."""
         certificate = status_report.certificate_status(self._config.keeper)
         if self._engine is None:
             return status_report.status_before_bootstrap(
                 self._members, time.monotonic() - self._created_at, certificate
             )
-        told = self._engine.status()
-        disk = status_report.disk_status(told.full, self._disk.path, self._wal, self._snapshots, self._driver)
-        return status_report.status(told, self._members, disk, certificate)
+        engine_status = self._engine.status()
+        disk = status_report.disk_status(engine_status.full, self._disk.path, self._wal, self._snapshots, self._driver)
+        return status_report.status(engine_status, self._members, disk, certificate)
 
-    # -- inside -------------------------------------------------------------------------------------------------------
+    # -- internals ----------------------------------------------------------------------------------------------------
 
     def _create_engine(self) -> tuple[Engine, Driver]:
         seed = int.from_bytes(random.SystemRandom().randbytes(16), "big")
@@ -326,13 +335,13 @@ class Raft:
             level=self._config.level,
         )
         engine.before_round = self._before_round
-        stream = self._peers.transport
-        self._driver = Driver(engine, self._wal, self._snapshots, self._machine, stream, fatal=self._fatal)
+        transport = self._peers.transport
+        self._driver = Driver(engine, self._wal, self._snapshots, self._machine, transport, fatal=self._fatal)
         return engine, self._driver
 
     def _require_engine(self) -> tuple[Engine, Driver]:
         if self._engine is None or self._driver is None:
-            raise NotApplied(f"the node waits for {self.waiting()}")
+            raise NotApplied(f"this node is waiting for {self.waiting()}")
         return self._engine, self._driver
 
 
@@ -342,7 +351,7 @@ async def _no_hook() -> None:
 
 def _validate_config(config: RaftConfig) -> None:
     if len(config.peers) > limits.PEERS_MAX:
-        raise ConfigError(f"--peer: {len(config.peers)} peers, at most {limits.PEERS_MAX}")
+        raise ConfigError(f"--peer: {len(config.peers)} peers given, but at most {limits.PEERS_MAX} are allowed")
     if config.secret is not None and len(config.secret) < SECRET_BYTES_MIN:
         raise ConfigError(f"--raft-secret-file: the secret has fewer than {SECRET_BYTES_MIN} bytes")
 
@@ -351,6 +360,6 @@ def _validate_socket(sock: socket.socket, *, protected: bool) -> None:
     host = sock.getsockname()[0]
     if not protected and not ipaddress.ip_address(host).is_loopback:
         raise ConfigError(
-            f"--raft {host}: beyond loopback peers need certificates (--tls-cert, --tls-key, --tls-ca) or a cluster "
-            f"secret (--raft-secret-file)"
+            f"--raft {host}: listening on a non-loopback address requires certificates (--tls-cert, --tls-key, "
+            f"--tls-ca) or a cluster secret (--raft-secret-file)"
         )

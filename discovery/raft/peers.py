@@ -1,7 +1,8 @@
-"""Everybody at the other end of a connection: who is heard, who hears what of the members, and what is kept of it.
+"""Peer management: connects the transport to the membership, the engine and the RPC layer.
 
-What a peer says of itself is judged here (:mod:`.founding`), what the log says of the members is followed here, after
-each pass: whom to dial, what to announce, what to store. Who *counts* is decided by the engine alone.
+It classifies each peer by its announcement (:mod:`.protocol.bootstrap`). After each pass it follows the engine's
+configuration to decide which peers to dial, what to announce and what to store. Only the engine decides which peers
+count toward a quorum.
 """
 
 from __future__ import annotations
@@ -34,16 +35,16 @@ _RETRY_S: Final = 1.0
 
 
 class PeerManager:
-    """The transport's owner.
+    """The owner of the transport and the receiver of its events.
 
     Args:
-        members: as this node knows them.
-        directory: where they are stored.
-        secret: of the cluster.
-        keeper: of this node's certificate.
+        members: this node's view of the cluster.
+        directory: stores the identity.
+        secret: the cluster secret.
+        cert_reloader: provides this node's TLS certificate.
         first_write: makes the log durable before this node becomes a member.
-        begin: makes engine and driver.
-        fatal: what ends the process when the disk fails.
+        create_engine: creates the engine and its driver.
+        fatal: ends the process when the disk fails.
     """
 
     def __init__(
@@ -63,14 +64,14 @@ class PeerManager:
         self.rpc.on_request(_PING_RPC, lambda peer, payload: b"")
         self.running: tuple[Engine, Driver] | None = None
         self.accepted: set[str] = set()
-        """Connected nodes of this cluster: their messages reach engine and registry."""
+        """The connected nodes of this cluster. Only their messages reach the engine and the RPC handlers."""
         self._empty_peers: set[str] = set()
         self._last_configurations: tuple[Configuration, Configuration] | None = None
         self._stored_identity = members.identity
         self._store_task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Take part, if this node is a member already or can be now."""
+        """Start the engine if this node is already a member, or can become one now."""
         if self._members.identity.bootstrapped:
             self._start_engine()
         self._reevaluate()
@@ -82,44 +83,44 @@ class PeerManager:
         driver.start()
 
     async def wait_stored(self) -> None:
-        """Return when what is known of the members is stored."""
+        """Wait until the identity is stored."""
         if self._store_task is not None:
             await self._store_task
 
     def _send(self, peer: str, message: messages.AppRequest | messages.AppResponse) -> bool:
         return self.transport.send(peer, [messages.frame(messages.encode(message))])
 
-    # -- the transport's events ---------------------------------------------------------------------------------------
+    # -- transport events ---------------------------------------------------------------------------------------------
 
-    def duplicate_reason(self, announced: Announcement) -> str:
-        """Why a second node under the id of one that is connected is refused."""
-        if self._members.is_new_copy(announced):  # or a real survivor whose old connection has not timed out yet
-            ping = self.rpc.request(announced.node, _PING_RPC, b"", _PING_TIMEOUT_S)
-            ping.add_done_callback(lambda _: self._on_original_pinged(announced, ping))
-        return self._members.duplicate_reason(announced)
+    def duplicate_reason(self, announcement: Announcement) -> str:
+        """Return why a second node with the id of a connected peer is rejected, or "" to accept it."""
+        if self._members.is_new_copy(announcement):  # or a real survivor whose old connection has not timed out yet
+            ping = self.rpc.request(announcement.node, _PING_RPC, b"", _PING_TIMEOUT_S)
+            ping.add_done_callback(lambda _: self._on_original_pinged(announcement, ping))
+        return self._members.duplicate_reason(announcement)
 
     def _on_original_pinged(self, copy: Announcement, ping: asyncio.Future[bytes]) -> None:
         """Ignore a recovered copy if its original still runs in a cluster with a leader."""
-        answered = isinstance(ping.exception(), NotFound | None)  # version 0.1.0 answers NotFound
-        if answered and self.running is not None and self.running[0].status().leader:
+        responded = isinstance(ping.exception(), NotFound | None)  # version 0.1.0 responds with NotFound
+        if responded and self.running is not None and self.running[0].status().leader:
             self._members.ignore_copy(copy)
             self._reevaluate()
 
-    def rejected_by_peer(self, announced: Announcement) -> None:
-        """Another node has this one's place there: who was replaced learns here that it was removed."""
-        self._members.on_rejected(announced)
+    def rejected_by_peer(self, announcement: Announcement) -> None:
+        """Handle a peer that has another node with this id. This is how a replaced node learns of its removal."""
+        self._members.on_rejected(announcement)
         self._reevaluate()
 
-    def peer_connected(self, peer: str, announced: Announcement) -> None:
-        """A stream begins; whether the peer counts is judged by what it announced."""
-        _log.info("peer %s is connected (version %s)", peer, announced.version)
-        self._members.on_announcement(peer, announced)
-        self._announce(peer)  # the handshake may have begun before this node became a member
+    def peer_connected(self, peer: str, announcement: Announcement) -> None:
+        """Handle a new connection, and classify the peer by its announcement."""
+        _log.info("peer %s connected (version %s)", peer, announcement.version)
+        self._members.on_announcement(peer, announcement)
+        self._announce(peer)  # the handshake may have started before this node became a member
         self._reevaluate()
 
     def peer_disconnected(self, peer: str, hint: bool) -> None:
-        """A stream ended."""
-        _log.info("peer %s is disconnected", peer)
+        """Handle a lost connection."""
+        _log.info("peer %s disconnected", peer)
         self._members.on_disconnected(peer)
         self.rpc.disconnected(peer)
         if peer in self.accepted | self._empty_peers and self.running is not None:
@@ -128,7 +129,7 @@ class PeerManager:
             self.running[1].disconnected(peer, hint)
 
     def peer_message(self, peer: str, message: messages.Message) -> None:
-        """A message; only what members say reaches engine and registry."""
+        """Dispatch a message. Apart from announcements, only messages from accepted peers are delivered."""
         if isinstance(message, messages.AppRequest) and message.kind == _ANNOUNCE_RPC:
             self._members.on_announcement(peer, message.payload)
             self._reevaluate()
@@ -140,41 +141,41 @@ class PeerManager:
             self.running[1].receive(peer, message)
 
     def _reevaluate(self) -> None:
-        """Something was announced: become a member if that is right now, and judge everyone anew."""
+        """Join the cluster if that is possible now, and classify all connected peers again."""
         try:
             self._members.check_levels()
         except UnsupportedFeatureLevel as error:
             self._fatal("this version is too old for its cluster", error)
             return
         try:
-            became = self._members.try_join(self._first_write)
+            joined = self._members.try_join(self._first_write)
         except DiskFull as error:
-            _log.error("the founding waits for room: %s", error.detail)
+            _log.error("cannot bootstrap or join the cluster, will retry: %s", error.detail)
             asyncio.get_running_loop().call_later(_RETRY_S, self._reevaluate)
             return
         except (OSError, CorruptData) as error:
-            self._fatal("the founding cannot be written", error)
+            self._fatal("cannot store the initial cluster state", error)
             return
-        if became:
+        if joined:
             self._stored_identity = self._members.identity
             self._start_engine()
             self._publish_membership()
         if self.running is None:
             for peer in self._members.announcements:
-                self._members.accepts(peer)  # says what this node waits for
+                self._members.accepts(peer)  # records why the peer is not accepted, for waiting_for()
             return
         engine, driver = self.running
-        for peer, announced in tuple(self._members.announcements.items()):
-            if not is_foreign(self._members.identity, announced):
-                engine.level_announced(peer, announced.level)
+        for peer, announcement in tuple(self._members.announcements.items()):
+            if not is_foreign(self._members.identity, announcement):
+                engine.level_announced(peer, announcement.level)
             self._drop_if_rejected(peer)
             if peer not in self.accepted and self._members.accepts(peer):
                 self.accepted.add(peer)
                 self._empty_peers.discard(peer)
-                driver.connected(peer, announced.incarnation)
-            elif not announced.cluster and peer not in self._empty_peers:
+                driver.connected(peer, announcement.incarnation)
+            elif not announcement.cluster and peer not in self._empty_peers:
                 self._empty_peers.add(peer)
-                engine.empty_node_connected(peer, announced.incarnation)
+                engine.empty_node_connected(peer, announcement.incarnation)
                 driver.wake()
         if self._members.identity is not self._stored_identity:
             engine.removal_reported(self._members.identity.removed_at)
@@ -182,20 +183,21 @@ class PeerManager:
             self._publish_membership()
         elif self._members.replaced and self.transport.peers:
             self._publish_membership()
-        # Who was away while another came, or moved, hears of that one only here, and has no leader while it leads.
-        for one, places in self._members.addresses().items():
-            if one != self._members.node:
-                self.transport.add_peer(one, places)
+        # A node that was down while a member joined or moved learns its address only here. Without it, the node would
+        # have no leader while that member leads.
+        for member, addresses in self._members.addresses().items():
+            if member != self._members.node:
+                self.transport.add_peer(member, addresses)
 
     def _drop_if_rejected(self, peer: str) -> None:
-        """Whoever does not know what is in force now does not count any more, also when it counted a moment ago."""
+        """Stop accepting a peer that no longer qualifies, for example because the feature level was raised."""
         if peer in self.accepted and not self._members.accepts(peer) and self.running is not None:
             self.accepted.discard(peer)
             self.rpc.disconnected(peer)
             self.running[1].disconnected(peer, False)
 
     def _publish_membership(self) -> None:
-        """The members are others, or this node became one: dial whom we must, tell everybody, keep it."""
+        """Update the addresses to dial, announce the membership to all peers, and store the identity."""
         self.transport.set_peers(self._members.addresses(), self._members.non_members())
         self.transport.notify_replaced(frozenset() if self._members.removed else self._members.replaced_elsewhere())
         for peer in tuple(self._members.announcements):
@@ -208,19 +210,22 @@ class PeerManager:
                 self._store(self._store_task, self._stored_identity)
             )
 
-    async def _store(self, before: asyncio.Task[None] | None, identity: Identity) -> None:
-        """Keep the identity. Log and snapshot go before it: what a crash takes of it is told again at the start."""
-        if before is not None:
-            await before
+    async def _store(self, previous_task: asyncio.Task[None] | None, identity: Identity) -> None:
+        """Store the identity.
+
+        The log and snapshot take precedence, so an update lost in a crash is rebuilt at start.
+        """
+        if previous_task is not None:
+            await previous_task
         try:
             await asyncio.to_thread(self._directory.store, identity)
         except DiskFull as error:
-            _log.error("the identity is not stored, for want of room: %s", error.detail)
+            _log.error("cannot store identity.json, disk full: %s", error.detail)
         except OSError as error:
-            self._fatal("the identity cannot be stored", error)
+            self._fatal("cannot store identity.json", error)
 
     def _sync_configuration(self) -> None:
-        """After each pass: log or snapshot may say something else of the members."""
+        """Check after each pass whether the engine's configuration has changed."""
         assert self.running is not None
         members = self.running[0].members()
         if (
@@ -235,7 +240,7 @@ class PeerManager:
         self._reevaluate()
 
     def _announce(self, peer: str) -> None:
-        """Before anything else of Raft is said on the stream: the peer takes it from a member only."""
+        """Send the announcement. It must precede any Raft message, which the peer accepts only from a member."""
         if self._members.identity.bootstrapped:
-            told = encode_announcement(self._members.announcement())
-            self._send(peer, messages.AppRequest(0, _ANNOUNCE_RPC, told))
+            payload = encode_announcement(self._members.announcement())
+            self._send(peer, messages.AppRequest(0, _ANNOUNCE_RPC, payload))

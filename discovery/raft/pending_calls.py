@@ -1,7 +1,7 @@
-"""Who waits for an answer of the engine, and until when.
+"""Timeouts for callers that wait for a result from the engine.
 
-The engine answers in its time if passes end; beyond that its caller is answered here: a disk may stand still. One timer
-looks after all who wait, because a timer for each would cost a write more than its way into the log.
+The engine enforces deadlines only during a pass, and no pass ends while the disk hangs. This module is the backstop. It
+uses one timer for all callers, because a timer per call would cost more than appending the write to the log.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from typing import Any, Final
 from discovery.errors import OutcomeUnknown, RegistryError
 
 GRACE_S: Final = 0.25
-"""So much more time than the engine has."""
+"""Extra time after the engine's own deadline, so that its more precise error normally comes first."""
 
 
 class PendingCalls:
-    """The futures that the engine is to answer."""
+    """The futures that the engine has yet to resolve."""
 
     def __init__(self) -> None:
         self._pending: dict[asyncio.Future[Any], tuple[float, type[RegistryError], str]] = {}
@@ -25,7 +25,7 @@ class PendingCalls:
         self._closed = False
 
     def create(self, timeout_s: float, error: type[RegistryError], message: str) -> asyncio.Future[Any]:
-        """A future for the engine, which fails with ``error(late)`` when its time is over; see :meth:`wait`."""
+        """Return a future for the engine that fails with ``error(message)`` on timeout. Pass it to :meth:`wait`."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Any] = loop.create_future()
         if self._closed:
@@ -38,14 +38,14 @@ class PendingCalls:
         return future
 
     async def wait(self, future: asyncio.Future[Any]) -> Any:
-        """What the engine answers, or the error; whoever is cancelled meanwhile waits no longer."""
+        """Return the future's result, and stop tracking it even if the caller is cancelled."""
         try:
             return await future
         finally:
             self._pending.pop(future, None)
 
     def close(self) -> None:
-        """The member stops: what became of the rest, and of what is still asked, nobody knows."""
+        """Fail all pending and later calls with OutcomeUnknown, because the node is stopping."""
         self._closed = True
         for future in self._pending:
             if not future.done():
@@ -61,13 +61,13 @@ class PendingCalls:
 
     def _expire(self) -> None:
         now, self._next_check = asyncio.get_running_loop().time(), float("inf")
-        for future, (deadline, error, late) in self._pending.items():
+        for future, (deadline, error, message) in self._pending.items():
             if deadline <= now and not future.done():
-                future.set_exception(error(late))
-        following = min((deadline for deadline, _, _ in self._pending.values() if deadline > now), default=None)
-        if following is not None:
-            self._schedule_check(following)
+                future.set_exception(error(message))
+        next_deadline = min((deadline for deadline, _, _ in self._pending.values() if deadline > now), default=None)
+        if next_deadline is not None:
+            self._schedule_check(next_deadline)
 
 
 def _stopped_error() -> OutcomeUnknown:
-    return OutcomeUnknown("the node stopped before the answer")
+    return OutcomeUnknown("the node stopped before the outcome was known")

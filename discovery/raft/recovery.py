@@ -81,8 +81,8 @@ class Survivor:
     def is_voter(self) -> bool:
         """Whether the node had a vote. A learner or a removed member may lack many writes."""
         identity, configuration = self.identity, self.configuration
-        standing = configuration.member_role(identity.node, identity.incarnation)
-        return standing == "voter" and identity.removed_at <= configuration.index
+        role = configuration.member_role(identity.node, identity.incarnation)
+        return role == "voter" and identity.removed_at <= configuration.index
 
     def recover(self, copy: Path) -> None:
         """Copy the directory to ``copy``, unless an interrupted recovery has made a copy, and then rewrite it.
@@ -133,12 +133,15 @@ class Survivor:
         """Return the new configuration. The other members become former ones, so they are dialed and notified."""
         identity, old = self.identity, self.configuration
         members = identity.members | old.members
-        known = [
+        all_members = [
             *old.former,
             *(FormerMember(node, member.incarnation, member.raft) for node, member in members.items()),
         ]
-        address = next((one.raft for one in reversed(known) if one.incarnation == identity.incarnation), "")
-        former = dict.fromkeys(one for one in known if one.incarnation and one.node != identity.node)
+        address = next(
+            (old_member.raft for old_member in reversed(all_members) if old_member.incarnation == identity.incarnation),
+            "",
+        )
+        former = dict.fromkeys(other for other in all_members if other.incarnation and other.node != identity.node)
         return Configuration(
             {identity.node: Member(address, identity.incarnation)},
             tuple(former)[-FORMER_MAX:],

@@ -1,4 +1,4 @@
-"""The status of a member for people, put together from engine, members, driver and disk."""
+"""Assembly of :class:`RaftStatus` from the engine, the membership, the driver and the disk."""
 
 from __future__ import annotations
 
@@ -25,65 +25,67 @@ from discovery.security.cert_reloader import CertReloader
 def status_before_bootstrap(
     members: Membership, leaderless_s: float, certificate: CertificateStatus | None
 ) -> RaftStatus:
-    """While there is no engine: whom this node looks for."""
+    """Return the status of a node that has no engine yet. The members are the configured peers."""
     peers = (PeerStatus(peer, peer in members.announcements, None, None, None) for peer in sorted(members.configured))
-    shown = tuple(_member_status(members, peer, None) for peer in peers)
-    nothing = ("follower", 0, None, False, 0, 0, 0)
-    told = RaftStatus(members.node, *nothing, shown, leaderless_s, member_role="unknown", certificate=certificate)
-    return msgspec.structs.replace(told, level=members.identity.level)
+    member_statuses = tuple(_member_status(members, peer, None) for peer in peers)
+    initial_state = ("follower", 0, None, False, 0, 0, 0)
+    report = RaftStatus(
+        members.node, *initial_state, member_statuses, leaderless_s, member_role="unknown", certificate=certificate
+    )
+    return msgspec.structs.replace(report, level=members.identity.level)
 
 
 def status(
-    told: EngineStatus, members: Membership, disk: DiskStatus, certificate: CertificateStatus | None
+    engine: EngineStatus, members: Membership, disk: DiskStatus, certificate: CertificateStatus | None
 ) -> RaftStatus:
-    """Role, term, indices and all members as this node sees them; ``told``: by its engine."""
-    leader, leaderless_s = told.leader, told.leaderless_s
-    if disk.stalled:  # nothing was heard or done since: whoever led then, this node itself included, may not any more
+    """Return the role, term, indices and members as this node sees them."""
+    leader, leaderless_s = engine.leader, engine.leaderless_s
+    if disk.stalled:  # no pass has run since the stall, so the last known leader may be outdated
         leader, leaderless_s = None, max(leaderless_s, disk.stalled_s)
-    peers = list(told.peers)
+    peers = list(engine.peers)
     if members.node in members.active.members:
-        peers.append(PeerStatus(members.node, True, 0.0, told.applied, told.last_index))
-    shown = tuple(_member_status(members, peer, leader) for peer in sorted(peers, key=lambda peer: peer.id))
+        peers.append(PeerStatus(members.node, True, 0.0, engine.applied, engine.last_index))
+    member_statuses = tuple(_member_status(members, peer, leader) for peer in sorted(peers, key=lambda peer: peer.id))
     return RaftStatus(
-        node=told.node,
-        role=told.role,
-        term=told.term,
+        node=engine.node,
+        role=engine.role,
+        term=engine.term,
         leader=leader,
-        ready=told.ready and not disk.stalled,
-        commit=told.commit,
-        applied=told.applied,
-        last_index=told.last_index,
-        members=shown,
+        ready=engine.ready and not disk.stalled,
+        commit=engine.commit,
+        applied=engine.applied,
+        last_index=engine.last_index,
+        members=member_statuses,
         leaderless_s=leaderless_s,
         disk=disk,
-        member_role="removed" if members.removed else told.member_role,
+        member_role="removed" if members.removed else engine.member_role,
         certificate=certificate,
         level=members.identity.level,
-        caught_up=told.caught_up,
+        caught_up=engine.caught_up,
     )
 
 
-def certificate_status(keeper: CertReloader | None) -> CertificateStatus | None:
-    """The certificate, when this node should have one."""
-    if keeper is None:
+def certificate_status(reloader: CertReloader | None) -> CertificateStatus | None:
+    """Return the status of the peer certificate, or ``None`` if TLS is not configured."""
+    if reloader is None:
         return None
-    return CertificateStatus(keeper.current.expires if keeper.current else 0.0, keeper.load_error)
+    return CertificateStatus(reloader.current.expires if reloader.current else 0.0, reloader.load_error)
 
 
-def disk_status(full: str, place: Path, wal: Wal, snapshots: SnapshotStore, driver: Driver | None) -> DiskStatus:
-    """The data directory in figures; ``place`` is where the log is."""
+def disk_status(full: str, log_dir: Path, wal: Wal, snapshots: SnapshotStore, driver: Driver | None) -> DiskStatus:
+    """Return the sizes and write statistics of the data directory. ``full`` is the disk-full error, if any."""
     sizes = (wal.bytes_retained, snapshots.latest_bytes)
     if driver is None:
         return DiskStatus(full, *sizes)
     seconds = driver.pending_sync_s
-    stalled = _stall_message(place, seconds) if seconds >= limits.DISK_STALL_S else ""
+    stalled = _stall_message(log_dir, seconds) if seconds >= limits.DISK_STALL_S else ""
     return DiskStatus(full, *sizes, driver.syncs, driver.sync_s, driver.disk_full_count, stalled, seconds)
 
 
-def _stall_message(place: Path, seconds: float) -> str:
+def _stall_message(log_dir: Path, seconds: float) -> str:
     return (
-        f"the disk does not answer: a write to the log in {place} has been under way for {seconds:.0f} s. Way out: "
-        f"look after the disk (dmesg, iostat); this node goes on by itself when it answers, the others go on meanwhile"
+        f"the disk is not responding: a write to the log in {log_dir} has been in progress for {seconds:.0f} s. Check "
+        f"the disk (dmesg, iostat). This node resumes when the write completes; other nodes are not blocked"
     )
 
 

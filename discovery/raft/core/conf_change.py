@@ -1,8 +1,9 @@
-"""The leader's side of membership: one change at a time, learners that become voters, and leadership handed over.
+"""Membership changes and leadership transfer on the leader.
 
-The guard of hazard 15: no change while the last one is above the commit index, none before the no-op of the term is
-applied. A node is added as a learner, which costs no quorum; it votes by a second entry, once a whole round of
-catching up took less than an election timeout (Raft dissertation, section 4.2.1). A leader does not remove itself.
+Only one change is in progress at a time (hazard 15). A change is rejected while the previous one is uncommitted, and
+until the no-op of the term is applied. A node is added as a learner, which does not affect the quorum. A second entry
+promotes it once a full catch-up round takes less than an election timeout (Raft dissertation, section 4.2.1). A leader
+never removes itself.
 """
 
 from __future__ import annotations
@@ -19,23 +20,23 @@ from discovery.raft.protocol.messages import Campaign
 from discovery.raft.protocol.types import Settings
 
 _SILENT_PERIODS: Final = 3
-"""A peer that did not answer for so many heartbeats is not waited for."""
+"""The leader does not wait for a peer that has not responded for this many heartbeat periods."""
 _REPLACEMENT_WAIT_S: Final = 2.0
-"""So long who takes the place of a removed member may take to connect: it was kept out until then, and tries again."""
+"""Time for a removed member's replacement to connect. It was rejected until the removal and must redial."""
 
 
 def _is_in_sync(core: Core, settings: Settings, peer: str) -> bool:
-    """Whether a voter answers, and has what the log begins with: it could lead, or carry a majority, at once."""
+    """Return whether a voter is responsive and needs no snapshot, so that it could lead or complete a quorum at once."""
     if peer not in core.voters:
         return False
     node = core.nodes[peer]
     silent_s = frozen.now - core.last_response[node]
-    near = node in core.connected and core.next[node] > core.first_index
-    return near and silent_s <= _SILENT_PERIODS * settings.append_period_s
+    replicating = node in core.connected and core.next[node] > core.first_index
+    return replicating and silent_s <= _SILENT_PERIODS * settings.append_period_s
 
 
 class ConfChanges:
-    """Runs inside the engine's pass. Outcomes gather in :attr:`resolved`."""
+    """The leader's membership changes. It runs inside the engine's pass; results collect in :attr:`resolved`."""
 
     def __init__(self, core: Core, settings: Settings) -> None:
         self._core, self._settings = core, settings
@@ -43,13 +44,13 @@ class ConfChanges:
         self._catch_up_rounds: dict[str, tuple[int, float]] = {}
         self._awaited_since: dict[str, float] = {}
         self.empty_nodes: dict[str, str] = {}
-        """Nodes with an empty data directory that are connected now: its incarnation by id."""
+        """The incarnation, by id, of each connected node that has an empty data directory."""
         self.peer_levels: dict[str, int] = {}
-        """The highest feature level that a node announced, whether it is connected now or not."""
+        """The highest feature level that each node announced, whether or not it is still connected."""
         self.resolved: list[tuple[Hashable, object]] = []
 
     def submit(self, token: Hashable, change: Change) -> None:
-        """Make a change; answered under ``token`` with the configuration that holds, once it is applied here."""
+        """Make a change. Once it is applied here, ``token`` is resolved with the resulting configuration."""
         try:
             self._waiting.append((token, self._change(change)))
         except RegistryError as error:
@@ -73,64 +74,65 @@ class ConfChanges:
     def _check_can_change(self) -> None:
         core = self._core
         if not core.ready:
-            raise NotApplied("this node does not lead (any more), or has not begun to")
+            raise NotApplied("this node is not the leader, or was only just elected")
         if core.configurations.active.index > core.commit:
-            raise NotApplied("another change of members is not committed yet: one at a time")
+            raise NotApplied("another membership change is not committed yet; only one at a time is allowed")
 
     def _check_level(self, change: Change) -> None:
-        """Members change only when all understand the entry that says so; and nobody joins who would not."""
+        """Require that all members support configuration entries, and that a new node supports the cluster's level."""
         level = self._core.configurations.active.level
         if level < feature_levels.MEMBERS:
-            if held := self._level_blockers(feature_levels.MEMBERS):
+            if blockers := self._level_blockers(feature_levels.MEMBERS):
                 raise Conflict(
-                    f"changing members needs feature level {feature_levels.MEMBERS}, the cluster is at {level}, held by "
-                    f"{'; '.join(held)}. Bring them up with this version first"
+                    f"changing members needs feature level {feature_levels.MEMBERS}, but the cluster is at {level}, "
+                    f"held back by {'; '.join(blockers)}. Upgrade and start those nodes first"
                 )
-            raise NotApplied(f"the cluster is just being raised to feature level {feature_levels.MEMBERS}")
-        if isinstance(change, Add) and (known := self.peer_levels.get(change.node, level)) < level:
+            raise NotApplied(f"the cluster is being raised to feature level {feature_levels.MEMBERS}; try again")
+        if isinstance(change, Add) and (peer_level := self.peer_levels.get(change.node, level)) < level:
             raise Conflict(
-                f"{change.node} knows feature level {known}, the cluster is at {level}: install the version of the "
-                f"other members on it"
+                f"{change.node} supports feature level {peer_level}, but the cluster is at {level}: install the "
+                f"version that the other members run"
             )
 
     def _level_blockers(self, level: int) -> list[str]:
-        """Who keeps the cluster below a level, and why, for people."""
+        """Describe each member that keeps the cluster below ``level``."""
         core = self._core
-        known = {core.node_id: core.configurations.known_level, **self.peer_levels}
-        told = {peer: known.get(peer) for peer in sorted(core.configurations.active.members)}
-        return [
-            f"{peer}, " + ("which was not heard of yet" if it is None else f"which runs a version that knows {it}")
-            for peer, it in told.items()
-            if it is None or it < level
-        ]
+        levels = {core.node_id: core.configurations.known_level, **self.peer_levels}
+        blockers = []
+        for peer in sorted(core.configurations.active.members):
+            if peer not in levels:
+                blockers.append(f"{peer}, which has not connected yet")
+            elif levels[peer] < level:
+                blockers.append(f"{peer}, which supports only level {levels[peer]}")
+        return blockers
 
     def _common_level(self) -> int:
-        """The highest level that every member knows; one that was never heard of holds the level."""
+        """Return the highest level that all members support. One that never connected counts as the current level."""
         core = self._core
         active = core.configurations.active
         others = (self.peer_levels.get(peer, active.level) for peer in active.members if peer != core.node_id)
         return min((core.configurations.known_level, *others))
 
     def _append(self, after: Configuration) -> None:
-        assert is_single_change(self._core.configurations.active, after), "members change one at a time"
+        assert is_single_change(self._core.configurations.active, after), "only one voter may change at a time"
         self._core.append_configuration(encode_entry(after))
 
     def _check_removal(self, node: str, after: Configuration) -> None:
-        """The dead may go, but not so many living ones that the rest could decide nothing."""
+        """Reject a removal that would leave the remaining voters without a working quorum."""
         core = self._core
         if node == core.node_id:
-            raise Conflict(f"{node} leads: it cannot remove itself, leadership must be handed over first")
+            raise Conflict(f"{node} is the leader and cannot remove itself; transfer leadership first")
         voters = after.voters()
-        near = sum(1 for peer in voters if peer == core.node_id or self._is_reachable(peer))
-        if 2 * near <= len(voters):
+        reachable = sum(1 for peer in voters if peer == core.node_id or self._is_reachable(peer))
+        if 2 * reachable <= len(voters):
             raise Conflict(
-                f"without {node} only {near} of {len(voters)} voters would be within reach: the cluster could not "
-                f"decide anything; bring the others back, or remove those first"
+                f"without {node} only {reachable} of {len(voters)} voters would be reachable, which is not a quorum; "
+                f"bring the unreachable voters back, or remove them first"
             )
-        # From then on every write waits for one of the rest: not for one that has stopped answering, or catches up.
-        close = sum(1 for peer in voters if peer == core.node_id or _is_in_sync(core, self._settings, peer))
-        if 2 * close <= len(voters):
-            raise NotApplied(f"only {close} of {len(voters)} voters without {node} are in step: not now")
+        # After the removal every write waits for the remaining voters, so they must be responsive and caught up.
+        in_sync = sum(1 for peer in voters if peer == core.node_id or _is_in_sync(core, self._settings, peer))
+        if 2 * in_sync <= len(voters):
+            raise NotApplied(f"only {in_sync} of {len(voters)} voters without {node} are in sync; try again later")
 
     def _is_reachable(self, peer: str) -> bool:
         core = self._core
@@ -138,7 +140,7 @@ class ConfChanges:
         return node in core.connected and frozen.now - core.last_response[node] < self._settings.fallback_s
 
     def tick(self) -> None:
-        """Each pass of a leader: raise the level, bind a learner that came, or make one a voter; the guard holds."""
+        """Make at most one automatic change per pass: raise the level, bind a learner's incarnation, or promote it."""
         core = self._core
         active = core.configurations.active
         if not core.ready or active.index > core.commit:
@@ -159,10 +161,11 @@ class ConfChanges:
                 return
 
     def _joining_incarnation(self, peer: str) -> str:
-        """The data directory with which a node is here that is added; empty: it has yet to come.
+        """Return the incarnation with which an added node is connected, or "" if the leader must keep waiting.
 
-        An empty one, or one that was this cluster's before and is whole. But who was removed and is still connected may
-        hang, or not be stopped yet: another that takes its place goes before it, and could not connect until now.
+        The node has an empty data directory, or an intact one from this cluster. A removed member that is still
+        connected may be hung or not stopped yet. Its replacement takes priority, and gets some time because it could
+        not connect before.
         """
         if peer in self.empty_nodes:
             return self.empty_nodes[peer]
@@ -174,7 +177,10 @@ class ConfChanges:
         return connected if frozen.now - since >= _REPLACEMENT_WAIT_S else ""
 
     def _caught_up(self, peer: str) -> bool:
-        """A round: all that the log had when it began. The last one was short, so what is missing now is little."""
+        """Return whether a learner finished a catch-up round in less than an election timeout.
+
+        A round replicates the log as it was when the round started. After a short round, little is still missing.
+        """
         core = self._core
         match = core.match[core.nodes[peer]]
         goal, since = self._catch_up_rounds.setdefault(peer, (core.last_index, frozen.now))
@@ -186,26 +192,29 @@ class ConfChanges:
         return False
 
     def on_applied(self, index: int) -> None:
-        """The log up to ``index`` is applied here, in one leadership: answer who waits for it."""
+        """Resolve the changes up to ``index``, which were applied within the current leadership."""
         if self._waiting:
             members = self._core.configurations.at(index)
-            self.resolved += [(token, members) for token, needed in self._waiting if needed <= index]
+            self.resolved += [(token, members) for token, change_index in self._waiting if change_index <= index]
             self._waiting = [waiting for waiting in self._waiting if waiting[1] > index]
 
     def on_deposed(self) -> None:
-        """The leadership ended: what was asked may be in the log of others, or not."""
-        self.resolved += [(token, OutcomeUnknown("leadership changed meanwhile")) for token, _ in self._waiting]
+        """Fail pending changes after losing leadership. They may or may not be in other nodes' logs."""
+        self.resolved += [
+            (token, OutcomeUnknown("leadership changed before the membership change was committed"))
+            for token, _ in self._waiting
+        ]
         self._waiting, self._catch_up_rounds, self._awaited_since = [], {}, {}
 
     def members_changed(self) -> None:
-        """Who was removed catches up no more, and is not waited for."""
+        """Drop the catch-up state of removed members."""
         members = self._core.configurations.active.members
         self._catch_up_rounds = {peer: goal for peer, goal in self._catch_up_rounds.items() if peer in members}
         self._awaited_since = {peer: since for peer, since in self._awaited_since.items() if peer in members}
 
 
 class LeadershipTransfer:
-    """A leader gives its leadership to a voter: it takes no more writes until that has all, then tells it (24)."""
+    """A leadership transfer: the leader pauses writes until the target has the full log, then tells it to campaign."""
 
     def __init__(self, core: Core, settings: Settings) -> None:
         self._core, self._settings = core, settings
@@ -213,39 +222,39 @@ class LeadershipTransfer:
 
     @property
     def active(self) -> bool:
-        """Whether one is under way: then nothing is packed."""
+        """Whether a transfer is in progress. No commands are appended during it."""
         return self._target is not None
 
     def next_deadline(self) -> float:
-        """When it is given up (``inf``: none is under way)."""
+        """Return the time at which the transfer is abandoned; ``inf`` if there is none."""
         return float("inf") if self._target is None else self._target[1]
 
     def start(self, peer: str) -> None:
-        """Hand over to ``peer``, if it can take over and this node leads; asking again changes nothing."""
-        asked = self._target is not None and self._target[0] == peer
-        if not asked and self._core.ready and _is_in_sync(self._core, self._settings, peer):
+        """Start a transfer if this node leads and ``peer`` is in sync. Repeating the call does not extend it."""
+        in_progress = self._target is not None and self._target[0] == peer
+        if not in_progress and self._core.ready and _is_in_sync(self._core, self._settings, peer):
             self._target = (peer, frozen.now + self._settings.transfer_s, False)
 
     def reset(self) -> None:
-        """Leadership ended, with or without success."""
+        """Clear the transfer after losing leadership, whether or not it succeeded."""
         self._target = None
 
     def tick(self) -> None:
-        """Each pass of a leader."""
+        """Advance the transfer. The leader calls this in every pass."""
         if self._target is None:
             return
         core = self._core
-        peer, until, told = self._target
-        if frozen.now >= until or not _is_in_sync(core, self._settings, peer):
+        peer, deadline, campaign_sent = self._target
+        if frozen.now >= deadline or not _is_in_sync(core, self._settings, peer):
             self._target = None
-        elif not told and core.match[core.nodes[peer]] == core.last_index:
+        elif not campaign_sent and core.match[core.nodes[peer]] == core.last_index:
             core.outbox.late.append((peer, Campaign(core.term)))
-            # Whoever does not campaign at once, or does not win, has its reasons: nothing is written meanwhile.
-            until = min(until, frozen.now + _SILENT_PERIODS * self._settings.append_period_s)
-            self._target = (peer, until, True)
+            # Writes are paused, so wait only briefly for a target that does not campaign or does not win.
+            deadline = min(deadline, frozen.now + _SILENT_PERIODS * self._settings.append_period_s)
+            self._target = (peer, deadline, True)
 
     def on_campaign(self, peer: str, message: Campaign, campaign: Callable[[], None]) -> None:
-        """The leader of this term hands over: no pre-vote, its other followers still hear it (hazard 24)."""
+        """Campaign at the leader's request. Skip the pre-vote, which followers with a live leader would reject."""
         core = self._core
         if message.term == core.term and core.leader == peer and core.state != LEADER:
             campaign()

@@ -1,8 +1,8 @@
-"""A member without room on its disk (:mod:`.room`): it gives up leadership, refuses writes, and goes on listening.
+"""Behavior of a node whose disk is full: it gives up leadership, rejects writes, and keeps following the leader.
 
-Why that is safe: what a node *says* about votes and entries leaves after a sync only; without room there is none, so
-nothing is said. What it *hears* may be kept in memory and applied as far as the leader calls it committed: that is
-on the disks of a majority without this one. What a crash takes from this node it has promised to nobody.
+This is safe because votes and acknowledgments are sent only after a sync, and there is none while the log is blocked.
+Received entries may be buffered in memory and applied up to the leader's commit index, because a majority that excludes
+this node has them on disk. A crash loses nothing that this node has acknowledged.
 """
 
 from __future__ import annotations
@@ -19,49 +19,52 @@ from discovery.raft.protocol.messages import AppendEntries, Campaign
 
 
 class DiskFullHandler:
-    """What a member does differently while :attr:`.room.Room.cause` says why. Runs inside the engine's pass."""
+    """The steps that the engine adds to a pass while :attr:`.disk_space.DiskSpace.cause` is set."""
 
-    def __init__(self, room: DiskSpace, core: Core, prevoting: PreVoter, proposals: Proposals) -> None:
-        self._disk_space, self._core, self._prevote, self._proposals = room, core, prevoting, proposals
+    def __init__(self, disk_space: DiskSpace, core: Core, prevote: PreVoter, proposals: Proposals) -> None:
+        self._disk_space, self._core, self._prevote, self._proposals = disk_space, core, prevote, proposals
 
     def begin_pass(self) -> None:
-        """Who cannot write does not campaign; who is mute says yes to nobody; who leads hands over and steps down."""
-        core, room = self._core, self._disk_space
-        self._prevote.may_campaign, self._prevote.may_vote = not room.cause, not room.log_blocked
-        if not room.cause or core.state == FOLLOWER:
+        """Stop campaigning, stop voting if the log is blocked, and give up leadership."""
+        core, disk_space = self._core, self._disk_space
+        self._prevote.may_campaign, self._prevote.may_vote = not disk_space.cause, not disk_space.log_blocked
+        if not disk_space.cause or core.state == FOLLOWER:
             return
         if core.state == LEADER:
             self._transfer_leadership()
         core.step_down()
-        if room.log_blocked and not core.voters:
+        if disk_space.log_blocked and not core.voters:
             self._discard_unwritten()
 
     def _transfer_leadership(self) -> None:
-        """Whoever is nearest need not wait for an election timeout. If he cannot either, that ends it as always."""
+        """Tell the most up-to-date voter to campaign at once. If that fails, a normal election follows."""
         core = self._core
-        near = [peer for peer, node in core.nodes.items() if node in core.connected and peer in core.voters]
-        if near:
-            heir = max(near, key=lambda peer: core.match[core.nodes[peer]])
-            core.outbox.early.append((heir, Campaign(core.term)))
+        voters = [peer for peer, node in core.nodes.items() if node in core.connected and peer in core.voters]
+        if voters:
+            target = max(voters, key=lambda peer: core.match[core.nodes[peer]])
+            core.outbox.early.append((target, Campaign(core.term)))
 
     def _discard_unwritten(self) -> None:
-        """Alone: what did not reach the disk has no other voter, so it surely was not applied."""
+        """Fail the unwritten entries of a sole voter. No other voter has them, so they were definitely not applied."""
         core = self._core
-        following = core.durable + 1
-        if not core.first_index < following <= core.last_index:
+        first_unwritten = core.durable + 1
+        if not core.first_index < first_unwritten <= core.last_index:
             return
-        commands = [command for command, _, _ in core.wal[following - core.first_index :]]
-        core.truncate(following)
+        commands = [command for command, _, _ in core.wal[first_unwritten - core.first_index :]]
+        core.truncate(first_unwritten)
         packed = (entries.unpack(command)[1] for command in commands if command.startswith(entries.REGULAR))
-        self._proposals.fail([wire for items in packed for wire, _ in items], DiskFull(self._disk_space.cause))
+        self._proposals.fail([wire_id for items in packed for wire_id, _ in items], DiskFull(self._disk_space.cause))
 
     def reject_writes(self) -> None:
-        """Writes of this node's clients that are in no log yet."""
+        """Reject the writes of local clients that are not in any log yet."""
         if self._disk_space.cause:
             self._proposals.reject_queued(DiskFull(self._disk_space.cause))
 
     def on_append(self, peer: str, message: AppendEntries) -> None:
-        """Listen, within bounds. A mute node that cannot keep up must not look fresh: it knows no leader then."""
+        """Buffer entries up to a limit.
+
+        A node that falls behind forgets the leader, so that its reads show as stale.
+        """
         core = self._core
         if not self._disk_space.try_buffer(sum(len(entry[0]) for entry in message.entries)):
             message = msgspec.structs.replace(message, entries=())

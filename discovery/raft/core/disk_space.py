@@ -1,8 +1,8 @@
-"""What a node could not write for want of room, what that forbids it, and when it tries again. Pure.
+"""Tracking of writes that failed because the disk is full, and their retry schedule. No I/O.
 
-Three things need room. Without the *log* the node is mute: it promises nothing any more (no vote, no acknowledgement),
-does not lead, and only listens. Without an own *snapshot* or a *received* one the log cannot be cut or cannot be
-caught up with: the node goes on voting, but does not lead. In each case it takes no writes from its clients.
+Three things need space. If the *log* is blocked, the node sends no votes or acknowledgments, does not lead, and only
+follows. If it cannot *save* a snapshot it cannot compact its log, and if it cannot *receive* one it cannot catch up. In
+those two cases it still votes but does not lead. In all three it rejects writes from its clients.
 """
 
 from __future__ import annotations
@@ -18,37 +18,37 @@ SAVE_RETRY_S_MIN: Final = 1.0
 SAVE_RETRY_S_MAX: Final = 16.0
 RECEIVE_POLL_S: Final = 0.2
 RECEIVE_RETRY_S_MAX: Final = 4.0
-"""A transfer costs the leader too: it is asked for when there seems to be room, and ever less often when it fails."""
+"""A transfer costs the leader too, so it is requested only when space seems available, with backoff after failures."""
 RECEIVE_EXPIRY_S: Final = 12.0
-"""How long a transfer that failed counts: a leader that needs it no more sends nothing."""
+"""How long a failed transfer blocks this node. A leader that no longer needs the transfer does not report that."""
 
 
 class WriteRetry:
-    """One thing that cannot be written: why (empty: nothing is wrong), and when to try again, ever less often."""
+    """The state of one kind of write: its last error (``cause``; empty if none) and an exponential backoff."""
 
-    def __init__(self, first_s: float, last_s: float) -> None:
+    def __init__(self, min_delay_s: float, max_delay_s: float) -> None:
         self.cause = ""
         self.retry_at = float("-inf")
-        self._min_delay_s, self._max_delay_s = first_s, last_s
-        self._delay_s = first_s
+        self._min_delay_s, self._max_delay_s = min_delay_s, max_delay_s
+        self._delay_s = min_delay_s
 
     def failed(self, cause: str, now: float) -> None:
-        """It was tried at ``now``, in vain."""
+        """Record a failed attempt and double the delay."""
         self.cause = cause
         self.retry_at = now + self._delay_s
         self._delay_s = min(2 * self._delay_s, self._max_delay_s)
 
     def reschedule(self, at: float) -> None:
-        """Try again at another time than the one planned."""
+        """Set the time of the next attempt without changing the backoff."""
         self.retry_at = at
 
     def reset(self) -> None:
-        """It was written."""
+        """Record a successful write."""
         self.cause, self.retry_at, self._delay_s = "", float("-inf"), self._min_delay_s
 
 
 class DiskSpace:
-    """All three. Times are seconds on the engine's clock."""
+    """The retry state of the log, of saved snapshots and of received snapshots. Times are on the engine's clock."""
 
     def __init__(self) -> None:
         self.log = WriteRetry(RETRY_S_MIN, RETRY_S_MAX)
@@ -60,47 +60,47 @@ class DiskSpace:
 
     @property
     def log_blocked(self) -> bool:
-        """Whether what is in memory may not be on the disk, so that nothing may be promised."""
+        """Whether the log in memory may be ahead of the disk, so that the node must not vote or acknowledge."""
         return bool(self.log.cause)
 
     @property
     def cause(self) -> str:
-        """Why this node takes no writes and does not lead; empty: it may."""
+        """The error that keeps this node from leading and accepting writes; empty if there is none."""
         return self.log.cause or self.save.cause or self.receive.cause
 
     def expire(self, now: float) -> None:
-        """Time went by: a transfer that was not tried again is no want any more."""
+        """Clear a failed transfer that has not been retried for :data:`RECEIVE_EXPIRY_S`."""
         if self.receive.cause and now >= self._receive_until:
             self.receive.reset()
 
     def receive_failed(self, cause: str, now: float) -> None:
-        """There was no room for a snapshot that the leader sent."""
+        """Record that a snapshot from the leader did not fit on the disk."""
         if self._resend_requested:
             self.receive.failed(cause, now)
-        else:  # the leader began by itself
+        else:  # the leader started the transfer on its own
             self.receive.cause = cause
             self.receive.reschedule(now + RECEIVE_POLL_S)
         self._resend_requested, self._receive_until = False, now + RECEIVE_EXPIRY_S
 
-    def retry_receive(self, now: float, ask: Callable[[], bool]) -> None:
-        """Ask the leader to begin anew, or look a little later whether there is room."""
+    def retry_receive(self, now: float, request_resend: Callable[[], bool]) -> None:
+        """Request the snapshot again when a retry is due, or check again soon if there is still no space."""
         if not self.log_blocked and self.receive.cause and now >= self.receive.retry_at:
-            self._resend_requested = ask()
+            self._resend_requested = request_resend()
             self.receive.reschedule(now + (RECEIVE_RETRY_S_MAX if self._resend_requested else RECEIVE_POLL_S))
 
     def next_deadline(self, now: float) -> float:
-        """When, after ``now``, something is to be tried or forgotten (``inf``: never)."""
-        waiting = [want.retry_at for want in (self.log, self.save, self.receive) if want.retry_at > now]
-        return min(waiting, default=float("inf"))
+        """Return the earliest retry time after ``now``; ``inf`` if there is none."""
+        retry_times = [retry.retry_at for retry in (self.log, self.save, self.receive) if retry.retry_at > now]
+        return min(retry_times, default=float("inf"))
 
-    def try_buffer(self, bytes_more: int) -> bool:
-        """Whether a mute node may keep so much more of the log in memory, until it can write it."""
-        if self._buffered_bytes + bytes_more > limits.UNWRITTEN_LOG_BYTES_MAX:
+    def try_buffer(self, size: int) -> bool:
+        """Reserve memory for ``size`` more bytes of unwritten log, and return whether they fit within the limit."""
+        if self._buffered_bytes + size > limits.UNWRITTEN_LOG_BYTES_MAX:
             return False
-        self._buffered_bytes += bytes_more
+        self._buffered_bytes += size
         return True
 
     def log_written(self) -> None:
-        """The whole log is on the disk."""
+        """Record that the entire log is on disk."""
         self.log.reset()
         self._buffered_bytes = 0

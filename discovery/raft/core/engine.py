@@ -1,12 +1,15 @@
-"""One member of the cluster without I/O: events in, :class:`Output` out, a pass a wake-up (see :mod:`.types`).
+"""The Raft engine of one node: events go in and :class:`Output` comes out. No I/O.
 
-The order of a pass is fixed, and each step rests on the one before:
+The driver calls :meth:`Engine.step` once per wake-up; each call is a *pass* (see :mod:`discovery.raft.protocol.types`).
+The order within a pass is fixed, and each step depends on the previous one:
 
-1. Deliver what was received, in order. Everything in the log is durable now, since the last sync.
-2. Pre-vote: an election deadline that is past begins an attempt, a won attempt lets the base class campaign.
-3. The base class's tick: elect, move the commit index (self counted up to the last sync), step down without a
-   majority, apply what is committed, pack waiting commands into new entries.
-4. Rounds, reads, snapshots, forwarding; then send: appends early (their term is durable), all else after the sync.
+1. Deliver the queued events in order. The log is durable at this point, unless the disk is full.
+2. Pre-vote. An expired election deadline starts an attempt. A successful attempt lets PySyncObj campaign.
+3. Run PySyncObj's tick: campaign, advance the commit index (the leader counts itself only up to its last sync), step
+   down without a quorum, apply committed entries, and pack queued commands into new entries.
+4. Handle confirmation rounds, reads, snapshots and forwarding.
+5. Return the output. Appends may be sent before the sync because their term is already durable. Votes and
+   acknowledgments must wait for the sync.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from discovery.raft.core.disk_full import DiskFullHandler
 from discovery.raft.core.disk_space import DiskSpace
 from discovery.raft.core.install_snapshot import SnapshotInstaller, reconcile
 from discovery.raft.core.prevote import PreVoter
-from discovery.raft.core.proposals import ForwardedProposals, Proposals
+from discovery.raft.core.proposals import NO_LEADER, ForwardedProposals, Proposals
 from discovery.raft.core.read_index import Waiter
 from discovery.raft.core.replication import Replication
 from discovery.raft.core.syncobj import CANDIDATE, FOLLOWER, LEADER, Core
@@ -54,20 +57,20 @@ from discovery.raft.protocol.types import (
 
 _ROLES: Final[dict[int, Role]] = {FOLLOWER: "follower", CANDIDATE: "candidate", LEADER: "leader"}
 _EPSILON_S: Final = 1e-4
-"""The base class compares with ``<``: a deadline is past a moment after it."""
+"""Added to timers, because PySyncObj treats a deadline as expired only when the clock is strictly past it."""
 _APPLY_MAX: Final = 10_000
-"""Commands applied in one pass; the rest follows in the next, so that a node far behind still answers its peers."""
+"""Limit on commands applied per pass, so that a node that is far behind still responds to its peers."""
 _MEMBER_ONLY_MESSAGES: Final = (
     messages.NextIndex,
     messages.ResponseVote,
     messages.PreVoteResponse,
     messages.SnapshotAck,
 )
-"""What counts, so that it counts from members only (hazard 22). A question is answered whoever asks."""
+"""Responses that count toward a quorum. Only members may send them (hazard 22); requests may come from any peer."""
 
 
 class Engine:
-    """A member. Public methods: :class:`discovery.raft.protocol.types.EngineAPI`."""
+    """The Raft state and event handlers of one node. See :class:`~discovery.raft.protocol.types.EngineAPI`."""
 
     def __init__(
         self,
@@ -111,15 +114,15 @@ class Engine:
         )
         self._saving = False
         self._jobs: list[Job] = []
-        process = random.getrandbits(64)
-        self._proposals = Proposals(process.to_bytes(8, "big"), settings)
+        process_id = random.getrandbits(64)
+        self._proposals = Proposals(process_id.to_bytes(8, "big"), settings)
         self._forwarded = ForwardedProposals(settings)
         self._replication = Replication(core, snapshots, settings)
         self._prevote = PreVoter(core, settings)
         self._disk_space = DiskSpace()
         self._disk_full = DiskFullHandler(self._disk_space, core, self._prevote, self._proposals)
         self._rounds = read_index.ConfirmationRounds(core.majority)
-        self._reads = read_index.PendingReads(process >> 16)
+        self._reads = read_index.PendingReads(process_id >> 16)
         self._confirmed: list[tuple[Hashable, int | Exception]] = []
         self._last_contact: dict[str, float] = {}
         self._last_round = (0, 0)
@@ -164,53 +167,53 @@ class Engine:
             messages.Campaign: self._on_campaign,
         }
 
-    # -- events: they only queue ----------------------------------------------------------------------------------
+    # -- events: queued until the next pass -----------------------------------------------------------------------
 
     def receive(self, peer: str, message: messages.RaftMessage) -> None:
-        """A message of a member, of its present connection only."""
+        """Queue a message that arrived on the peer's current connection."""
         self._inbox.append((self._deliver, (peer, message)))
 
     def connected(self, peer: str, incarnation: str = "") -> None:
-        """A stream to and from a node of this cluster begins; whether it counts, the configuration says."""
+        """Queue a new connection to a node of this cluster. The configuration decides whether it is a member."""
         self._inbox.append((self._on_connected, (peer, incarnation)))
 
     def empty_node_connected(self, peer: str, incarnation: str) -> None:
-        """A node with an empty data directory is connected, until ``disconnected`` or ``connected``."""
+        """Queue a connection to a node with an empty data directory; valid until it disconnects or joins."""
         self._inbox.append((self._on_empty_node_connected, (peer, incarnation)))
 
     def level_announced(self, peer: str, level: int) -> None:
-        """A node announced the highest feature level that it knows."""
+        """Record the highest feature level that a peer supports."""
         self._inbox.append((self._on_level_announced, (peer, level)))
 
     def removal_reported(self, index: int) -> None:
-        """By the configuration of that index, which others applied, this node was removed."""
+        """Record that other nodes applied a configuration at ``index`` that excludes this node."""
         self._inbox.append((self._on_removal_reported, (index,)))
 
     def change(self, token: Hashable, change: Change) -> None:
-        """Leader only: add or remove a member; answered in ``Output.resolved`` (see :class:`.changes.Changes`)."""
+        """Request a membership change (leader only). The result appears in ``Output.resolved``."""
         self._inbox.append((self._changes.submit, (token, change)))
 
     def disconnected(self, peer: str, hint: bool = True) -> None:
-        """The stream ended; ``hint``: the peer's side was closed, its process may be dead."""
+        """Queue a lost connection. ``hint`` means that the peer closed it, so its process may be dead."""
         self._inbox.append((self._on_disconnected, (peer, hint)))
 
     def propose(self, token: Hashable, command: bytes, deadline: float, term: int | None = None) -> None:
-        """Replicate a command; the answer comes in ``Output.resolved`` (see :class:`.types.EngineAPI`)."""
+        """Replicate a command. The result appears in ``Output.resolved``."""
         self._proposals.submit(token, command, deadline, term)
         self._step_again = True
 
     def confirm(self, token: Hashable) -> None:
-        """Leader only: a round that begins after this call; answered in ``Output.confirmed``."""
+        """Confirm leadership with a round that starts after this call. The result appears in ``Output.confirmed``."""
         self._rounds.enqueue(read_index.Confirmation(token))
         self._step_again = True
 
     def read_index(self, token: Hashable, deadline: float) -> None:
-        """Any node: answered in ``Output.readable`` once local state holds all acknowledged before this call."""
+        """Start a linearizable read. The result appears in ``Output.readable``."""
         self._reads.enqueue(token, deadline)
         self._step_again = True
 
     def transfer(self, peer: str) -> None:
-        """Leader only: hand leadership to ``peer``; given up after ``transfer_s``."""
+        """Transfer leadership to ``peer`` (leader only). The attempt times out after ``transfer_s``."""
         self._inbox.append((self._transfer.start, (peer,)))
 
     def flush_commit(self) -> None:
@@ -218,20 +221,20 @@ class Engine:
         self._inbox.append((self._core.wal.flush_commit, ()))
 
     def job_done(self, job: Job, result: Any) -> None:
-        """A job of an output ended with this value (or CorruptData)."""
+        """Queue the result of a job: its return value, CorruptData or DiskFull."""
         self._inbox.append((self._on_job_done, (job, result)))
 
     # -- the pass -------------------------------------------------------------------------------------------------
 
     def step(self) -> Output:
-        """One pass.
+        """Run one pass.
 
         Raises:
-            RuntimeError: the batch of the last pass was not reported as synced.
-            CorruptData: no protocol step leads to what was found; end the process.
+            RuntimeError: the previous pass was not followed by :meth:`synced` or :meth:`sync_failed`.
+            CorruptData: the state is impossible under the protocol; the process must exit.
         """
         if self._awaiting_sync:
-            raise RuntimeError("a pass began before the sync of the last one ended")
+            raise RuntimeError("step() was called before the previous pass was synced")
         core = self._core
         self._freeze_time()
         self._disk_space.expire(frozen.now)
@@ -256,22 +259,22 @@ class Engine:
         return self._output()
 
     def synced(self) -> None:
-        """The batch of the last output is on the disk."""
+        """Report that the batch of the last output is durable."""
         self._awaiting_sync = False
         if self._disk_space.log_blocked and self._batch_pending:
             self._disk_space.log_written()
             self._step_again = True
 
     def sync_failed(self, cause: str) -> None:
-        """There was no room for the batch of the last output; its ``late`` messages must be dropped."""
+        """Report that the last batch was not written because the disk is full. Drop its ``late`` messages."""
         self._awaiting_sync = False
         self._core.last_ack = None
         self._disk_space.log.failed(cause, self._clock())
-        self._reads.reset_request(None)  # the question may have been among what was dropped
+        self._reads.reset_request(None)  # the request may have been among the dropped messages
         self._step_again = True
 
     def next_deadline(self) -> float:
-        """When to step next although nothing happened (on ``clock``; ``inf``: never)."""
+        """Return the ``clock`` time at which the next pass is due if no event arrives; ``inf`` means never."""
         if self._inbox or self._step_again:
             return self._clock()
         core = self._core
@@ -293,7 +296,8 @@ class Engine:
         read = self._reads.take_local()
         if read is not None:
             self._rounds.enqueue(read)
-        # A leader acts only once the no-op of its term is applied: before that its commit index may be an old one.
+        # A leader confirms rounds only after the no-op of its term is applied. Until then its commit index may be
+        # stale.
         if core.ready and self._rounds.start(core.commit):
             self._replication.round = self._rounds.number
         self._finish_rounds()
@@ -305,9 +309,9 @@ class Engine:
         core.append_due = False
 
     def _finish_rounds(self) -> None:
-        while (finished := self._rounds.finish()) is not None:
-            index, served = finished
-            for waiter in served:
+        while (completed_round := self._rounds.finish()) is not None:
+            index, waiters = completed_round
+            for waiter in waiters:
                 self._complete_waiter(waiter, index)
             if not self._rounds.start(self._core.commit):
                 return
@@ -332,9 +336,9 @@ class Engine:
             return
         if self._proposals.has_queued:
             self._forward(leader)
-        question = self._reads.next_request(leader, core.term, frozen.now)
-        if question is not None:
-            core.outbox.early.append((leader, question))
+        request = self._reads.next_request(leader, core.term, frozen.now)
+        if request is not None:
+            core.outbox.early.append((leader, request))
 
     def _forward(self, leader: str) -> None:
         core = self._core
@@ -342,10 +346,19 @@ class Engine:
             core.outbox.early.append((leader, messages.Propose(core.term, tuple(items))))
 
     def _expire(self) -> None:
-        self._proposals.expire(frozen.now)
+        self._proposals.expire(frozen.now, self._no_leader_reason)
         self._reads.on_applied(self._core.applied)
         self._reads.expire(frozen.now)
         self._disk_space.retry_receive(frozen.now, self._installer.request_resend)
+
+    def _no_leader_reason(self) -> str:
+        """Explain why no leader accepted a write."""
+        core = self._core
+        voters = len(core.configurations.active.voters())
+        reachable = core.connected_voters() - (core.member_role != "voter")
+        if 2 * reachable > voters:
+            return NO_LEADER
+        return f"no quorum: only {reachable} of {voters} voting nodes {'is' if reachable == 1 else 'are'} reachable"
 
     def _report_role(self) -> None:
         core = self._core
@@ -359,7 +372,7 @@ class Engine:
             self._leaderless_since = frozen.now
 
     def _take_batch(self) -> bytes | None:
-        """Return the next batch to write. A commit index that no other write carries in time gets its own.
+        """Return the next batch to write. The commit index gets its own batch if no other write stores it in time.
 
         A node that restarts without a quorum applies its log only up to the stored commit index.
         """
@@ -380,13 +393,13 @@ class Engine:
         if end != self._log_end:
             self._log_end, self._log_changed_at = end, frozen.now
         early, late = core.outbox.take()
-        mute = self._disk_space.log_blocked
+        log_blocked = self._disk_space.log_blocked
         batch = self._take_batch()
         self._batch_pending = batch is not None
-        if mute:  # what a follower asks promises nothing
+        if log_blocked:  # early messages are a follower's requests, which promise nothing
             late = late if self._batch_pending else []
             core.last_ack = None
-        elif core.hard_state_changed:  # then even an append would speak of a term that a crash could take back
+        elif core.hard_state_changed:  # even an append would carry a term that a crash could undo
             early, late = [], early + late
         jobs, self._jobs = self._jobs, []
         if not self._saving:  # two jobs never write snapshots at the same time
@@ -396,25 +409,25 @@ class Engine:
         self._proposals.resolved, self._confirmed, self._reads.readable = [], [], []
         self._changes.resolved = []
         self._awaiting_sync = True
-        # Alone, nobody's acknowledgement wakes us: look again once our own disk has what was added.
+        # A sole voter receives no acknowledgment that would wake it, so it needs another pass after its own sync.
         self._step_again = self._step_again or (
             not core.voters and core.state == LEADER and core.commit < core.last_index
         )
         self._expected_at = self.next_deadline()
         return output
 
-    # -- what the core reports --------------------------------------------------------------------------------------
+    # -- callbacks from the core ------------------------------------------------------------------------------------
 
     def _on_elected(self) -> None:
         core = self._core
         self._replication.on_elected()
         self._reads.reset_request(None)
-        stamped = (command for command, _, _ in reversed(core.wal[:]) if command.startswith(entries.REGULAR))
-        previous_ms = entries.time_of(next(stamped, entries.NO_OP))
+        timestamped = (command for command, _, _ in reversed(core.wal[:]) if command.startswith(entries.REGULAR))
+        previous_ms = entries.time_of(next(timestamped, entries.NO_OP))
         self._log_clock = entries.LogClock(max(previous_ms, self._machine.time_ms), self._log_changed_at)
 
     def _on_deposed(self) -> None:
-        """Nothing survives its leadership: what was taken is refused, what was decided is dropped (hazard 17)."""
+        """Refuse forwarded commands and drop those bound to this term: none may outlive the leadership (hazard 17)."""
         self._transfer.reset()
         self._changes.on_deposed()
         for waiter in self._rounds.abort():
@@ -424,30 +437,30 @@ class Engine:
         self._proposals.drop_bound(None)
 
     def _on_pack(self) -> None:
-        """Group commit: everything that waits goes into few entries, capped by bytes, in one batch."""
+        """Pack queued commands into a few size-limited entries that share one batch (group commit)."""
         if self._transfer.active:
             return
-        core, proposals, accepted = self._core, self._proposals, self._forwarded
-        budget, cap = self._settings.window_bytes, self._settings.entry_bytes - 64 * 1024
-        while budget > 0 and (proposals.has_queued or len(accepted)):
-            items = accepted.take(cap // 2)
-            used = sum(len(item[1]) + entries.ITEM_BYTES for item in items)
-            items += proposals.take(core.term, cap - used)
+        core, proposals, forwarded = self._core, self._proposals, self._forwarded
+        budget, entry_limit = self._settings.window_bytes, self._settings.entry_bytes - 64 * 1024
+        while budget > 0 and (proposals.has_queued or len(forwarded)):
+            items = forwarded.take(entry_limit // 2)
+            used_bytes = sum(len(item[1]) + entries.ITEM_BYTES for item in items)
+            items += proposals.take(core.term, entry_limit - used_bytes)
             self._append_packed(items)
-            budget -= cap
-        self._step_again = self._step_again or proposals.has_queued or len(accepted) > 0
+            budget -= entry_limit
+        self._step_again = self._step_again or proposals.has_queued or len(forwarded) > 0
 
     def _append_packed(self, items: list[messages.Item]) -> None:
-        core, cap = self._core, self._settings.entry_bytes
+        core, entry_limit = self._core, self._settings.entry_bytes
         time_ms = self._log_clock.stamp(frozen.now, self._wall_ms())
-        begin = size = 0
+        start = size = 0
         for position, item in enumerate(items):
             size += len(item[1]) + entries.ITEM_BYTES
-            if size > cap:
-                core.wal.add(entries.pack(time_ms, items[begin:position]), core.last_index + 1, core.term)
-                begin, size = position, len(item[1]) + entries.ITEM_BYTES
+            if size > entry_limit:
+                core.wal.add(entries.pack(time_ms, items[start:position]), core.last_index + 1, core.term)
+                start, size = position, len(item[1]) + entries.ITEM_BYTES
         if items:
-            core.wal.add(entries.pack(time_ms, items[begin:]), core.last_index + 1, core.term)
+            core.wal.add(entries.pack(time_ms, items[start:]), core.last_index + 1, core.term)
 
     def _on_apply(self) -> None:
         core, count = self._core, 0
@@ -482,23 +495,23 @@ class Engine:
             if items := self._proposals.resend(core.term):
                 core.outbox.early += [(peer, messages.Propose(core.term, part)) for part in self._split_items(items)]
         elif core.leader is None and core.leader_contact_at < 0 and core.connected_voters() >= core.majority:
-            self._prevote.start_soon()  # nobody was heard since the start: do not sit out a whole timeout
+            self._prevote.start_soon()  # no leader was seen since startup: do not wait for a full election timeout
 
     def _update_connected(self) -> None:
-        """Of those that have a stream, members count: they are sent to, asked and believed."""
+        """Mark exactly those linked peers as connected that are members of the active configuration."""
         core = self._core
         for peer in core.links:
             node = core.nodes.get(peer)
-            counted = node is not None and node in core.connected
-            if counted and not core.is_member(peer):
+            is_connected = node is not None and node in core.connected
+            if is_connected and not core.is_member(peer):
                 core.mark_disconnected(node)
-            elif not counted and core.is_member(peer):
+            elif not is_connected and core.is_member(peer):
                 core.mark_connected(node)
                 if core.state == LEADER:
                     self._replication.on_connected(node)
 
     def _on_members(self) -> None:
-        """The log or a snapshot says something else about who counts."""
+        """Propagate a change of the active configuration."""
         core = self._core
         self._replication.members_changed()
         self._changes.members_changed()
@@ -539,7 +552,8 @@ class Engine:
         core.mark_disconnected(core.peer(peer))
         self._reads.reset_request(peer)
         if core.state != LEADER and core.leader == peer and hint:
-            # The best detector of a killed process. Only a hint: whoever still hears the leader refuses the pre-vote.
+            # A closed connection is the fastest sign of a killed process. It is only a hint: a node that still receives
+            # the leader's heartbeats rejects the pre-vote.
             core.leader_contact_at = float("-inf")
             self._prevote.start_soon()
 
@@ -551,7 +565,7 @@ class Engine:
             self._core.on_append(peer, message)
 
     def _on_leader_contact(self, peer: str, term: int, number: int) -> None:
-        """Somebody leads: attempts are void, reads ask him; a new round is announced before it is answered."""
+        """Cancel pre-votes, redirect reads to a new leader, and call ``before_round`` when a new round starts."""
         core = self._core
         if term < core.term:
             return
@@ -567,11 +581,11 @@ class Engine:
         core = self._core
         if core.on_next_index(peer, message):
             self._replication.on_next_index(core.nodes[peer], message)
-            if peer in core.voters:  # a learner elects nobody: it cannot know that nobody else was elected
+            if peer in core.voters:  # a learner does not vote, so it cannot rule out another leader
                 self._rounds.on_ack(peer, message.round)
 
     def _on_propose(self, peer: str, message: messages.Propose) -> None:
-        """Only the leader of the very term the proposer aimed at takes it (hazard 24)."""
+        """Accept forwarded commands only as the leader of exactly the term they were sent to (hazard 24)."""
         core = self._core
         if core.state != LEADER or message.term != core.term:
             ids = tuple(item[0] for item in message.items)
@@ -598,7 +612,7 @@ class Engine:
             core.forget_leader(peer, core.term)
             return
         if self._disk_space.receive.cause and message.offset and not self._installer.receiving:
-            return  # what was under way when the room ended
+            return  # this chunk was already in flight when the disk filled up
         try:
             self._installer.on_chunk(peer, message)
         except DiskFull as error:
@@ -606,7 +620,7 @@ class Engine:
 
     def _on_chunk_dropped(self, peer: str, message: messages.SnapshotChunk, cause: str) -> None:
         if message.index <= self._core.applied:
-            return  # nothing is missing
+            return  # this snapshot is not needed
         self._disk_space.receive_failed(cause, frozen.now)
         self._installer.abort(peer, message.index, message.size)
 
@@ -634,10 +648,10 @@ class Engine:
     # -- snapshots ------------------------------------------------------------------------------------------------
 
     def _snapshot_if_due(self) -> None:
-        core, wanted = self._core, self._disk_space.save
+        core, retry = self._core, self._disk_space.save
         if self._saving or self._installer.installing or core.applied <= self._snapshot_index:
             return
-        if not (wanted.cause or self._snapshot_threshold_reached()) or frozen.now < wanted.retry_at:
+        if not (retry.cause or self._snapshot_threshold_reached()) or frozen.now < retry.retry_at:
             return
         self._saving = True
         self._bytes_at_snapshot = core.wal.bytes_written
@@ -645,7 +659,7 @@ class Engine:
         self._jobs.append(SaveSnapshot(core.applied, core.term_at(core.applied), self._machine.snapshot(), members))
 
     def _snapshot_threshold_reached(self) -> bool:
-        """A large state is written again only when as much was logged: the cost stays in proportion to the writes."""
+        """Require as many log bytes as the last snapshot had, so that snapshot cost stays proportional to writes."""
         written, latest = self._core.wal.bytes_written - self._bytes_at_snapshot, self._snapshots.latest()
         return written >= max(self._settings.snapshot_bytes, 0 if latest is None else latest.size)
 
@@ -672,7 +686,10 @@ class Engine:
             self._core.configurations.compact(index)
 
     def _install(self, job: InstallSnapshot, members: Configuration | None, state: Any) -> None:
-        """Hazard 18: only forward. Callers whose commands may be inside get "outcome unknown"."""
+        """Install a snapshot that is newer than the applied state (hazard 18).
+
+        Commands that it may contain fail with OutcomeUnknown.
+        """
         self._disk_space.receive.reset()
         self._machine.install(state)
         self._installer.advance_to(job.index, job.term, members)
@@ -692,7 +709,7 @@ class Engine:
     # -- status ---------------------------------------------------------------------------------------------------
 
     def status(self) -> EngineStatus:
-        """The Raft state of this node."""
+        """Return the Raft state of this node."""
         core, now = self._core, self._clock()
         leading = core.state == LEADER
         peers = []
@@ -725,6 +742,6 @@ class Engine:
         )
 
     def members(self) -> tuple[Configuration, Configuration]:
-        """(in effect, applied): the members by the whole log, and by the part of it that is applied."""
-        electorate = self._core.configurations
-        return electorate.active, electorate.at(self._core.applied)
+        """Return the active configuration (the newest in the log) and the applied one."""
+        configurations = self._core.configurations
+        return configurations.active, configurations.at(self._core.applied)

@@ -1,8 +1,8 @@
-"""A follower's side of a snapshot transfer: collect the raw file, make it durable, give it its place in log and state.
+"""The follower's side of a snapshot transfer: receive the file, make it durable, and install it.
 
-Order of safety: the file is synced and renamed by the job; then state and log move in one pass, and the
-acknowledgement leaves after that pass's sync. A crash in between is healed at start (:func:`reconcile`): the snapshot
-wins over a log that does not hold its last entry.
+The order matters. A job syncs and renames the file. The state and the log then change in one pass, and the
+acknowledgment is sent after that pass's sync. :func:`reconcile` repairs a crash in between at the next start: the
+snapshot takes precedence over a log that lacks its last entry.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from discovery.raft.protocol.types import InstallSnapshot, Job, Log, SnapshotFil
 
 
 class SnapshotInstaller:
-    """The one transfer that may be arriving."""
+    """The receiver of at most one snapshot transfer at a time."""
 
     def __init__(self, core: Core, snapshots: SnapshotStore) -> None:
         self._core = core
@@ -33,19 +33,19 @@ class SnapshotInstaller:
 
     @property
     def installing(self) -> bool:
-        """Whether a snapshot is complete and on its way into the state."""
+        """Whether a completely received snapshot is being installed."""
         return self._installing is not None
 
     def take_jobs(self) -> list[Job]:
-        """What the driver must do."""
+        """Return and clear the jobs for the driver."""
         jobs, self._jobs = self._jobs, []
         return jobs
 
     def on_chunk(self, peer: str, message: SnapshotChunk) -> None:
-        """Take the chunk if it continues what is here; the answer says where to continue.
+        """Store the chunk if it is the next one, and respond with the offset to continue from.
 
-        A snapshot at or below what is applied here is refused: it would travel back (hazard 18). "Done" is the true
-        answer to it, because everything up to its index is applied, hence committed, here.
+        A snapshot at or below the applied index is not installed, because it would roll the state back (hazard 18). The
+        response is "done", which is correct: everything up to its index is applied here and therefore committed.
         """
         if message.index <= self._core.applied:
             self._send_ack(peer, message.index, message.size, done=True)
@@ -72,17 +72,17 @@ class SnapshotInstaller:
 
     @property
     def receiving(self) -> bool:
-        """Whether a part of a snapshot is here."""
+        """Whether part of a snapshot has been received."""
         return self._receiver is not None
 
     def abort(self, peer: str, index: int, size: int) -> None:
-        """There is no room for it: what came so far is removed, and the leader asked for it anew when there is."""
+        """Discard a transfer that does not fit on the disk, and remember it for :meth:`request_resend`."""
         self._missed = peer, index, size
-        if self._installing is None:  # else a thread reads what came
+        if self._installing is None:  # otherwise a thread is reading the file
             self._discard()
 
     def request_resend(self) -> bool:
-        """Whether a leader was told to begin anew with what was missed, as now there seems to be room for it."""
+        """Ask the leader to restart an aborted transfer if there now seems to be space; return whether it did."""
         if self._missed is None:
             return False
         peer, index, size = self._missed
@@ -103,7 +103,7 @@ class SnapshotInstaller:
         self._core.outbox.late.append((peer, SnapshotAck(self._core.term, index, offset, done)))
 
     def on_job_done(self, job: InstallSnapshot, result: Any) -> bool:
-        """The job ended; whether its state is to be installed. After damage the leader's next question begins anew."""
+        """Return whether to install the job's state. After a damaged transfer, the leader's next probe restarts it."""
         self._installing = None
         if isinstance(result, DiskFull) and self._snapshot_id is not None:
             self._missed = self._sender, job.index, self._snapshot_id[2]
@@ -111,9 +111,9 @@ class SnapshotInstaller:
         return not isinstance(result, Exception) and job.index > self._core.applied
 
     def advance_to(self, index: int, term: int, members: Configuration | None) -> None:
-        """Make (index, term) the applied prefix; a log that holds that entry keeps what follows it (hazards 18, 19).
+        """Make (index, term) the applied prefix. A log with that entry keeps the entries after it (hazards 18, 19).
 
-        ``members``: as the snapshot has them; what the log still holds behind it goes on counting (hazard 22).
+        ``members`` is the snapshot's configuration. Later configuration entries in the log still apply (hazard 22).
         """
         core = self._core
         if not has_entry(core.wal, index, term):
@@ -124,22 +124,22 @@ class SnapshotInstaller:
         core.members_changed()
 
     def acknowledge(self, index: int) -> None:
-        """Tell the leader, after the sync of this pass."""
+        """Tell the leader, after this pass's sync, that the snapshot is installed."""
         if self._sender:
             self._send_ack(self._sender, index, 0, done=True)
 
 
 def has_entry(wal: Log, index: int, term: int) -> bool:
-    """Whether the log has the entry (index, term)."""
+    """Return whether the log contains the entry (index, term)."""
     first, last = wal[0][1], wal[-1][1]
     return bool(first <= index <= last and wal[index - first][2] == term)
 
 
 def reconcile(wal: Log, snapshot: SnapshotFile | None) -> None:
-    """At start: bring the log in line with the newest snapshot; its retained entries survive (hazard 19).
+    """Align the log with the newest snapshot at startup, keeping the retained entries (hazard 19).
 
     Raises:
-        CorruptData: entries between the snapshot and the log, or before a log without snapshot, are missing.
+        CorruptData: entries are missing between the snapshot and the log, or before a log that has no snapshot.
     """
     if len(wal) == 0:
         wal.add(NO_OP, 1, 0)
@@ -147,11 +147,13 @@ def reconcile(wal: Log, snapshot: SnapshotFile | None) -> None:
     if snapshot is None:
         if first > 1:
             raise CorruptData(
-                f"the log begins at entry {first}, and there is no snapshot of what came before. {REPLACE_MEMBER}"
+                f"the log begins at entry {first}, but there is no snapshot of the earlier entries. {REPLACE_MEMBER}"
             )
         return
     if first > snapshot.index:
-        raise CorruptData(f"the snapshot ends at entry {snapshot.index}, the log begins at {first}. {REPLACE_MEMBER}")
+        raise CorruptData(
+            f"the snapshot ends at entry {snapshot.index}, but the log begins at {first}. {REPLACE_MEMBER}"
+        )
     if not has_entry(wal, snapshot.index, snapshot.term):
         wal.clear()
         wal.add(NO_OP, snapshot.index, snapshot.term)

@@ -1,7 +1,7 @@
-"""Asking before campaigning (Raft thesis section 9.6), and who is answered yes.
+"""The pre-vote phase (Raft dissertation, section 9.6).
 
-A node that cannot win must not raise the term: that would depose a healthy leader. The base class campaigns whenever
-its election deadline is past; so the deadline is held back until a majority has said yes to the present attempt.
+A node that cannot win must not raise the term, because that would depose a healthy leader. PySyncObj campaigns whenever
+its election deadline has passed, so this module postpones the deadline until a majority grants the current attempt.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from discovery.raft.protocol.messages import PreVote, PreVoteResponse
 from discovery.raft.protocol.types import Settings
 
 _EXPIRED_DEADLINE = -1.0
-"""An election deadline that is past."""
+"""An election deadline in the past, which makes PySyncObj campaign in this pass."""
 
 _TIE_BREAK_S = 0.05
-"""How long an own attempt makes this node refuse a worse candidate: it keeps two from splitting the votes."""
+"""For this long after starting an attempt, a node rejects lower-ranked candidates. This avoids split votes."""
 
 
 class PreVoter:
-    """One node's numbered attempts; any append, and any change of term, makes the present one void (hazard 16)."""
+    """A node's numbered pre-vote attempts. Any append or change of term cancels the current one (hazard 16)."""
 
     def __init__(self, core: Core, settings: Settings) -> None:
         self._core = core
@@ -35,12 +35,12 @@ class PreVoter:
         self.may_vote = True
 
     def cancel(self) -> None:
-        """A leader was heard: whatever was asked before is answered by that."""
+        """Cancel the current attempt, for example because a leader made contact."""
         self._term = None
         self._won = False
 
     def tick(self) -> None:
-        """Begin an attempt when the election deadline is past."""
+        """Start an attempt, or a real election after a successful one, if the election deadline has passed."""
         core = self._core
         if self._transfer_term == core.term:
             self.campaign()
@@ -53,7 +53,7 @@ class PreVoter:
             self.elections += 1
             core.election_deadline = _EXPIRED_DEADLINE
             return
-        # A new attempt before the answers of this one could arrive would void them.
+        # Leave time for the responses, because the next attempt invalidates them.
         core.election_deadline = frozen.now + self._random_delay(self._settings.retry_min_s, self._settings.retry_max_s)
         core.forget_leader(core.leader, core.term)
         if may_campaign and core.connected_voters() >= core.majority:
@@ -65,14 +65,14 @@ class PreVoter:
         self._term = core.term
         self._granted = set()
         self._tie_break_until = frozen.now + _TIE_BREAK_S
-        # Every term that was ever seen was adopted, so the next one is above all of them.
-        question = PreVote(core.term, core.term + 1, self._attempt, core.last_index, core.wal[-1][2])
+        # This node has adopted every term it has seen, so the next one is higher than all of them.
+        request = PreVote(core.term, core.term + 1, self._attempt, core.last_index, core.wal[-1][2])
         for node in core.connected:
             if node.id in core.voters:
-                core.outbox.early.append((node.id, question))
+                core.outbox.early.append((node.id, request))
 
     def on_request(self, peer: str, message: PreVote) -> None:
-        """Answer; nothing changes here, but that a worse attempt of our own is given up."""
+        """Respond to a pre-vote request. Granting it changes no Raft state, but cancels this node's own attempt."""
         granted = self._should_grant(peer, message)
         if granted:
             self.cancel()
@@ -86,21 +86,22 @@ class PreVoter:
             return False
         if core.leader is not None and frozen.now - core.leader_contact_at < self._settings.election_min_s:
             return False
-        # Who has won campaigns in this very pass. A yes now would void that and begin a new attempt, whose question
-        # travels with the yes: the peer would do the same, and two nodes would ask each other for ever.
+        # A node that has won its pre-vote campaigns in this pass. Granting now would cancel that and start a new
+        # attempt, whose request would travel with the grant. The peer would do the same, and the two would loop
+        # forever.
         return not (self._won or (self._in_tie_break() and self._outranks(peer, message)))
 
     def _in_tie_break(self) -> bool:
         return self._term == self._core.term and frozen.now < self._tie_break_until
 
     def _outranks(self, peer: str, message: PreVote) -> bool:
-        """Of two that ask each other, exactly one goes on."""
+        """Break the tie between two simultaneous attempts, so that exactly one continues."""
         core = self._core
-        ours = (core.wal[-1][2], core.last_index, core.node_id)
-        return ours > (message.last_log_term, message.last_log_index, peer)
+        rank = (core.wal[-1][2], core.last_index, core.node_id)
+        return rank > (message.last_log_term, message.last_log_index, peer)
 
     def on_response(self, peer: str, message: PreVoteResponse) -> None:
-        """Count a yes to the present attempt; with a majority the base class may campaign in this pass."""
+        """Count a grant for the current attempt, and campaign in this pass if there is a majority."""
         core = self._core
         if message.attempt != self._attempt or self._term != core.term or core.state == LEADER:
             return
@@ -110,7 +111,7 @@ class PreVoter:
                 self.campaign()
 
     def campaign(self) -> None:
-        """Let the base class hold an election in this pass."""
+        """Let PySyncObj start an election in this pass."""
         self.cancel()
         self._won = True
         self._core.election_deadline = _EXPIRED_DEADLINE
@@ -120,12 +121,12 @@ class PreVoter:
         self._transfer_term = self._core.term
 
     def start_soon(self) -> None:
-        """The leader's connection was closed, or all of us just met: ask soon, each at another moment."""
+        """Start an attempt after a short random delay, because the leader disconnected or a quorum just connected."""
         wait = self._random_delay(self._settings.hint_min_s, self._settings.hint_max_s)
         self._core.election_deadline = min(self._core.election_deadline, frozen.now + wait)
 
     def on_stall(self, late_s: float) -> None:
-        """The process was stopped, or a sync took long: what it could not hear meanwhile counts against nobody."""
+        """Extend the timers after a process pause or a slow sync, during which no messages could be received."""
         core = self._core
         soon = frozen.now + 2 * self._settings.append_period_s
         core.election_deadline = max(core.election_deadline + late_s, soon)

@@ -1,19 +1,20 @@
-"""Commands that wait for their outcome, at the node whose callers proposed them. Pure.
+"""Tracking of proposed commands until their outcome is known. No I/O.
 
-What is known about a command decides its answer (guarantee 7, no silent maybe):
+A caller always learns whether its command was applied, was not applied, or has an unknown outcome (guarantee 7 in
+``docs/guarantees.md``):
 
-* A command travels under a *wire id* (incarnation of this process, counter), and only to the leader of one term: that
-  leader alone may append it, in that term (hazard 24). So when an entry of a higher term is applied and the wire id was
-  not, it is *surely dead*: it is proposed again, under a new wire id, within its deadline.
-* A refusal proves something only when it answers the only copy: a copy lost with a connection may be in the log.
-* Over a snapshot install commands are applied unseen: what may be inside is answered "outcome unknown".
+* A command is sent under a *wire id* (a random process id and a counter) to the leader of one term. Only that leader
+  may append it, and only in that term (hazard 24). If an entry of a higher term is applied first, the command can never
+  be applied. It is then proposed again under a new wire id, within its deadline.
+* A refusal is conclusive only if it covers every copy sent. A copy sent on a lost connection may be in the log.
+* An installed snapshot hides which commands it contains, so those that it may contain get OutcomeUnknown.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from typing import Final
 
 import msgspec
@@ -23,12 +24,19 @@ from discovery.raft.protocol.entries import ITEM_BYTES
 from discovery.raft.protocol.messages import Item
 from discovery.raft.protocol.types import Settings
 
+NO_LEADER: Final = "timed out waiting for a leader"
 _SLOT_S: Final = 0.05
-"""Deadlines are looked at in slots, so that a command costs no heap operation."""
+"""Deadlines are grouped into slots of this length, so that most commands need no heap operation."""
 
 
 class Proposal(msgspec.Struct, eq=False):
-    """A command and what is known of it. ``sent_term`` 0: no copy of it can be in any log."""
+    """A proposed command and its state.
+
+    Attributes:
+        bound_term: the only term in which it may be appended; ``None`` for any term.
+        sent_term: the term of the leader it was sent to; 0 if no copy can be in any log.
+        copies: the number of copies that were sent and not refused.
+    """
 
     token: Hashable
     command: bytes
@@ -41,10 +49,10 @@ class Proposal(msgspec.Struct, eq=False):
 
 
 class Proposals:
-    """The table of waiting commands. Outcomes gather in :attr:`resolved`."""
+    """The commands proposed on this node that have no outcome yet. Results collect in :attr:`resolved`."""
 
     def __init__(self, incarnation: bytes, settings: Settings) -> None:
-        """``incarnation``: 8 random bytes of this process; a former process's entries must not answer our callers."""
+        """``incarnation`` is 8 random bytes per process, so that a previous process's entries match no caller."""
         self._incarnation = incarnation
         self._settings = settings
         self._counter = 0
@@ -60,55 +68,55 @@ class Proposals:
     def __len__(self) -> int:
         return self._count
 
-    def submit(self, token: Hashable, command: bytes, deadline: float, bound: int | None) -> None:
-        """Take a command of a caller, or refuse it at once."""
+    def submit(self, token: Hashable, command: bytes, deadline: float, bound_term: int | None) -> None:
+        """Queue a command, or reject it at once if it is too large or the queue is full."""
         if len(command) + ITEM_BYTES > self._settings.entry_bytes:
-            self.resolved.append((token, TooLarge(f"a command of {len(command)} bytes fits no log entry")))
+            self.resolved.append((token, TooLarge(f"a command of {len(command)} bytes is too large for a log entry")))
             return
         if self._count >= self._settings.waiting_max or self._bytes > self._settings.waiting_bytes_max:
-            self.resolved.append((token, Overloaded("too many writes wait for the log")))
+            self.resolved.append((token, Overloaded("too many writes are waiting for the Raft log; retry later")))
             return
-        proposal = Proposal(token, command, deadline, bound)
+        proposal = Proposal(token, command, deadline, bound_term)
         self._count += 1
         self._bytes += len(command)
         self._queue.append(proposal)
-        if bound is not None:
+        if bound_term is not None:
             self._bound_queued += 1
         slot = _slot(proposal)
-        waiting = self._slots.get(slot)
-        if waiting is None:
-            waiting = self._slots[slot] = {}
+        slot_proposals = self._slots.get(slot)
+        if slot_proposals is None:
+            slot_proposals = self._slots[slot] = {}
             heapq.heappush(self._slot_heap, slot)
-            # Slots that became empty leave their number behind: not more of them than of full ones.
+            # Emptied slots stay in the heap. Rebuild it when they clearly outnumber the live ones.
             if len(self._slot_heap) > 2 * len(self._slots) + 1024:
                 self._slot_heap = sorted(self._slots)
-        waiting[proposal] = None
+        slot_proposals[proposal] = None
 
     @property
     def has_queued(self) -> bool:
-        """Whether something waits to be sent."""
+        """Whether any command is waiting to be sent."""
         return bool(self._queue)
 
     def take(self, term: int, bytes_max: int) -> list[Item]:
-        """Idle commands for the leader of ``term``, up to about ``bytes_max`` bytes; they are flying from now on."""
+        """Return up to about ``bytes_max`` bytes of queued commands for the leader of ``term``; mark them in flight."""
         items: list[Item] = []
-        idle, flying = self._queue, self._in_flight
-        while idle and bytes_max > 0:
-            proposal = idle.popleft()
+        queue, in_flight = self._queue, self._in_flight
+        while queue and bytes_max > 0:
+            proposal = queue.popleft()
             if proposal.bound_term is not None:
                 self._bound_queued -= 1
             if proposal.done:
                 continue
             self._counter += 1
-            wire = self._incarnation + self._counter.to_bytes(8, "big")
-            proposal.wire_id, proposal.sent_term, proposal.copies = wire, term, 1
-            flying[wire] = proposal
-            items.append((wire, proposal.command))
+            wire_id = self._incarnation + self._counter.to_bytes(8, "big")
+            proposal.wire_id, proposal.sent_term, proposal.copies = wire_id, term, 1
+            in_flight[wire_id] = proposal
+            items.append((wire_id, proposal.command))
             bytes_max -= len(proposal.command) + ITEM_BYTES
         return items
 
     def resend(self, term: int) -> list[Item]:
-        """What flies to the leader of ``term`` and may have been lost with a connection, in its first order."""
+        """Return the commands in flight to the leader of ``term``, in their original order, after a reconnect."""
         items = []
         for proposal in self._in_flight.values():
             if proposal.sent_term == term:
@@ -117,18 +125,16 @@ class Proposals:
         return items
 
     def drop_bound(self, lead_term: int | None) -> None:
-        """Drop what another leadership than ``lead_term`` (``None``: no leader here) decided (hazard 17)."""
+        """Fail queued commands bound to a term other than ``lead_term``; ``None`` if not leading (hazard 17)."""
         if not self._bound_queued:
             return
         for proposal in self._queue:
             if proposal.bound_term is not None and proposal.bound_term != lead_term and not proposal.done:
-                self._resolve(
-                    proposal, NotApplied(f"decided by the leader of term {proposal.bound_term}, which is over")
-                )
+                self._resolve(proposal, NotApplied(f"this node is not the leader of term {proposal.bound_term}"))
         self._prune_queue()
 
     def reject_queued(self, error: Exception) -> None:
-        """Answer everything of which no copy can be in any log."""
+        """Fail all queued commands. No copy of them can be in any log."""
         for proposal in self._queue:
             if not proposal.done:
                 self._resolve(proposal, error)
@@ -136,35 +142,35 @@ class Proposals:
         self._bound_queued = 0
 
     def fail(self, ids: Iterable[bytes], error: Exception) -> None:
-        """The only log that had these copies gave them up."""
-        for wire in ids:
-            if (proposal := self._in_flight.get(wire)) is not None:
+        """Fail in-flight commands that were removed from the only log that had them."""
+        for wire_id in ids:
+            if (proposal := self._in_flight.get(wire_id)) is not None:
                 self._resolve(proposal, error)
 
-    def on_applied(self, wire: bytes, result: object) -> None:
-        """A command of the log was applied here."""
-        proposal = self._in_flight.get(wire)
+    def on_applied(self, wire_id: bytes, result: object) -> None:
+        """Resolve a command that was applied, if it was proposed on this node."""
+        proposal = self._in_flight.get(wire_id)
         if proposal is not None:
             self._resolve(proposal, result)
 
     def on_term_applied(self, term: int) -> None:
-        """The first entry of ``term`` is being applied: what was sent to leaders before it is surely dead."""
-        dead = [proposal for proposal in self._in_flight.values() if proposal.sent_term < term]
-        for proposal in reversed(dead):
+        """Requeue the commands sent to leaders before ``term``. Its first entry is applied, so they never will be."""
+        lost = [proposal for proposal in self._in_flight.values() if proposal.sent_term < term]
+        for proposal in reversed(lost):
             self._requeue(proposal)
 
     def on_refused(self, ids: Iterable[bytes], overloaded: bool) -> int:
-        """The leader did not take these copies; returns the term they were aimed at (0: nobody waits for them)."""
-        alone, term = [], 0
-        for wire in ids:
-            proposal = self._in_flight.get(wire)
+        """Handle the leader's refusal of these copies. Return the term they were sent to, or 0 if none is pending."""
+        fully_refused, term = [], 0
+        for wire_id in ids:
+            proposal = self._in_flight.get(wire_id)
             if proposal is None:
                 continue
             term = proposal.sent_term
             proposal.copies -= 1
             if proposal.copies == 0:
-                alone.append(proposal)
-        for proposal in reversed(alone):
+                fully_refused.append(proposal)
+        for proposal in reversed(fully_refused):
             if overloaded:
                 self._resolve(proposal, Overloaded("the leader's queue is full"))
             else:
@@ -172,36 +178,38 @@ class Proposals:
         return term
 
     def on_snapshot_installed(self, term: int) -> None:
-        """A snapshot whose last entry is of ``term`` replaced the state: commands in it were applied unseen."""
+        """Fail with OutcomeUnknown the commands that a snapshot ending in ``term`` may contain."""
         for proposal in list(self._in_flight.values()):
             if proposal.sent_term <= term:
-                self._resolve(proposal, OutcomeUnknown("this node was brought up to date by a snapshot meanwhile"))
+                self._resolve(proposal, OutcomeUnknown("this node installed a snapshot that may contain the write"))
 
-    def expire(self, now: float) -> None:
-        """Answer the callers whose time is over."""
+    def expire(self, now: float, no_leader_reason: Callable[[], str] = lambda: NO_LEADER) -> None:
+        """Fail the commands whose deadline has passed. ``no_leader_reason`` explains why one was never sent."""
         before = self._count
         while self._slot_heap and self._slot_heap[0] * _SLOT_S <= now:
             for proposal in self._slots.pop(heapq.heappop(self._slot_heap), ()):
                 if proposal.sent_term:
-                    self._resolve(proposal, OutcomeUnknown("no outcome within the time given"))
+                    self._resolve(
+                        proposal, OutcomeUnknown("timed out waiting for the commit; the write may still apply")
+                    )
                 else:
-                    self._resolve(proposal, NotApplied("no leader took it within the time given"))
+                    self._resolve(proposal, NotApplied(f"{no_leader_reason()}; nothing was written"))
         if self._count < before and self._queue:
             self._prune_queue()
 
     def next_deadline(self) -> float:
-        """When :meth:`expire` may have something to do (``inf``: nothing waits)."""
+        """Return the time at which :meth:`expire` may next have work; ``inf`` if nothing is pending."""
         while self._slot_heap and self._slot_heap[0] not in self._slots:
             heapq.heappop(self._slot_heap)
         return self._slot_heap[0] * _SLOT_S if self._slot_heap else float("inf")
 
     def _prune_queue(self) -> None:
-        kept = [proposal for proposal in self._queue if not proposal.done]
-        self._queue = deque(kept)
-        self._bound_queued = sum(1 for proposal in kept if proposal.bound_term is not None)
+        pending = [proposal for proposal in self._queue if not proposal.done]
+        self._queue = deque(pending)
+        self._bound_queued = sum(1 for proposal in pending if proposal.bound_term is not None)
 
     def _requeue(self, proposal: Proposal) -> None:
-        """No copy can be in a log: back to the idle ones, at the front; a bound one ends."""
+        """Move a command that is in no log to the front of the queue, or fail it if it is bound to a term."""
         del self._in_flight[proposal.wire_id]
         proposal.wire_id, proposal.sent_term, proposal.copies = b"", 0, 0
         if proposal.bound_term is None:
@@ -221,12 +229,12 @@ class Proposals:
         self.resolved.append((proposal.token, result))
 
     def _remove_from_slot(self, proposal: Proposal) -> None:
-        """What is answered is forgotten now, not at its deadline: an eviction's is a day away."""
+        """Release a resolved command now instead of at its deadline, which is a day away for an eviction."""
         slot = _slot(proposal)
-        waiting = self._slots.get(slot)
-        if waiting is not None:
-            waiting.pop(proposal, None)
-            if not waiting:
+        slot_proposals = self._slots.get(slot)
+        if slot_proposals is not None:
+            slot_proposals.pop(proposal, None)
+            if not slot_proposals:
                 del self._slots[slot]
 
 
@@ -235,7 +243,7 @@ def _slot(proposal: Proposal) -> int:
 
 
 class ForwardedProposals:
-    """Commands that followers forwarded to this leader, not yet in the log."""
+    """Commands that followers forwarded to this leader and that are not in the log yet."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
@@ -247,28 +255,28 @@ class ForwardedProposals:
         return len(self._queue)
 
     def offer(self, peer: str, items: Iterable[Item]) -> list[bytes]:
-        """Take what is new; returns the wire ids refused for want of room.
+        """Queue the new items, and return the wire ids refused because of the size limits.
 
-        A process sends its wire ids in rising order, again in that order after a reconnect: what is not above the
-        highest one taken in this leadership is here already.
+        A process sends its wire ids in increasing order, and repeats that order after a reconnect. An id that is not
+        above the highest one accepted in this leadership is therefore a duplicate.
         """
         refused = []
-        seen = self._highest_ids
+        highest_ids = self._highest_ids
         for item in items:
-            wire = item[0]
-            incarnation = wire[:8]
-            if len(wire) != 16 or wire <= seen.get(incarnation, b""):
+            wire_id = item[0]
+            incarnation = wire_id[:8]
+            if len(wire_id) != 16 or wire_id <= highest_ids.get(incarnation, b""):
                 continue
             if self._bytes > self._settings.waiting_bytes_max or len(item[1]) + ITEM_BYTES > self._settings.entry_bytes:
-                refused.append(wire)
+                refused.append(wire_id)
                 continue
-            seen[incarnation] = wire
+            highest_ids[incarnation] = wire_id
             self._queue.append((peer, item))
             self._bytes += len(item[1]) + ITEM_BYTES
         return refused
 
     def take(self, bytes_max: int) -> list[Item]:
-        """Up to about ``bytes_max`` bytes for the log."""
+        """Remove and return up to about ``bytes_max`` bytes of commands."""
         items: list[Item] = []
         while self._queue and bytes_max > 0:
             item = self._queue.popleft()[1]
@@ -279,7 +287,7 @@ class ForwardedProposals:
         return items
 
     def clear(self) -> dict[str, list[bytes]]:
-        """End of a leadership: forget all; returns what must be refused, by peer."""
+        """Empty the queue after losing leadership, and return the wire ids to refuse, by peer."""
         refused: dict[str, list[bytes]] = {}
         for peer, item in self._queue:
             refused.setdefault(peer, []).append(item[0])

@@ -1,8 +1,8 @@
-"""Confirmed leadership: rounds at the leader (DESIGN guarantee 5), and reads that rest on them at any node.
+"""Leadership confirmation and linearizable reads (ReadIndex). See guarantees 2 and 5 in ``docs/guarantees.md``.
 
-A round numbered n is answered by a follower's acknowledgement that echoes n in the same term. A majority of answers
-meets every majority of votes: so nobody else was elected, in any later term, before the round began. No clock is
-believed. One round is in flight, the next begins when it ends, and each serves all that came before it began.
+The leader stamps a round number on its appends, and followers echo it in the same term. A majority of echoes intersects
+every majority of votes, so no later leader was elected before the round started. This does not depend on clocks. One
+round is in flight at a time, and it serves all waiters that arrived before it started.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ _RETRY_S: Final = 0.05
 
 
 class Confirmation(msgspec.Struct, frozen=True):
-    """Somebody waits for a round: a caller of ``confirm``."""
+    """A caller of ``confirm`` that waits for a round."""
 
     token: Hashable
 
 
 class LocalRead(msgspec.Struct, frozen=True):
-    """Somebody waits for a round: reads of this node."""
+    """The leader's own reads, as (token, deadline), that wait for a round."""
 
     reads: list[tuple[Hashable, float]]
 
 
 class RemoteRead(msgspec.Struct, frozen=True):
-    """Somebody waits for a round: reads of a follower."""
+    """A follower's ReadIndex request that waits for a round."""
 
     peer: str
     token: int
@@ -41,7 +41,7 @@ Waiter = Confirmation | LocalRead | RemoteRead
 
 
 class ConfirmationRounds:
-    """The leader's rounds. ``number`` only grows, over all terms, so that no echo is ambiguous."""
+    """The leader's confirmation rounds. ``number`` increases across terms, so that an echo is never ambiguous."""
 
     def __init__(self, majority: int) -> None:
         self._majority = majority
@@ -52,20 +52,20 @@ class ConfirmationRounds:
         self.number = 0
 
     def members_changed(self, voters: frozenset[str], majority: int) -> None:
-        """Other members count from now on.
+        """Count acknowledgments against a new set of voters.
 
-        That holds for the round in flight too: whoever was elected before it began had a majority of the members
-        before or after one step, and each of those shares a voter with each majority of the members now.
+        This also applies to the round in flight. A leader elected before it started had a majority of the old or the
+        new voters. The two sets differ by one member, so either majority intersects every majority of the new set.
         """
         self._acks &= voters
         self._majority = majority
 
     def enqueue(self, waiter: Waiter) -> None:
-        """Join the next round."""
+        """Add a waiter to the next round."""
         self._waiting.append(waiter)
 
     def start(self, commit: int) -> bool:
-        """Begin the next round if somebody waits and none is in flight; ``commit`` is the index its reads need."""
+        """Start a round if there are waiters and none is in flight. ``commit`` becomes its read index."""
         if self._in_flight or not self._waiting:
             return False
         self._in_flight, self._waiting = self._waiting, []
@@ -75,29 +75,29 @@ class ConfirmationRounds:
         return True
 
     def on_ack(self, peer: str, number: int) -> None:
-        """A follower echoed ``number`` in this term."""
+        """Record that a voter echoed ``number`` in the current term."""
         if self._in_flight and number >= self.number:
             self._acks.add(peer)
 
     def finish(self) -> tuple[int, list[Waiter]] | None:
-        """(index, those served) when the round in flight has its majority."""
+        """Return (read index, waiters) if the round in flight has a majority, else ``None``."""
         if not self._in_flight or len(self._acks) + 1 < self._majority:
             return None
-        served, self._in_flight = self._in_flight, []
-        return self._index, served
+        waiters, self._in_flight = self._in_flight, []
+        return self._index, waiters
 
     def abort(self) -> list[Waiter]:
-        """The leadership ended: those that waited in vain."""
+        """Remove and return all waiters after losing leadership."""
         waiters = self._in_flight + self._waiting
         self._in_flight, self._waiting = [], []
         return waiters
 
 
 class PendingReads:
-    """Linearizable reads of this node: they need an index from the leader, then wait until it is applied here."""
+    """A node's linearizable reads. Each gets a read index from the leader and waits until it is applied here."""
 
     def __init__(self, counter: int) -> None:
-        """``counter``: random, so that an answer to what a former process asked fits no question of this one."""
+        """``counter`` must be random, so that a reply to a previous process matches no request of this one."""
         self._pending: list[tuple[Hashable, float]] = []
         self._requested: list[tuple[Hashable, float]] = []
         self._requested_from: str | None = None
@@ -108,22 +108,22 @@ class PendingReads:
         self.readable: list[tuple[Hashable, int | Exception]] = []
 
     def enqueue(self, token: Hashable, deadline: float) -> None:
-        """A read begins."""
+        """Add a read."""
         self._pending.append((token, deadline))
 
     def take_local(self) -> LocalRead | None:
-        """At the leader: all that have no index yet."""
+        """Remove and return all reads that have no read index yet (leader only)."""
         if not self._pending:
             return None
-        taken, self._pending = self._pending, []
-        return LocalRead(taken)
+        reads, self._pending = self._pending, []
+        return LocalRead(reads)
 
     def requeue(self, read: LocalRead) -> None:
-        """Their leadership ended: they look for another."""
+        """Put reads back after this node lost leadership, so that they go to the next leader."""
         self._pending += read.reads
 
     def next_request(self, leader: str, term: int, now: float) -> ReadIndex | None:
-        """At a follower: the question for the leader, when one is needed and none is on its way."""
+        """Return the request to send to the leader, if one is needed and none is in flight (follower only)."""
         if not self._pending or self._requested_from is not None or now < self._not_before:
             return None
         self._counter += 1
@@ -132,14 +132,14 @@ class PendingReads:
         return ReadIndex(term, self._counter)
 
     def reset_request(self, peer: str | None) -> None:
-        """The stream to ``peer`` ended, or (``None``) leadership changed: ask again."""
+        """Requeue the request in flight because ``peer`` disconnected or, with ``None``, the leader changed."""
         if self._requested_from is not None and (peer is None or peer == self._requested_from):
             self._pending = self._requested + self._pending
             self._requested, self._requested_from = [], None
             self._counter += 1
 
     def on_reply(self, message: ReadIndexReply, now: float) -> int:
-        """The leader's answer; the term it was asked in when it says that it does not lead, else 0."""
+        """Handle a reply. Return the request's term if the peer is no longer the leader, else 0."""
         if message.token != self._counter or self._requested_from is None:
             return 0
         if message.index is None:
@@ -151,17 +151,17 @@ class PendingReads:
         return 0
 
     def set_index(self, index: int, reads: list[tuple[Hashable, float]]) -> None:
-        """These reads need ``index``."""
+        """Assign a read index to these reads."""
         self._awaiting_apply += [(index, token, deadline) for token, deadline in reads]
 
     def on_applied(self, index: int) -> None:
-        """Local state holds everything up to ``index``."""
+        """Complete the reads whose read index is at most ``index``."""
         if self._awaiting_apply:
-            self.readable += [(token, index) for needed, token, _ in self._awaiting_apply if needed <= index]
-            self._awaiting_apply = [known for known in self._awaiting_apply if known[0] > index]
+            self.readable += [(token, index) for read_index, token, _ in self._awaiting_apply if read_index <= index]
+            self._awaiting_apply = [read for read in self._awaiting_apply if read[0] > index]
 
     def expire(self, now: float) -> None:
-        """Answer those whose time is over."""
+        """Fail the reads whose deadline has passed."""
         if self.next_deadline() > now:
             return
         error = Unavailable("no leader confirmed the read in time")
@@ -169,20 +169,20 @@ class PendingReads:
         self.readable += [(token, error) for token, deadline in waiting if deadline <= now]
         self._pending = [read for read in self._pending if read[1] > now]
         self._requested = [read for read in self._requested if read[1] > now]
-        self._awaiting_apply = [known for known in self._awaiting_apply if known[2] > now]
+        self._awaiting_apply = [entry for entry in self._awaiting_apply if entry[2] > now]
 
     def next_deadline(self) -> float:
-        """The earliest deadline of a read, or when to ask again."""
+        """Return the earliest deadline of any read; ``inf`` if there is none."""
         deadlines = [deadline for _, deadline in self._pending]
         deadlines += [deadline for _, deadline in self._requested]
         deadlines += [deadline for _, _, deadline in self._awaiting_apply]
         return min(deadlines, default=float("inf"))
 
     def retry_at(self, now: float) -> float:
-        """When a refused question may be asked again (``inf``: nothing waits for that)."""
+        """Return the time at which a refused request may be retried; ``inf`` if none is waiting."""
         return self._not_before if self._pending and self._not_before > now else float("inf")
 
 
 def confirmation_error(waiter: Confirmation) -> tuple[Hashable, NotApplied]:
-    """The answer to a confirmation whose leadership ended."""
-    return waiter.token, NotApplied("this node does not lead (any more)")
+    """Return the result for a confirmation that failed because this node is not the leader."""
+    return waiter.token, NotApplied("this node is not the leader")

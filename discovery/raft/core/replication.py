@@ -1,8 +1,8 @@
-"""The leader's sending: entries in a bounded window, heartbeats, and snapshots to those whose next entry is gone.
+"""Log replication on the leader: windowed appends, heartbeats, and snapshots for followers that are too far behind.
 
-Replaces PySyncObj's ``__sendAppendEntries``, which sends a whole backlog at once, repeats what is on its way at each
-acknowledgement and pickles long entries. A stream loses nothing unless it ends (see ``EngineAPI.connected``): so what
-was sent is sent again only after a reset or a new connection.
+This replaces PySyncObj's ``__sendAppendEntries``, which sends an entire backlog at once, resends in-flight entries on
+each acknowledgment, and pickles long entries. A connection loses no message unless it ends (see
+``EngineAPI.connected``), so entries are resent only after a reset or a reconnect.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from discovery.raft.protocol.messages import AppendEntries, NextIndex, SnapshotA
 from discovery.raft.protocol.types import Settings, SnapshotFile, SnapshotStore
 
 _TRANSFER_TIMEOUT_S = 10.0
-"""A snapshot transfer without any answer for so long begins anew."""
+"""A snapshot transfer restarts if the follower does not respond for this long."""
 
 
 class SnapshotTransfer:
-    """A snapshot on its way to one follower.
+    """A snapshot that is being sent to one follower.
 
-    ``acked``: bytes the follower has; ``offset``: bytes sent. After each new connection one chunk asks where to
-    continue.
+    ``acked`` is the number of bytes that the follower has, and ``offset`` the number sent. On each new connection a
+    single chunk probes for the offset to continue from.
     """
 
     def __init__(self, file: SnapshotFile) -> None:
@@ -38,15 +38,16 @@ class SnapshotTransfer:
         self.last_ack_at = frozen.now
 
     def rewind(self, offset: int) -> None:
-        """Continue at ``offset``, after asking whether that is right; a question always carries something."""
+        """Probe again from ``offset``, limited so that the probe carries at least one byte."""
         self.acked = self.offset = max(0, min(offset, self.file.size - 1))
         self.probe_sent = self.offset_confirmed = False
         self.last_ack_at = frozen.now
 
     def on_ack(self, offset: int) -> None:
-        """The follower has ``offset`` bytes; its first answer on a stream decides where to go on.
+        """Record that the follower has ``offset`` bytes. Its first response on a connection sets the send offset.
 
-        Answers of one stream arrive in order: less than before means that it lost what it had, for want of room.
+        Responses arrive in order, so a lower offset means that the follower discarded its data because its disk was
+        full.
         """
         offset = min(offset, self.file.size)
         if self.offset_confirmed and (offset == 0 or offset < self.acked):
@@ -59,14 +60,20 @@ class SnapshotTransfer:
         self.last_ack_at = frozen.now
 
     def can_send(self, bytes_max: int) -> bool:
-        """Whether a chunk may be sent: one to ask with, then up to ``bytes_max`` on the way."""
+        """Return whether another chunk may be sent: one probe at first, then up to ``bytes_max`` in flight."""
         if self.offset >= self.file.size:
             return False
         return self.offset - self.acked < bytes_max if self.offset_confirmed else not self.probe_sent
 
 
 class Progress(msgspec.Struct):
-    """What is on its way to one follower: (last index, bytes) of each batch, and what it was last told."""
+    """The replication state of one follower.
+
+    Attributes:
+        batches, bytes: the (last index, size) of each append in flight, and their total size.
+        commit, round: the values last sent.
+        applied: the applied index that the follower last reported.
+    """
 
     batches: deque[tuple[int, int]]
     bytes: int = 0
@@ -76,18 +83,18 @@ class Progress(msgspec.Struct):
     transfer: SnapshotTransfer | None = None
 
     def reset(self) -> None:
-        """The stream ended: nothing is on its way."""
+        """Forget the appends in flight after a lost connection."""
         self.batches.clear()
         self.bytes, self.commit, self.round = 0, -1, -1
 
     def acknowledge(self, index: int) -> None:
-        """Everything up to ``index`` is there."""
+        """Release the in-flight appends up to ``index``."""
         while self.batches and self.batches[0][0] <= index:
             self.bytes -= self.batches.popleft()[1]
 
 
 class Replication:
-    """Sends for one leader. ``round`` is stamped on every append; the engine moves it."""
+    """The sender of a leader's appends and snapshots. Every append carries ``round``, which the engine advances."""
 
     def __init__(self, core: Core, snapshots: SnapshotStore, settings: Settings) -> None:
         self._core = core
@@ -98,100 +105,101 @@ class Replication:
         self.on_elected()
 
     def on_elected(self) -> None:
-        """A new leadership: nothing is known of anybody."""
+        """Reset the state of all followers for a new leadership."""
         self.progress = {node: Progress(deque()) for node in self._core.nodes.values()}
 
     def members_changed(self) -> None:
-        """Forget who was removed; nothing is on its way to who was added."""
+        """Drop the state of removed members and create it for new ones."""
         nodes = self._core.nodes.values()
-        same = {id(node) for node in nodes}
-        kept = {node: flow for node, flow in self.progress.items() if id(node) in same}
-        self.progress = {node: kept.get(node) or Progress(deque()) for node in nodes}
+        node_identities = {id(node) for node in nodes}
+        existing = {node: progress for node, progress in self.progress.items() if id(node) in node_identities}
+        self.progress = {node: existing.get(node) or Progress(deque()) for node in nodes}
 
     def on_connected(self, node: Node) -> None:
-        """A new stream: what was on its way is lost; begin behind what is surely there."""
+        """Resume after the match index on a new connection, because messages in flight were lost."""
         core = self._core
-        flow = self.progress[node]
-        flow.reset()
+        progress = self.progress[node]
+        progress.reset()
         if core.match.get(node):
             core.next[node] = core.match[node] + 1
-        if flow.transfer is not None:
-            flow.transfer.rewind(flow.transfer.acked)
+        if progress.transfer is not None:
+            progress.transfer.rewind(progress.transfer.acked)
 
     def on_next_index(self, node: Node, message: NextIndex) -> None:
-        """An acknowledgement that the core has booked."""
-        flow = self.progress[node]
-        flow.applied = message.applied
+        """Update the window for an append response that the core has accepted."""
+        progress = self.progress[node]
+        progress.applied = message.applied
         if message.success:
-            flow.acknowledge(message.next - 1)
+            progress.acknowledge(message.next - 1)
         elif message.reset:
-            flow.batches.clear()
-            flow.bytes = 0
+            progress.batches.clear()
+            progress.bytes = 0
 
     def send_all(self, *, due: bool) -> None:
-        """Send each connected follower what it needs; a heartbeat to all when ``due``."""
+        """Send each connected follower what it needs, and at least a heartbeat if ``due``."""
         shared: dict[int, AppendEntries] = {}
         for node in self._core.nodes.values():
             if node in self._core.connected:
                 self._send(node, self.progress[node], shared, due=due)
 
-    def _send(self, node: Node, flow: Progress, shared: dict[int, AppendEntries], *, due: bool) -> None:
+    def _send(self, node: Node, progress: Progress, shared: dict[int, AppendEntries], *, due: bool) -> None:
         core = self._core
         if core.next[node] <= core.first_index:
-            self._send_snapshot(node, flow)
-            # Appends go on during a transfer: they keep the follower from campaigning and carry rounds (hazard 25).
-            if due or flow.round != self.round:
-                self._send_append(node, flow, self._build_append(core.last_index + 1, {}, empty=True))
+            self._send_snapshot(node, progress)
+            # Heartbeats continue during a transfer. They keep the follower from campaigning and carry rounds (hazard
+            # 25).
+            if due or progress.round != self.round:
+                self._send_append(node, progress, self._build_append(core.last_index + 1, {}, empty=True))
             return
-        flow.transfer = None
+        progress.transfer = None
         sent = False
-        while core.next[node] <= core.last_index and flow.bytes < self._settings.window_bytes:
+        while core.next[node] <= core.last_index and progress.bytes < self._settings.window_bytes:
             message = self._build_append(core.next[node], shared)
             size = sum(len(entry[0]) for entry in message.entries)
             last = message.entries[-1][1]
             core.next[node] = last + 1
-            flow.batches.append((last, size))
-            flow.bytes += size
-            self._send_append(node, flow, message)
+            progress.batches.append((last, size))
+            progress.bytes += size
+            self._send_append(node, progress, message)
             sent = True
-        if not sent and (due or flow.commit != core.commit or flow.round != self.round):
-            self._send_append(node, flow, self._build_append(core.next[node], {}, empty=True))
+        if not sent and (due or progress.commit != core.commit or progress.round != self.round):
+            self._send_append(node, progress, self._build_append(core.next[node], {}, empty=True))
 
-    def _build_append(self, following: int, shared: dict[int, AppendEntries], *, empty: bool = False) -> AppendEntries:
-        """The append that begins at ``following``; one object for all followers at the same place."""
-        message = shared.get(following)
+    def _build_append(self, next_index: int, shared: dict[int, AppendEntries], *, empty: bool = False) -> AppendEntries:
+        """Return the append that starts at ``next_index``. Followers at the same index share one object."""
+        message = shared.get(next_index)
         if message is None:
             core = self._core
-            entries = () if empty else core.entries_from(following, self._settings.batch_bytes)
-            previous = following - 1
+            entries = () if empty else core.entries_from(next_index, self._settings.batch_bytes)
+            previous = next_index - 1
             term = core.term_at(previous)
             message = AppendEntries(core.term, previous, term, core.commit, self.round, entries)
-            shared[following] = message
+            shared[next_index] = message
         return message
 
-    def _send_append(self, node: Node, flow: Progress, message: AppendEntries) -> None:
-        flow.commit, flow.round = message.commit, message.round
+    def _send_append(self, node: Node, progress: Progress, message: AppendEntries) -> None:
+        progress.commit, progress.round = message.commit, message.round
         self._core.outbox.early.append((node.id, message))
 
     # -- snapshots ----------------------------------------------------------------------------------------------
 
-    def _send_snapshot(self, node: Node, flow: Progress) -> None:
-        transfer = flow.transfer
+    def _send_snapshot(self, node: Node, progress: Progress) -> None:
+        transfer = progress.transfer
         if transfer is None:
-            transfer = flow.transfer = SnapshotTransfer(self._latest_snapshot())
+            transfer = progress.transfer = SnapshotTransfer(self._latest_snapshot())
         if frozen.now - transfer.last_ack_at > _TRANSFER_TIMEOUT_S:
             transfer.rewind(0)
         bytes_max = self._settings.chunk_bytes * self._settings.chunks_in_flight
         while transfer.can_send(bytes_max):
-            if not self._send_chunk(node, flow, transfer):
+            if not self._send_chunk(node, progress, transfer):
                 return
 
-    def _send_chunk(self, node: Node, flow: Progress, transfer: SnapshotTransfer) -> bool:
+    def _send_chunk(self, node: Node, progress: Progress, transfer: SnapshotTransfer) -> bool:
         file = transfer.file
         try:
             data = file.read(transfer.offset, self._settings.chunk_bytes)
         except OSError:  # a newer snapshot replaced the file
-            flow.transfer = None
+            progress.transfer = None
             return False
         transfer.probe_sent = True
         chunk = SnapshotChunk(self._core.term, file.index, file.term, transfer.offset, file.size, file.digest, data)
@@ -202,20 +210,20 @@ class Replication:
     def _latest_snapshot(self) -> SnapshotFile:
         file = self._snapshots.latest()
         if file is None or file.index < self._core.first_index:
-            raise CorruptData(f"the log begins at {self._core.first_index}, but no snapshot holds what came before")
+            raise CorruptData(f"the log begins at {self._core.first_index}, but no snapshot has the earlier entries")
         return file
 
     def on_ack(self, node: Node, message: SnapshotAck) -> None:
-        """The follower has bytes up to an offset, or everything."""
-        core, flow = self._core, self.progress[node]
+        """Handle a follower's report of a partial or complete snapshot transfer."""
+        core, progress = self._core, self.progress[node]
         core.record_response(node)
         if message.done:
-            flow.transfer = None
-            flow.acknowledge(message.index)
+            progress.transfer = None
+            progress.acknowledge(message.index)
             core.match[node] = max(core.match[node], message.index)
             core.next[node] = max(core.next[node], message.index + 1)
             return
-        transfer = flow.transfer
+        transfer = progress.transfer
         if transfer is None or transfer.file.index != message.index:
             return
         transfer.on_ack(message.offset)

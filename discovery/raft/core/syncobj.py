@@ -37,7 +37,7 @@ _NEVER: Final = 10**9
 
 
 def syncobj_conf(settings: Settings) -> SyncObjConf:
-    """PySyncObj's configuration: no thread, no files, no pickled membership, our times."""
+    """Return PySyncObj's configuration: our timeouts, and no thread, files or built-in membership changes."""
     return SyncObjConf(
         autoTick=False,
         appendEntriesUseBatch=True,
@@ -57,7 +57,7 @@ def syncobj_conf(settings: Settings) -> SyncObjConf:
 
 
 class Peer(Node):  # type: ignore[misc]
-    """A member. Its hash is the same in every process, so that sets of members are walked in one order (simulation)."""
+    """A PySyncObj node with a process-independent hash, so that sets iterate in the same order in every simulation."""
 
     def __init__(self, id: str) -> None:
         super().__init__(id)
@@ -68,43 +68,42 @@ class Peer(Node):  # type: ignore[misc]
 
 
 class Core(SyncObj):  # type: ignore[misc]
-    """One member's Raft state. Time is :data:`.seam.instant`, frozen for a pass; messages gather in :attr:`outbox`.
+    """The Raft state and rules of one node.
 
-    The owner sets :attr:`on_elected`, :attr:`on_deposed`, :attr:`on_members`, :attr:`on_pack` and :attr:`on_apply`
-    before the first tick.
+    The time is :data:`.syncobj_patch.frozen`, which stands still during a pass. Outgoing messages collect in
+    :attr:`outbox`. The engine sets :attr:`on_elected`, :attr:`on_deposed`, :attr:`on_members`, :attr:`on_pack` and
+    :attr:`on_apply` before the first tick.
 
-    PySyncObj's set of other nodes are the voters: its majorities are counted there. Learners are what it calls
-    read-only nodes. :mod:`.configuration` says who is what.
+    PySyncObj counts majorities over its "other nodes", so that set holds the voters. Learners are its "read-only
+    nodes".
     """
 
     def __init__(
-        self, node_id: str, incarnation: str, electorate: ConfigurationHistory, wal: Log, settings: Settings
+        self, node_id: str, incarnation: str, configurations: ConfigurationHistory, wal: Log, settings: Settings
     ) -> None:
         if len(wal) == 0:
             wal.add(NO_OP, 1, 0)
         self.wal = wal
-        self._initialized = (
-            False  # until the base class has set its zeroes, hard state and commit index are not touched
-        )
+        self._initialized = False  # keeps the base constructor from zeroing term, vote and commit index
         self._commit = 1
         self._SyncObj__newAppendEntriesTime = 0.0
         self.hard_state_changed = False
-        """Whether term or vote moved since this flag was cleared: then nothing may be sent before the sync."""
+        """Whether the term or vote changed in this pass. If so, nothing may be sent before the sync."""
         self.durable = 0
-        """Last log index known to be on the disk; the leader counts itself only up to here."""
+        """Last log index known to be on disk. The leader counts itself toward a quorum only up to this index."""
         self.append_due = False
         self.last_ack: tuple[str, int, int, int] | None = None
-        """The acknowledgement given last, (to whom, term, next, round); ``None`` when it may not have arrived."""
+        """The last acknowledgment sent, as (peer, term, next, round); ``None`` if it may have been lost."""
         self.suppress_ack_until = float("-inf")
         self.leader_contact_at = float("-inf")
-        self.first_append: tuple[int, int] | None = None  # term and commit index of the first append since the start
+        self.first_append: tuple[int, int] | None = None  # term and commit index of the first append since startup
         self.outbox = Outbox()
-        self.node_id, self.incarnation, self.configurations = node_id, incarnation, electorate
+        self.node_id, self.incarnation, self.configurations = node_id, incarnation, configurations
         self.links: dict[str, str] = {}
-        """Who has a stream to this node, with the incarnation of its data directory: members, and others (22)."""
+        """The incarnation of each connected peer, including peers that are not members (hazard 22)."""
         self.removed_at = 0
-        """Index of the configuration by which, as others say, this node is no member any more."""
-        self.nodes: dict[str, Node] = {peer: Peer(peer) for peer in electorate.active.members if peer != node_id}
+        """Index of the configuration that removed this node, as reported by other nodes; 0 if there is none."""
+        self.nodes: dict[str, Node] = {peer: Peer(peer) for peer in configurations.active.members if peer != node_id}
         self.on_elected: Callable[[], None] = _noop
         self.on_members: Callable[[], None] = _noop
         self.on_deposed: Callable[[], None] = _noop
@@ -114,7 +113,7 @@ class Core(SyncObj):  # type: ignore[misc]
         self._poller = NoPoller()
         self._SyncObj__raftLog = wal
         self._initialized = True
-        # Hazard 6: the hint may speak of entries that a crash took.
+        # The stored commit index may point past entries that were lost in a crash (hazard 6).
         self._commit = max(1, min(wal.getRaftCommitIndex(), self.last_index))
         self._votes: set[str] = set()
         self._discounted: set[Node] = set()
@@ -123,15 +122,17 @@ class Core(SyncObj):  # type: ignore[misc]
     # -- members (hazards 15 and 22) --------------------------------------------------------------------------------
 
     def members_changed(self) -> None:
-        """What snapshot and log say of the members moved: it is in effect at once, whether committed or not."""
-        known, members = self.nodes, self.configurations.active.members
+        """Adopt the active configuration. It takes effect at once, whether or not it is committed."""
+        previous, members = self.nodes, self.configurations.active.members
         self.nodes = {
-            peer: known[peer] if peer in known and self._incarnations.get(peer) == member.incarnation else Peer(peer)
+            peer: previous[peer]
+            if peer in previous and self._incarnations.get(peer) == member.incarnation
+            else Peer(peer)
             for peer, member in members.items()
             if peer != self.node_id
         }
-        for peer, node in known.items():
-            if self.nodes.get(peer) is not node:  # removed, or the same id with another data directory: forget it
+        for peer, node in previous.items():
+            if self.nodes.get(peer) is not node:  # removed, or the same id with a different data directory
                 self.connected.discard(node)
                 self._discounted.discard(node)
                 for table in (self.match, self.next, self.last_response):
@@ -148,33 +149,33 @@ class Core(SyncObj):  # type: ignore[misc]
         active = self.configurations.active
         self._incarnations = {peer: member.incarnation for peer, member in active.members.items()}
         self.voters = active.voters() - {self.node_id}
-        voting = {self.nodes[peer] for peer in self.voters}
-        self._SyncObj__otherNodes = voting
-        self._SyncObj__readonlyNodes = set(self.nodes.values()) - voting
+        voter_nodes = {self.nodes[peer] for peer in self.voters}
+        self._SyncObj__otherNodes = voter_nodes
+        self._SyncObj__readonlyNodes = set(self.nodes.values()) - voter_nodes
         self.majority = (len(self.voters) + 1) // 2 + 1
 
     @property
     def member_role(self) -> MemberRole:
-        """What this node is: by its own log, or by what others told of a later configuration."""
+        """The node's role according to its own log, or to a newer configuration that other nodes reported."""
         active = self.configurations.active
         if self.removed_at > active.index:
             return "removed"
         return active.member_role(self.node_id, self.incarnation)
 
     def is_member(self, peer: str) -> bool:
-        """Whether the peer, with the data directory it has, is in the configuration in effect."""
+        """Return whether the peer's id and incarnation are in the active configuration."""
         return peer in self.nodes and self.links.get(peer) == self._incarnations[peer]
 
     def peer(self, peer: str) -> Node:
-        """The peer, member or not."""
+        """Return the node object of a peer, whether or not it is a member."""
         return self.nodes.get(peer) or Peer(peer)
 
     def connected_voters(self) -> int:
-        """Voters that this node can ask, itself included."""
+        """Return the number of connected voters, counting this node as one."""
         return len(self._SyncObj__otherNodes & self.connected) + 1
 
     def append_configuration(self, command: bytes) -> None:
-        """Leader: change who counts; in effect from this very entry on."""
+        """Append a configuration entry (leader only). It takes effect immediately."""
         index = self.last_index + 1
         self.wal.add(command, index, self.term)
         if self.configurations.on_append(command, index):
@@ -190,8 +191,9 @@ class Core(SyncObj):  # type: ignore[misc]
     def _SyncObj__raftCurrentTerm(self, term: int) -> None:
         if not self._initialized or term == self.wal.term:
             return
-        assert term > self.wal.term, "a term never falls"
-        # A vote belongs to one term: both move in one batch, so no crash can pair a new term with an old vote.
+        assert term > self.wal.term, "the term must not decrease"
+        # A vote is valid for one term. Both are written in one batch, so a crash cannot pair a new term with an old
+        # vote.
         self.wal.term, self.wal.voted_for = term, None
         self._votes = set()
         self.hard_state_changed = True
@@ -212,11 +214,11 @@ class Core(SyncObj):  # type: ignore[misc]
 
     @_SyncObj__raftCommitIndex.setter
     def _SyncObj__raftCommitIndex(self, index: int) -> None:
-        """Never falls; at a leader never passes what its own disk holds.
+        """Raise the commit index. It never decreases, and on a leader it never passes :attr:`durable`.
 
-        The base class counts the leader for every entry of its log, also one that it added in this very tick (the no-op
-        of a cluster of one). Below the clamp the entry is on a majority of disks, if its term is the leader's own
-        (Raft section 5.4.2); otherwise nothing may be concluded.
+        The base class counts the leader for every entry in its log, even one added in this tick (the no-op of a
+        single-node cluster). The clamped index is on a majority of disks, but that commits it only if its term is the
+        leader's own (Raft section 5.4.2).
         """
         if not self._initialized:
             return
@@ -226,7 +228,7 @@ class Core(SyncObj):  # type: ignore[misc]
                 return
         self._commit = max(self._commit, index)
 
-    # -- plain views --------------------------------------------------------------------------------------------
+    # -- accessors ----------------------------------------------------------------------------------------------
 
     @property
     def term(self) -> int:
@@ -246,7 +248,7 @@ class Core(SyncObj):  # type: ignore[misc]
 
     @property
     def leader(self) -> str | None:
-        """The leader this node follows (itself when it leads)."""
+        """The id of the current leader, which may be this node; ``None`` if no leader is known."""
         node = self._SyncObj__raftLeader
         return None if node is None else node.id
 
@@ -262,12 +264,12 @@ class Core(SyncObj):  # type: ignore[misc]
 
     @property
     def ready(self) -> bool:
-        """Leader, and the no-op of its own term is committed and applied: only now its state is the newest."""
+        """Whether this node is the leader and has applied the no-op of its term, so that its state is current."""
         return self.state == LEADER and self.applied >= self._SyncObj__noopIDx
 
     @property
     def election_deadline(self) -> float:
-        """When a follower begins to campaign."""
+        """The time at which a follower starts an election."""
         deadline: float = self._SyncObj__raftElectionDeadline
         return deadline
 
@@ -277,44 +279,44 @@ class Core(SyncObj):  # type: ignore[misc]
 
     @property
     def next_append(self) -> float:
-        """When a leader sends its next heartbeat."""
+        """The time at which a leader sends its next heartbeat."""
         deadline: float = self._SyncObj__newAppendEntriesTime
         return deadline
 
     @property
     def connected(self) -> set[Node]:
-        """Peers with a stream."""
+        """The connected members."""
         nodes: set[Node] = self._SyncObj__connectedNodes
         return nodes
 
     @property
     def match(self) -> dict[Node, int]:
-        """Leader: last index verified and durable at each peer."""
+        """Raft's matchIndex: the last index that is verified and durable on each peer (leader only)."""
         indices: dict[Node, int] = self._SyncObj__raftMatchIndex
         return indices
 
     @property
     def next(self) -> dict[Node, int]:
-        """Leader: next index to send to each peer."""
+        """Raft's nextIndex: the next index to send to each peer (leader only)."""
         indices: dict[Node, int] = self._SyncObj__raftNextIndex
         return indices
 
     @property
     def last_response(self) -> dict[Node, float]:
-        """Leader: when each peer last answered, or later by what :meth:`discount_stall` forgave."""
+        """The time of each peer's last response, adjusted by :meth:`discount_stall` (leader only)."""
         times: dict[Node, float] = self._SyncObj__lastResponseTime
         return times
 
     def record_response(self, node: Node) -> None:
-        """Leader: a peer answered just now."""
+        """Record that a peer has just responded (leader only)."""
         self.last_response[node] = frozen.now
         self._discounted.discard(node)
 
     def discount_stall(self, late_s: float) -> None:
-        """Forgive peers a silence of so long, in which this node could not hear.
+        """Do not count a local stall of ``late_s`` seconds as silence of the peers.
 
-        Once for each until it answers again: else a leader that is cut off, and whose every sync takes long, goes on
-        for ever.
+        Each peer gets this credit once until it responds again. Otherwise a partitioned leader whose syncs are all slow
+        would never step down.
         """
         for node, at in self.last_response.items():
             if node not in self._discounted:
@@ -325,7 +327,7 @@ class Core(SyncObj):  # type: ignore[misc]
 
     @property
     def first_index(self) -> int:
-        """Index of the first entry in the log; its term is known, the ones before are gone."""
+        """Index of the first entry in the log. Its term is known; earlier entries are compacted."""
         index: int = self.wal[0][1]
         return index
 
@@ -337,9 +339,9 @@ class Core(SyncObj):  # type: ignore[misc]
 
     @property
     def caught_up(self) -> bool:
-        """Whether all is applied that was committed before the start.
+        """Whether everything that was committed before this process started is applied.
 
-        A new leader's commit index may be old (Raft section 8): an entry of its term must be applied too.
+        A new leader's commit index may be stale (Raft section 8), so an entry of its term must be applied too.
         """
         if self.first_append is None:
             return self.ready
@@ -347,12 +349,12 @@ class Core(SyncObj):  # type: ignore[misc]
         return self.applied >= commit and self.term_at(self.applied) >= term
 
     def term_at(self, index: int) -> int:
-        """The term of an entry in the log."""
+        """Return the term of an entry that is in the log."""
         term: int = self.wal[index - self.first_index][2]
         return term
 
     def entries_from(self, index: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Entries from ``index`` on, at least one, up to about ``bytes_max`` bytes."""
+        """Return the entries from ``index`` on: at least one, and up to about ``bytes_max`` bytes."""
         position = index - self.first_index
         end, size = position, 0
         for end in range(position, len(self.wal)):
@@ -362,17 +364,16 @@ class Core(SyncObj):  # type: ignore[misc]
         return tuple(self.wal[position : end + 1])
 
     def truncate(self, index: int) -> None:
-        """Remove entries from ``index`` on: only what is proven to differ from the leader's log comes here.
+        """Remove the entries from ``index`` on. Call this only for a proven conflict with the leader's log.
 
         Raises:
-            CorruptData: something committed would be cut; no protocol step leads there, so this node's data or
-            another's is
-                damaged, and going on would lose acknowledged writes.
+            CorruptData: a committed entry would be removed. The protocol rules that out, so the data of this or another
+                node is damaged. Continuing would lose acknowledged writes.
         """
         if index <= self.commit:
             raise CorruptData(
                 f"the leader's log differs at index {index}, which is committed here (up to {self.commit}): the data "
-                f"directory of this node or of {self.leader} was damaged or exchanged"
+                f"directory of this node or of {self.leader} was damaged or replaced"
             )
         self.wal.deleteEntriesFrom(index - self.first_index)
         self.durable = min(self.durable, index - 1)
@@ -380,7 +381,7 @@ class Core(SyncObj):  # type: ignore[misc]
             self.members_changed()
 
     def reset_log(self, index: int, term: int) -> None:
-        """Begin the log anew behind a snapshot of (index, term)."""
+        """Discard the log and restart it at the last entry of a snapshot."""
         self.wal.clear()
         self.wal.add(NO_OP, index, term)
         self.durable = 0
@@ -388,10 +389,10 @@ class Core(SyncObj):  # type: ignore[misc]
     # -- terms and votes ----------------------------------------------------------------------------------------
 
     def adopt_term(self, term: int) -> None:
-        """A peer has seen a higher term: take it, with no vote, and follow (Raft section 5.1; hazard 16).
+        """Adopt a higher term, clear the vote and become a follower (Raft section 5.1, hazard 16).
 
-        Whoever ignores a higher term can be ignored in turn for ever: a leader whose appends are refused, a
-        candidate whose pre-votes are refused.
+        A node that ignored higher terms could be rejected forever, as a leader in its appends or as a candidate in its
+        pre-votes.
         """
         if term > self.term:
             self._SyncObj__raftCurrentTerm = term
@@ -399,25 +400,25 @@ class Core(SyncObj):  # type: ignore[misc]
             self._SyncObj__raftLeader = None
 
     def forget_leader(self, peer: str | None, term: int) -> None:
-        """``peer`` said that it does not lead ``term`` (it never will again: a term is led once)."""
+        """Forget ``peer`` as the leader of ``term``. A node that stops leading never leads the same term again."""
         if self.state != LEADER and self.leader == peer and term == self.term:
             self._SyncObj__raftLeader = None
 
     def step_down(self) -> None:
-        """Stop leading, or campaigning, in this term for good."""
+        """Stop leading or campaigning for the rest of this term."""
         self._SyncObj__setState(FOLLOWER)
         self._SyncObj__raftLeader = None
         self.election_deadline = frozen.now + self._SyncObj__generateRaftTimeout()
 
     def up_to_date(self, last_log_term: int, last_log_index: int) -> bool:
-        """Whether a log with that end may lead us (Raft section 5.4.1)."""
+        """Return whether a candidate's log is at least as up to date as this node's (Raft section 5.4.1)."""
         return (last_log_term, last_log_index) >= (self.wal[-1][2], self.last_index)
 
     def on_request_vote(self, peer: str, message: RequestVote) -> None:
-        """The base class decides; a refusal tells our term, so that a candidate left behind catches up."""
+        """Let PySyncObj decide the vote. A rejection carries our term, so that a stale candidate catches up."""
         late = self.outbox.late
         before = len(late)
-        # Whoever asks gets an answer, member by our log or not: our log may be the one that is behind (22).
+        # Respond to non-members too: this node's log may be the one that is behind (hazard 22).
         self._base_receive(
             self.peer(peer),
             {
@@ -431,7 +432,7 @@ class Core(SyncObj):  # type: ignore[misc]
             late.append((peer, ResponseVote(self.term, granted=False)))
 
     def on_response_vote(self, peer: str, message: ResponseVote) -> None:
-        """One vote for each (voter, term): a doubled answer must not elect a minority (hazard 11)."""
+        """Count each voter once per term, so that a duplicate response cannot elect a minority (hazard 11)."""
         if not message.granted or message.term != self.term or peer in self._votes or peer not in self.voters:
             return
         self._votes.add(peer)
@@ -443,25 +444,25 @@ class Core(SyncObj):  # type: ignore[misc]
     # -- follower -----------------------------------------------------------------------------------------------
 
     def follow(self, peer: str) -> None:
-        """A message of the leader of our term arrived: its leadership lasts a while longer.
+        """Accept ``peer`` as the leader of the current term and reset the election timer.
 
         Raises:
-            CorruptData: this node leads the same term; somebody voted twice.
+            CorruptData: this node leads the same term, so some node voted twice.
         """
         if self.state == LEADER:
-            raise CorruptData(f"{peer} and this node both lead term {self.term}: a vote was forgotten somewhere")
+            raise CorruptData(f"{peer} and this node both lead term {self.term}: some node lost its stored vote")
         self.leader_contact_at = frozen.now
         self.election_deadline = frozen.now + self._SyncObj__generateRaftTimeout()
         self._SyncObj__raftLeader = self.peer(peer)
         self._SyncObj__setState(FOLLOWER)
 
     def on_append(self, peer: str, message: AppendEntries) -> None:
-        """The receiver's rules of AppendEntries (Raft figure 2), as written there and not as in the base class.
+        """Handle AppendEntries as in figure 2 of the Raft paper, replacing the handler of the base class.
 
-        Nothing committed and nothing that matches is ever cut: a late or repeated message must not shorten the log
-        (hazard 9). A proven mismatch is cut at once, so that each question shortens the wrong tail and "go to the
-        mismatch" and "go to my end" cannot chase each other (hazard 12). What is acknowledged or committed was
-        verified against *this* leader (21).
+        Committed and matching entries are never removed, so a late or duplicate message cannot shorten the log (hazard
+        9). A proven conflict is truncated at once. Every probe thus shortens a divergent tail, and the leader cannot
+        alternate forever between the conflict and the end of the log (hazard 12). Only entries verified against *this*
+        leader are acknowledged or committed (hazard 21).
         """
         if message.term < self.term:
             self.send_next_index(peer, message.round, self.commit + 1, success=False)
@@ -473,25 +474,31 @@ class Core(SyncObj):  # type: ignore[misc]
             self.send_next_index(peer, message.round, index, success=False, reset=True)
             return
         self.advance_commit(min(message.commit, index))
-        # News of the commit index alone come after every write. Who has just been told the same needs no answer to
-        # them, which would wake him; heartbeats come rarely enough to get theirs.
-        said = (peer, self.term, index + 1, message.round)
-        if message.entries or said != self.last_ack or frozen.now >= self.suppress_ack_until:
-            self.last_ack, self.suppress_ack_until = said, frozen.now + self._SyncObj__conf.appendEntriesPeriod / 2
+        # Every write is followed by an empty append that carries the new commit index. Repeating the last
+        # acknowledgment would only wake the leader, so skip it. Heartbeats are far enough apart to get a response.
+        ack = (peer, self.term, index + 1, message.round)
+        if message.entries or ack != self.last_ack or frozen.now >= self.suppress_ack_until:
+            self.last_ack, self.suppress_ack_until = ack, frozen.now + self._SyncObj__conf.appendEntriesPeriod / 2
             self.send_next_index(peer, message.round, index + 1, success=True)
 
-    def send_next_index(self, peer: str, number: int, following: int, *, success: bool, reset: bool = False) -> None:
-        """Acknowledge, after the sync: it says that entries are durable and that a term was adopted."""
-        reply = NextIndex(self.term, following, reset, success, number, self.applied)
+    def send_next_index(
+        self, peer: str, round_number: int, next_index: int, *, success: bool, reset: bool = False
+    ) -> None:
+        """Queue an append response. It is sent after the sync, because it promises durable entries and term."""
+        reply = NextIndex(self.term, next_index, reset, success, round_number, self.applied)
         self.outbox.late.append((peer, reply))
 
     def _match_log(self, message: AppendEntries) -> tuple[bool, int]:
-        """Bring the log in line; (True, last index known to equal the leader's) or (False, where to continue)."""
+        """Reconcile the log with an append.
+
+        Returns:
+            ``(True, last index known to match the leader's log)``, or ``(False, index to resend from)``.
+        """
         previous = message.prev_index
         if previous > self.last_index:
             return False, self.last_index + 1
-        # Below the commit index every log that may lead agrees (Leader Completeness), so nothing is compared there; the
-        # entries may not even be in the log any more.
+        # Up to the commit index every possible leader's log matches (Leader Completeness), so nothing is compared
+        # there. Those entries may already be compacted.
         if previous > self.commit and self.term_at(previous) != message.prev_term:
             start = self._start_of_term(previous)
             self.truncate(previous)
@@ -500,17 +507,17 @@ class Core(SyncObj):  # type: ignore[misc]
         return True, max(previous + len(message.entries), self.commit)
 
     def _start_of_term(self, index: int) -> int:
-        """First uncommitted index of the run of entries that share the term at ``index``: one question a term (5.3)."""
+        """Return the first uncommitted index of the term at ``index``, so that one probe skips a term (section 5.3)."""
         term = self.term_at(index)
         while index - 1 > self.commit and self.term_at(index - 1) == term:
             index -= 1
         return index
 
     def _merge(self, entries: tuple[Entry, ...], previous: int) -> None:
-        """Add what is new; cut only where an entry proves to be another one."""
+        """Append new entries, and truncate only at an entry whose term conflicts."""
         for position, (_, index, term) in enumerate(entries):
             if index != previous + 1 + position:
-                raise CorruptData(f"the leader's entry {index} follows {previous + position}")
+                raise CorruptData(f"gap in the leader's entries: index {index} follows {previous + position}")
             if index <= self.commit:
                 continue
             if index <= self.last_index:
@@ -521,20 +528,21 @@ class Core(SyncObj):  # type: ignore[misc]
             return
 
     def _extend(self, entries: tuple[Entry, ...]) -> None:
-        moved = False
+        members_changed = False
         for command, index, term in entries:
             self.wal.add(command, index, term)
-            moved = self.configurations.on_append(command, index) or moved
-        if moved:
+            members_changed = self.configurations.on_append(command, index) or members_changed
+        if members_changed:
             self.members_changed()
 
     # -- leader -------------------------------------------------------------------------------------------------
 
     def on_next_index(self, peer: str, message: NextIndex) -> bool:
-        """Book an acknowledgement; whether it belongs to this leadership.
+        """Record an append response, and return whether it belongs to the current leadership.
 
-        One of another term says nothing about entries of this one (hazard 10). What a follower acknowledged in this
-        term it keeps: a reset at or below it is late or a lie (hazard 18). Who was removed counts no more (22).
+        A response from another term says nothing about this term's entries (hazard 10). A follower keeps what it has
+        acknowledged in this term, so a reset at or below its match index is stale or wrong (hazard 18). A removed
+        member no longer counts (hazard 22).
         """
         if self.state != LEADER or message.term != self.term or not self.is_member(peer):
             return False
@@ -566,7 +574,7 @@ class Core(SyncObj):  # type: ignore[misc]
         self._SyncObj__raftCommitIndex = index
         self.wal.setRaftCommitIndex(self.commit)
 
-    # -- overridden in the base class -----------------------------------------------------------------------------
+    # -- overrides of the base class ------------------------------------------------------------------------------
 
     def _SyncObj__setState(self, state: int) -> None:
         before = self.state
@@ -580,12 +588,12 @@ class Core(SyncObj):  # type: ignore[misc]
         self.on_elected()
 
     def _SyncObj__sendAppendEntries(self) -> None:
-        """The base class says when; :mod:`.replication` sends at the end of the pass, all at once."""
+        """Mark a heartbeat as due. :mod:`.replication` sends all appends together at the end of the pass."""
         self._SyncObj__newAppendEntriesTime = frozen.now + self._SyncObj__conf.appendEntriesPeriod
         self.append_due = True
 
     def _checkCommandsToApply(self) -> None:
-        """After the commit rule of the same tick: an entry added now is counted in the next pass, behind its sync."""
+        """Pack queued commands. This runs after the commit rule, so a new entry is counted only after its sync."""
         if self.state == LEADER:
             self.on_pack()
 
@@ -594,13 +602,13 @@ class Core(SyncObj):  # type: ignore[misc]
         return False
 
     def _SyncObj__onMessageReceived(self, node: Node, message: dict[str, Any]) -> None:
-        raise RuntimeError("messages reach the core through its own handlers only")
+        raise RuntimeError("PySyncObj's message handler must not be called directly")
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:
-        raise RuntimeError("snapshots are installed by the engine: PySyncObj's would clear the log (hazard 19)")
+        raise RuntimeError("PySyncObj's snapshot loader must not run: it would clear the log (hazard 19)")
 
     def _SyncObj__tryLogCompaction(self) -> None:
-        """The engine decides when to take a snapshot."""
+        """Do nothing: the engine decides when to take a snapshot."""
 
 
 def _noop() -> None:

@@ -1,8 +1,8 @@
-"""The places where PySyncObj is opened: its source is pinned by hash, its clock, randomness and pickle are replaced.
+"""PySyncObj's environment: a source hash check, and replacements for its clock, randomness, pickle and I/O.
 
-The base class looks its module globals ``monotonicTime``, ``random`` and ``pickle`` up at each call, so they can be
-replaced from outside. Time is frozen for one pass of one engine: all its decisions see one instant, and a simulation
-decides which.
+The library looks up its module globals ``monotonicTime``, ``random`` and ``pickle`` on each call, so they can be
+replaced from outside. Time is frozen for one pass of one engine. All decisions in the pass see the same time, and a
+simulation can choose it. Private names are used only in :mod:`.syncobj`.
 """
 
 from __future__ import annotations
@@ -20,36 +20,36 @@ from discovery.errors import ConfigError
 from discovery.raft.protocol.messages import RaftMessage, RequestVote, ResponseVote
 
 SOURCE_SHA256: Final = "0a11793855918a76530c62ed40f4046e1c81d40867f64c906fec3d171bb0d7e8"
-"""pysyncobj 0.3.14, syncobj.py. The core uses its private names: another source is another program."""
+"""The hash of syncobj.py in PySyncObj 0.3.14. We rely on its private names, so any other source is unsupported."""
 
 
 def verify_source(expected: str = SOURCE_SHA256) -> None:
-    """Refuse to run on any other source than the one that was read and tested.
+    """Check that the installed PySyncObj is exactly the source that was reviewed and tested.
 
     Raises:
         ConfigError: the hash of the installed ``syncobj.py`` differs.
     """
-    found = hashlib.sha256(Path(base.__file__).read_bytes()).hexdigest()
-    if found != expected:
+    actual = hashlib.sha256(Path(base.__file__).read_bytes()).hexdigest()
+    if actual != expected:
         raise ConfigError(
-            f"pysyncobj: {base.__file__} has SHA-256 {found}, this release was built on {expected}: "
-            "install exactly pysyncobj==0.3.14 from an untouched package"
+            f"pysyncobj: {base.__file__} has SHA-256 {actual}, but this release requires {expected}: "
+            "install an unmodified pysyncobj==0.3.14"
         )
 
 
 class FrozenClock:
-    """The instant and the randomness that PySyncObj sees. One engine at a time enters it; engines share a thread."""
+    """The time and random source that PySyncObj sees. Each engine sets them for its pass; engines share one thread."""
 
     def __init__(self) -> None:
         self.now = 0.0
         self.rng = random.Random(0)  # noqa: S311 - replaced at each pass by the engine's own
 
     def monotonic(self) -> float:
-        """Seconds, on the clock of the engine that entered last."""
+        """Return the time in seconds that the current engine set."""
         return self.now
 
     def random(self) -> float:
-        """Uniform in [0, 1)."""
+        """Return a uniform random number in [0, 1)."""
         return self.rng.random()
 
 
@@ -57,10 +57,10 @@ frozen: Final = FrozenClock()
 
 
 class _NoPickle:
-    """Stands where PySyncObj's pickle module was: nothing from network or disk is ever executed."""
+    """A stand-in for PySyncObj's pickle module, so that data from the network or disk is never executed."""
 
     def __getattr__(self, name: str) -> Any:
-        raise RuntimeError(f"pickle.{name} is banned here: a message took a path that it must not take")
+        raise RuntimeError(f"pickle.{name} is disabled: a PySyncObj code path that must not run was reached")
 
 
 base.monotonicTime = frozen.monotonic
@@ -69,14 +69,14 @@ base.pickle = _NoPickle()
 
 
 class NoPoller(Poller):  # type: ignore[misc]
-    """The driver waits; PySyncObj never does."""
+    """A poller that never blocks. The driver does all the waiting."""
 
     def poll(self, timeout: float) -> None:
         """Return at once."""
 
 
 class Outbox(Transport):  # type: ignore[misc]
-    """PySyncObj's transport: collects what a pass sends. ``early`` may leave before the sync, ``late`` only after."""
+    """A PySyncObj transport that collects messages: ``early`` may precede the sync, ``late`` must follow it."""
 
     def __init__(self) -> None:
         super().__init__(None, None, [])
@@ -84,7 +84,7 @@ class Outbox(Transport):  # type: ignore[misc]
         self.late: list[tuple[str, RaftMessage]] = []
 
     def send(self, node: Any, message: dict[str, Any]) -> bool:
-        """What the base class sends by itself speaks of a vote, which must be durable first: it goes late."""
+        """Queue a vote request or vote, the only messages that PySyncObj sends. The vote must be durable first."""
         if message["type"] == "request_vote":
             term, index, last = message["term"], message["last_log_index"], message["last_log_term"]
             self.late.append((node.id, RequestVote(term, index, last)))
@@ -93,7 +93,7 @@ class Outbox(Transport):  # type: ignore[misc]
         return True
 
     def take(self) -> tuple[list[tuple[str, RaftMessage]], list[tuple[str, RaftMessage]]]:
-        """(early, late), and begin anew."""
+        """Return and clear the (early, late) messages."""
         early, late = self.early, self.late
         self.early, self.late = [], []
         return early, late

@@ -1,4 +1,4 @@
-"""Comparison of a member's stored Raft address with the one it advertises. Pure."""
+"""Comparison of a member's stored Raft address with the one it advertises. No I/O."""
 
 from __future__ import annotations
 

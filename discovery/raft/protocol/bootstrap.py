@@ -1,9 +1,10 @@
-"""How a cluster is founded exactly once, and who counts as its member (DESIGN guarantee 11). Pure.
+"""The rules for bootstrapping a cluster exactly once and for classifying peers. No I/O.
 
-Every node that is configured with the same list of ids, sees every one of them connected and *empty*, computes
-the same cluster id from their (id, incarnation) pairs, so no vote is needed. A crash in the middle heals: a
-node that founded tells its members, and an empty node whose own (id, incarnation) stands in that list adopts it. A
-node that is missing there, or there with another incarnation, waits until it is added (:mod:`.changes`).
+A node bootstraps when every configured peer is connected, is *empty*, and has the same list of ids. Each node derives
+the same cluster id from the (id, incarnation) pairs, so no vote is needed (guarantee 11 in ``docs/guarantees.md``).
+
+A crash during bootstrap is harmless. A bootstrapped node announces its members, and an empty node that finds its own
+(id, incarnation) among them joins. Any other node waits until it is added (:mod:`discovery.raft.core.conf_change`).
 """
 
 from __future__ import annotations
@@ -20,17 +21,17 @@ from discovery.raft.protocol.identity import Identity
 
 
 class Announcement(msgspec.Struct, frozen=True, array_like=True):
-    """What a node says of itself when it connects, and again once it has founded or adopted.
+    """A node's description of itself. It is sent in the handshake, and again whenever the membership changes.
 
     Args:
-        configured: its sorted ``--peer`` ids, itself included.
-        members: (id, incarnation, Raft address), sorted; empty until founded.
+        configured: its sorted ``--peer`` ids, including its own.
+        members: sorted (id, incarnation, Raft address) triples; empty before bootstrap.
         raft, http: its advertised addresses.
-        version: of the program.
-        at: index of the log entry by which these are the members, as it has applied; 0: they were founded.
-        learners: ids of the members without a vote.
-        level: the highest feature level that it knows; versions before levels do not say it.
-        in_force: the one that its cluster has, as it has applied.
+        version: its program version.
+        index: the log index of the applied configuration that ``members`` comes from; 0 for the initial one.
+        learners: the ids of the non-voting members.
+        level: the highest feature level that it supports; versions without feature levels omit it.
+        cluster_level: the cluster's feature level, as far as it has applied the log.
         supersedes: ids of the clusters that its cluster replaced through ``discovery recover``.
         has_backup: whether it was started with a backup to restore.
         starts_empty: whether it knows that no member of its cluster announced a backup.
@@ -57,20 +58,26 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
 REJOIN_HINT: Final = "Stop it, move its data directory aside, start it again and add it with `discovery members add`"
 
 MEMBERS_BYTES_MAX: Final = 2048
-"""Of the members in an announcement, which must fit into a handshake with everything else."""
+"""Size limit for the member list, so that the entire announcement fits into a handshake."""
 
 PeerKind = Literal["member", "outsider", "waiting", "stranger"]
-"""``member``: counts. ``outsider``: of this cluster, but no member as this node knows it; it may be this node that is
-behind, so it is heard, and never counted. ``waiting``: may still become one. ``stranger``: refused, with a reason."""
+"""The classification of a connected peer.
+
+* ``member``: it counts toward the quorum.
+* ``outsider``: it is in this cluster, but not a member as far as this node knows. This node may be behind, so the
+  peer's messages are delivered, but they never count.
+* ``waiting``: it may still become a member.
+* ``stranger``: it is rejected.
+"""
 
 
-def members_bytes(places: Mapping[str, str]) -> int:
-    """What members of these ids and Raft addresses take at most in an announcement."""
-    return sum(2 * len(node.encode()) + len(place.encode()) + 48 for node, place in places.items())
+def members_bytes(addresses: Mapping[str, str]) -> int:
+    """Return an upper bound for the announced size of members with these ids and Raft addresses."""
+    return sum(2 * len(node.encode()) + len(address.encode()) + 48 for node, address in addresses.items())
 
 
 def cluster_id(pairs: Sequence[tuple[str, str]]) -> str:
-    """The id that follows from the founding (id, incarnation) pairs: 32 hex digits."""
+    """Derive the cluster id, 32 hex digits, from the initial (id, incarnation) pairs."""
     text = "".join(f"{node}\0{incarnation}\n" for node, incarnation in sorted(pairs))
     return hashlib.sha256(text.encode()).hexdigest()[:32]
 
@@ -78,12 +85,12 @@ def cluster_id(pairs: Sequence[tuple[str, str]]) -> str:
 def bootstrap_cluster(
     identity: Identity, configured: Mapping[str, str], peers: Mapping[str, Announcement]
 ) -> Identity | None:
-    """The identity after founding, or ``None`` while it must not be founded.
+    """Return the identity after bootstrapping a new cluster, or ``None`` if that is not allowed now.
 
     Args:
-        identity: of this node.
-        configured: Raft address by id, this node included.
-        peers: what the peers connected *now* announced, by id.
+        identity: this node's identity.
+        configured: Raft addresses by id, including this node.
+        peers: the announcements of the *currently* connected peers, by id.
     """
     others = set(configured) - {identity.node}
     if identity.bootstrapped or not others <= set(peers):
@@ -102,15 +109,20 @@ def bootstrap_cluster(
 
 
 def join_cluster(identity: Identity, peer: Announcement) -> Identity | None:
-    """The identity after adopting a founded peer's cluster, or ``None`` when this node is not in its list as it is."""
+    """Return the identity after joining a peer's cluster, or ``None`` unless both incarnations are its members."""
     if identity.bootstrapped or not peer.cluster or peer.zone != identity.zone:
         return None
     members = {
         node: Member(raft, incarnation, role="learner" if node in peer.learners else "voter")
         for node, incarnation, raft in peer.members
     }
-    own, its = members.get(identity.node), members.get(peer.node)
-    if own is None or own.incarnation != identity.incarnation or its is None or its.incarnation != peer.incarnation:
+    own_member, peer_member = members.get(identity.node), members.get(peer.node)
+    if (
+        own_member is None
+        or own_member.incarnation != identity.incarnation
+        or peer_member is None
+        or peer_member.incarnation != peer.incarnation
+    ):
         return None
     return msgspec.structs.replace(
         _with_cluster(identity, peer.cluster, members),
@@ -126,9 +138,9 @@ def is_foreign(identity: Identity, peer: Announcement) -> bool:
 
 
 def classify_peer(identity: Identity, peer: Announcement) -> tuple[PeerKind, str]:
-    """Whether messages of this peer count, and why not (a sentence for the log)."""
+    """Classify a peer, and return the reason for the log if it is not a member."""
     if peer.zone != identity.zone:
-        return "stranger", f"{peer.node} serves zone {peer.zone}, this node {identity.zone}"
+        return "stranger", f"{peer.node} serves zone {peer.zone}, but this node serves {identity.zone}"
     if not identity.bootstrapped:
         return _classify_before_bootstrap(identity, peer)
     if identity.fenced_by:
@@ -141,31 +153,31 @@ def classify_peer(identity: Identity, peer: Announcement) -> tuple[PeerKind, str
             f"Keep one of the two clusters and stop the other (docs/recovery.md, A majority is lost)"
         )
     if is_foreign(identity, peer):
-        return "stranger", f"{peer.node} belongs to cluster {peer.cluster}, this node to {identity.cluster}"
+        return "stranger", f"{peer.node} belongs to cluster {peer.cluster}, but this node belongs to {identity.cluster}"
     if peer.level < identity.level:
         return "stranger", (
-            f"{peer.node} knows feature level {peer.level}, the cluster is at {identity.level}: install the version of "
-            f"the other members on it"
+            f"{peer.node} supports feature level {peer.level}, but the cluster is at {identity.level}: install the "
+            f"version that the other members run"
         )
     member = identity.members.get(peer.node)
     if member is None:
-        why = f"{peer.node} is no member of cluster {identity.cluster}"
-        return ("outsider", why) if peer.cluster else ("waiting", f"{why}; it must be added first")
+        reason = f"{peer.node} is not a member of cluster {identity.cluster}"
+        return ("outsider", reason) if peer.cluster else ("waiting", f"{reason}; it must be added first")
     if member.incarnation and member.incarnation != peer.incarnation:
-        why = f"{peer.node} lost its data directory; remove it from the cluster and add it again"
-        return ("outsider" if peer.cluster else "stranger"), why
+        reason = f"{peer.node} lost its data directory; remove it from the cluster and add it again"
+        return ("outsider" if peer.cluster else "stranger"), reason
     if not peer.cluster:
-        return "waiting", f"{peer.node} has not adopted cluster {identity.cluster} yet"
+        return "waiting", f"{peer.node} has not joined cluster {identity.cluster} yet"
     if not member.incarnation:
-        return "outsider", f"{peer.node} was added, and this node has not applied yet with which data directory it came"
+        return "outsider", f"{peer.node} was added, but this node has not applied the entry with its incarnation yet"
     return "member", ""
 
 
 def _classify_before_bootstrap(identity: Identity, peer: Announcement) -> tuple[PeerKind, str]:
     if peer.cluster and join_cluster(identity, peer) is None:
-        add = f"discovery members add {identity.node} --raft HOST:PORT --http URL"
-        return "stranger", f"{peer.node} belongs to a founded cluster, which must add this node first: {add}"
-    return "waiting", f"{peer.node} is connected, the cluster is not founded yet"
+        command = f"discovery members add {identity.node} --raft HOST:PORT --http URL"
+        return "stranger", f"{peer.node} belongs to an existing cluster, which must add this node first: {command}"
+    return "waiting", f"{peer.node} is connected, but the cluster is not bootstrapped yet"
 
 
 def _with_cluster(identity: Identity, cluster: str, members: dict[str, Member]) -> Identity:

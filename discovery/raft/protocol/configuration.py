@@ -1,8 +1,8 @@
-"""Who the members are, as one value: how it changes, one member at a time, and its bytes. Pure.
+"""The cluster configuration: its members, the allowed changes, and its encoding. No I/O.
 
-A configuration is whole in each log entry that changes it (``0x02 | msgpack``) and stands before the state in a
-snapshot, so that log and snapshot together say who counts (Raft dissertation, section 4.1). It is in effect from the
-moment its entry is *in the log*. Two that follow each other differ by one voter at most: so their majorities overlap.
+Each membership entry (``0x02 | msgpack``) holds a complete configuration, and a snapshot stores one before the state.
+Snapshot and log together thus define the members (Raft dissertation, section 4.1). A configuration takes effect as soon
+as its entry is *in the log*. Consecutive configurations differ by at most one voter, so their majorities overlap.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from discovery.errors import Conflict, CorruptData, InvalidInput, NotFound
 
 MEMBERSHIP: Final = b"\x02"
 FORMER_MAX: Final = limits.PEERS_MAX
-_SNAPSHOT_MARKER: Final = b"\xc1members"  # 0xC1 begins no msgpack value, hence no chunk of a state
+_SNAPSHOT_MARKER: Final = b"\xc1members"  # 0xC1 is unused in msgpack, so no state chunk starts with it
 
 MemberRole = Literal["voter", "learner", "removed", "unknown"]
-"""What a node is by a configuration; ``unknown``: it says nothing of the node (of this incarnation)."""
+"""A node's role in a configuration. ``unknown`` means that it does not mention this id and incarnation."""
 
 
 class Member(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Where a member's Raft port and HTTP API are, which incarnation of its data directory counts, and as what.
+    """A member's Raft and HTTP addresses, the incarnation of its data directory, and its role.
 
-    ``incarnation``: empty for a learner that was added and did not come yet; nothing is sent to it.
+    ``incarnation`` is empty for a learner that was added but has not connected yet. Nothing is sent to it.
     """
 
     raft: str
@@ -38,7 +38,7 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class FormerMember(msgspec.Struct, frozen=True, array_like=True):
-    """A member that was removed: the others go on looking for it, to tell it so."""
+    """A removed member. The others keep dialing it to notify it of the removal."""
 
     node: str
     incarnation: str
@@ -46,7 +46,7 @@ class FormerMember(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Add(msgspec.Struct, frozen=True, tag="add"):
-    """Add a node, as a learner; it becomes a voter by itself once it is caught up."""
+    """A request to add a node as a learner, which is promoted once it has caught up."""
 
     node: str
     raft: str
@@ -54,13 +54,13 @@ class Add(msgspec.Struct, frozen=True, tag="add"):
 
 
 class Remove(msgspec.Struct, frozen=True, tag="remove"):
-    """Remove a member."""
+    """A request to remove a member."""
 
     node: str
 
 
 class Update(msgspec.Struct, frozen=True, tag="update"):
-    """A change of a member's addresses. An empty ``http`` keeps the stored URL."""
+    """A request to change a member's addresses. An empty ``http`` keeps the stored URL."""
 
     node: str
     raft: str
@@ -71,9 +71,9 @@ Change = Add | Remove | Update
 
 
 class Configuration(msgspec.Struct, frozen=True):
-    """All members by id, those removed last, and the feature level in force.
+    """The members by id, the most recently removed members, and the cluster's feature level.
 
-    ``index``: of its log entry, 0 for the one that was founded.
+    ``index`` is that of its log entry, or 0 for the initial configuration.
     """
 
     members: dict[str, Member]
@@ -82,36 +82,36 @@ class Configuration(msgspec.Struct, frozen=True):
     level: int = feature_levels.BASE
 
     def voters(self) -> frozenset[str]:
-        """Ids of those whose votes and acknowledgements count."""
+        """Return the ids of the members whose votes and acknowledgments count."""
         return frozenset(node for node, member in self.members.items() if member.role == "voter")
 
     def member_role(self, node: str, incarnation: str) -> MemberRole:
-        """What the node with this data directory is."""
+        """Return the role of the node with this id and incarnation."""
         member = self.members.get(node)
         if member is not None and member.incarnation == incarnation:
             return member.role
-        gone = any((one.node, one.incarnation) == (node, incarnation) for one in self.former)
-        return "removed" if gone else "unknown"
+        was_removed = any((former.node, former.incarnation) == (node, incarnation) for former in self.former)
+        return "removed" if was_removed else "unknown"
 
     def add_learner(self, change: Add, incarnation: str) -> Configuration:
-        """With a learner more; the same one when it is there already.
+        """Return the configuration with a new learner, or this one if the same node is already a member.
 
         Raises:
-            Conflict: the id is taken, or there are ``PEERS_MAX`` members.
+            Conflict: the id is taken, or there are already ``PEERS_MAX`` members.
         """
         member = self.members.get(change.node)
         if member is not None:
             if (member.raft, member.http) == (change.raft, change.http) and incarnation in ("", member.incarnation):
                 return self
-            lost = bool(incarnation) and incarnation != member.incarnation != ""
-            if lost:
+            lost_data = bool(incarnation) and incarnation != member.incarnation != ""
+            if lost_data:
                 raise Conflict(f"{change.node} has lost its data directory: remove it, then add it")
             raise Conflict(
                 f"{change.node} is a member already, at {member.raft}: to change its address, use `discovery members "
                 f"update`; to replace it, remove it, then add it"
             )
         if len(self.members) >= limits.PEERS_MAX:
-            raise Conflict(f"the cluster has {len(self.members)} members, at most {limits.PEERS_MAX} are allowed")
+            raise Conflict(f"the cluster has {len(self.members)} members, and at most {limits.PEERS_MAX} are allowed")
         return self._with_member(change.node, Member(change.raft, incarnation, change.http, "learner"))
 
     def update_member(self, change: Update) -> Configuration:
@@ -119,19 +119,19 @@ class Configuration(msgspec.Struct, frozen=True):
         member = self.members.get(change.node)
         if member is None:
             raise NotFound(f"{change.node} is not a member; `discovery members` lists the members")
-        moved = msgspec.structs.replace(member, raft=change.raft, http=change.http or member.http)
-        return self if moved == member else self._with_member(change.node, moved)
+        updated_member = msgspec.structs.replace(member, raft=change.raft, http=change.http or member.http)
+        return self if updated_member == member else self._with_member(change.node, updated_member)
 
     def bind_incarnation(self, node: str, incarnation: str) -> Configuration:
-        """With the data directory of a learner that came now."""
+        """Return the configuration with the incarnation of a learner that has now connected."""
         return self._with_member(node, msgspec.structs.replace(self.members[node], incarnation=incarnation))
 
     def promote(self, node: str) -> Configuration:
-        """With a learner as a voter."""
+        """Return the configuration with a learner promoted to voter."""
         return self._with_member(node, msgspec.structs.replace(self.members[node], role="voter"))
 
     def remove_member(self, node: str) -> Configuration:
-        """Without a member.
+        """Return the configuration without a member.
 
         Raises:
             NotFound: there is no such member.
@@ -139,32 +139,32 @@ class Configuration(msgspec.Struct, frozen=True):
         """
         member = self.members.get(node)
         if member is None:
-            raise NotFound(f"{node} is no member")
+            raise NotFound(f"{node} is not a member")
         if self.voters() == {node}:
-            raise Conflict(f"{node} is the only member with a vote: a cluster needs one")
+            raise Conflict(f"cannot remove {node}: it is the only voter")
         former = self.former
         if member.incarnation:
             former = (*former, FormerMember(node, member.incarnation, member.raft))[-FORMER_MAX:]
-        members = {other: one for other, one in self.members.items() if other != node}
+        members = {peer: self.members[peer] for peer in self.members if peer != node}
         return Configuration(members, former, level=self.level)
 
     def raise_level(self, level: int) -> Configuration:
-        """With the same members at a higher feature level."""
+        """Return the configuration with the same members at a higher feature level."""
         return Configuration(self.members, self.former, level=level)
 
     def _with_member(self, node: str, member: Member) -> Configuration:
         members = dict(sorted({**self.members, node: member}.items()))
-        former = tuple(one for one in self.former if (one.node, one.incarnation) != (node, member.incarnation))
+        former = tuple(old for old in self.former if (old.node, old.incarnation) != (node, member.incarnation))
         return Configuration(members, former, level=self.level)
 
 
 def initial_configuration(members: Mapping[str, Member], level: int = feature_levels.LEVEL) -> Configuration:
-    """The one before any change."""
+    """Return the configuration of a newly bootstrapped cluster."""
     return Configuration(dict(sorted(members.items())), level=level)
 
 
 def is_single_change(before: Configuration, after: Configuration) -> bool:
-    """Whether their voters, each with its incarnation, differ by one at most."""
+    """Return whether the voters, compared by id and incarnation, differ by at most one."""
 
     def votes(configuration: Configuration) -> set[tuple[str, str]]:
         members = configuration.members
@@ -178,36 +178,36 @@ _decoder: Final = msgspec.msgpack.Decoder(Configuration)
 
 
 def encode_entry(configuration: Configuration) -> bytes:
-    """The bytes of its log entry; the index is where it stands."""
+    """Return the log entry for a configuration. Its index is given by its position in the log."""
     return MEMBERSHIP + _encoder.encode(configuration)
 
 
 def decode_entry(command: bytes, index: int) -> Configuration | None:
-    """The configuration of the log entry at ``index``, ``None`` when the entry holds none.
+    """Return the configuration in the log entry at ``index``, or ``None`` for another kind of entry.
 
     Raises:
-        CorruptData: it should hold one; whoever went on would count the wrong majorities.
+        CorruptData: the configuration cannot be decoded. Continuing would count the wrong majorities.
     """
     if not command.startswith(MEMBERSHIP):
         return None
     try:
         return msgspec.structs.replace(_decoder.decode(memoryview(command)[1:]), index=index)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise CorruptData(f"log entry {index} should say who the members are: {error}") from error
+        raise CorruptData(f"cannot decode the configuration in log entry {index}: {error}") from error
 
 
 def prepend_configuration(configuration: Configuration, state: Iterator[bytes]) -> Iterator[bytes]:
-    """The chunks of a snapshot: the configuration first, once there was a change (before it, all know the founded)."""
+    """Yield the chunks of a snapshot: the configuration, unless it is the initial one, and then the state."""
     if configuration.index:
         yield _SNAPSHOT_MARKER + _encoder.encode(configuration)
     yield from state
 
 
 def split_snapshot(chunks: Iterator[bytes]) -> tuple[Configuration | None, Iterator[bytes]]:
-    """(configuration, chunks of the state) of a snapshot; ``None``: nothing was changed before it.
+    """Return a snapshot's configuration (``None`` for the initial one) and its state chunks.
 
     Raises:
-        CorruptData: the configuration is damaged.
+        CorruptData: the configuration cannot be decoded.
     """
     first = next(chunks, None)
     if first is None:
@@ -217,36 +217,39 @@ def split_snapshot(chunks: Iterator[bytes]) -> tuple[Configuration | None, Itera
     try:
         return _decoder.decode(memoryview(first)[len(_SNAPSHOT_MARKER) :]), chunks
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise CorruptData(f"the members in a snapshot are damaged: {error}") from error
+        raise CorruptData(f"cannot decode the configuration in a snapshot: {error}") from error
 
 
 def decode_change(payload: bytes) -> Change:
-    """What a member asks the leader to change.
+    """Decode a membership change that a member sent to the leader.
 
     Raises:
-        InvalidInput: the bytes are no change.
+        InvalidInput: the payload is not a valid change.
     """
     try:
         change: Change = _change_decoder.decode(payload)
         return change
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise InvalidInput(f"not a change of members: {error}") from error
+        raise InvalidInput(f"cannot decode membership change: {error}") from error
 
 
 _change_decoder: Final[msgspec.msgpack.Decoder[Any]] = msgspec.msgpack.Decoder(Change)
 
 
 class ConfigurationHistory:
-    """The configurations that this node's snapshot and log hold; the newest is in effect (hazards 15 and 22).
+    """The configurations in this node's snapshot and log. The newest is the active one (hazards 15 and 22).
 
-    Nothing is concluded from what is *applied*: an entry counts from when it is in the log until it is cut.
+    An entry takes effect when it is appended, not when it is applied, and stays in effect unless it is truncated.
     """
 
     def __init__(self, seed: Configuration, known_level: int = feature_levels.LEVEL) -> None:
-        """``seed``: holds until snapshot or log say something else. ``known_level``: highest that this node knows.
+        """Start with ``seed``, which applies until the snapshot or log has a configuration.
 
-        Raises (here, and where a configuration is met):
-            Beyond: its level is higher; whoever went on would apply what he does not understand.
+        ``known_level`` is the highest feature level that this node supports.
+
+        Raises:
+            UnsupportedFeatureLevel: a configuration, here or in a later call, has a higher level. Continuing would
+                apply entries that this version does not understand.
         """
         self.known_level = known_level
         self._seed = msgspec.structs.replace(seed, index=0)
@@ -255,19 +258,19 @@ class ConfigurationHistory:
 
     @property
     def active(self) -> Configuration:
-        """The one in effect."""
+        """The configuration in effect."""
         return self._history[-1]
 
     def at(self, index: int) -> Configuration:
-        """The one of the log up to ``index``."""
-        known = self._history
-        position = len(known) - 1
-        while position and known[position].index > index:
+        """Return the configuration that is in effect at log index ``index``."""
+        history = self._history
+        position = len(history) - 1
+        while position and history[position].index > index:
             position -= 1
-        return known[position]
+        return history[position]
 
     def rebuild(self, base: Configuration | None, log: Any, after: int) -> None:
-        """From a snapshot (``base``, ``None``: it says nothing) that ends at ``after``, and the whole log behind it."""
+        """Rebuild from a snapshot that ends at ``after`` with configuration ``base``, if any, and the log after it."""
         self._history = [base or self._seed]
         self._check_level(self._history[0])
         for command, index, _ in log[:]:
@@ -275,7 +278,7 @@ class ConfigurationHistory:
                 self.on_append(command, index)
 
     def on_append(self, command: bytes, index: int) -> bool:
-        """An entry was added to the log; whether that changed who counts."""
+        """Record an appended entry, and return whether it changed the configuration."""
         configuration = decode_entry(command, index)
         if configuration is None:
             return False
@@ -284,16 +287,18 @@ class ConfigurationHistory:
         return True
 
     def _check_level(self, configuration: Configuration) -> None:
-        feature_levels.check(configuration.level, self.known_level, "the data directory is that of a cluster")
+        feature_levels.check(configuration.level, self.known_level, "the data directory belongs to a cluster")
 
     def truncate(self, index: int) -> bool:
-        """The log was cut from ``index`` on; whether that changed who counts."""
-        kept = [one for one in self._history if one.index < index] or self._history[:1]
-        changed = len(kept) != len(self._history)
-        self._history = kept
+        """Drop the configurations from ``index`` on, and return whether the active one changed."""
+        remaining = [configuration for configuration in self._history if configuration.index < index] or self._history[
+            :1
+        ]
+        changed = len(remaining) != len(self._history)
+        self._history = remaining
         return changed
 
     def compact(self, index: int) -> None:
-        """A snapshot up to ``index`` is durable: what came before its configuration is not asked for any more."""
+        """Drop the configurations that a durable snapshot at ``index`` has superseded."""
         base = self.at(index)
-        self._history = [base, *(one for one in self._history if one.index > index)]
+        self._history = [base, *(configuration for configuration in self._history if configuration.index > index)]

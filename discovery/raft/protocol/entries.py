@@ -1,7 +1,7 @@
-"""A log entry's bytes: many callers' commands in one, stamped with the log time. Pure.
+"""The encoding of log entries, and the log time that they carry. No I/O.
 
-``0x00 | log time, u64 ms | msgpack [[wire id, command], …]``; a no-op is the single byte ``0x01`` (PySyncObj's
-command types).
+A regular entry packs many callers' commands: ``0x00 | log time, u64 ms | msgpack [[wire id, command], ...]``. A no-op
+is the single byte ``0x01``. The first byte is PySyncObj's command type.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from discovery.raft.protocol.messages import Entry, Item
 REGULAR: Final = b"\x00"
 NO_OP: Final = b"\x01"
 ITEM_BYTES: Final = 32
-"""An upper bound of what framing adds to one command."""
+"""An upper bound for the framing overhead of one command."""
 
 _HEADER_BYTES: Final = 9
 _encoder: Final = msgspec.msgpack.Encoder()
@@ -26,47 +26,47 @@ _decoder: Final = msgspec.msgpack.Decoder(list[Item])
 
 
 def pack(time_ms: int, items: list[Item]) -> bytes:
-    """The bytes of one entry."""
+    """Encode a regular entry."""
     return REGULAR + time_ms.to_bytes(8, "big") + _encoder.encode(items)
 
 
 def unpack(command: bytes) -> tuple[int, list[Item]]:
-    """(log time in ms, items); ``(0, [])`` for a no-op.
+    """Return the log time in ms and the items of an entry; ``(0, [])`` if it is not a regular entry.
 
     Raises:
-        InvalidInput: the bytes are no entry (the same bytes fail on every node alike).
+        InvalidInput: the entry cannot be decoded. The same bytes fail in the same way on every node.
     """
     if not command.startswith(REGULAR):
         return 0, []
     try:
         return time_of(command), _decoder.decode(memoryview(command)[_HEADER_BYTES:])
     except msgspec.MsgspecError as error:
-        raise InvalidInput(f"a log entry holds no commands: {error}") from error
+        raise InvalidInput(f"cannot decode the commands in a log entry: {error}") from error
 
 
 def apply_entry(
     entry: Entry, level: int, apply: Callable[[bytes, Meta], object], on_result: Callable[[bytes, object], None]
 ) -> int:
-    """Apply an entry's commands and return their number. No content keeps the next entry from applying (hazard 13)."""
+    """Apply an entry's commands and return their number. No content can block the next entry (hazard 13)."""
     command, index, term = entry
     try:
         time_ms, items = unpack(command)
     except InvalidInput:
         return 0
     meta = Meta(index, term, time_ms, level)
-    for wire, data in items:
+    for wire_id, data in items:
         try:
             result = apply(data, meta)
         except MemoryError:
             raise
         except Exception as error:  # the same on every node, as the machine is deterministic
             result = error
-        on_result(wire, result)
+        on_result(wire_id, result)
     return len(items)
 
 
 def time_of(command: bytes) -> int:
-    """The log time of an entry in ms, 0 for a no-op."""
+    """Return the log time of an entry in ms; 0 for a no-op."""
     return int.from_bytes(command[1:_HEADER_BYTES], "big")
 
 
@@ -75,23 +75,26 @@ _NS_PER_S: Final = 1_000_000_000
 
 
 class LogClock:
-    """Log time: the leader's wall clock steers it, the time that went by bounds it (docs/decisions/010-log-time.md).
+    """The leader's source of log time, which follows the wall clock at a limited rate.
 
-    From one entry to the next it moves by what the wall clock asks for, but by three quarters of the elapsed time at
-    least and by five quarters at most, however many entries there are. So it never falls, never stands still under
-    a clock that is behind, and a clock far ahead makes ten minutes of log time eight minutes long, not shorter.
+    Between two entries, log time moves toward the wall clock by at least 3/4 and at most 5/4 of the elapsed time,
+    regardless of the number of entries. It never decreases, and it keeps advancing when the wall clock is behind. With
+    a wall clock far ahead, ten minutes of log time still take at least eight minutes. See
+    ``docs/decisions/010-log-time.md``.
     """
 
     def __init__(self, previous_ms: int, now: float) -> None:
-        """``previous_ms``: log time of the last entry (0: there is none, the wall clock is taken).
+        """Continue from the last entry.
 
-        ``now``: seconds, when that entry came here or later; time in which no process ran is not known to anybody.
+        Args:
+            previous_ms: its log time; 0 if there is none, in which case the wall clock is used.
+            now: the monotonic time in seconds at which it arrived here, or later. Downtime is not counted.
         """
         self._log_ns = previous_ms * _NS_PER_MS
         self._at_ns = int(now * _NS_PER_S)
 
     def stamp(self, now: float, wall_ms: int) -> int:
-        """The log time of an entry made now, in ms."""
+        """Return the log time in ms for an entry created now."""
         at_ns, wall_ns = int(now * _NS_PER_S), wall_ms * _NS_PER_MS
         if self._log_ns:
             elapsed_ns = max(0, at_ns - self._at_ns)

@@ -9,13 +9,13 @@ from discovery.raft.protocol.configuration import Configuration, FormerMember, M
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The content of ``identity.json``. ``cluster`` is empty and ``members`` too until the cluster is founded.
+    """The content of ``identity.json``. ``cluster`` and ``members`` are empty until the cluster is bootstrapped.
 
     Args:
-        members, former: as this node applied them last; what snapshot and log say goes before them.
-        index: of the log entry that says so, 0 for the founding.
-        told: index of the entry by which, as others told, this node is no member any more; 0: never.
-        level: the feature level in force, as this node applied it last.
+        members, former: from the last configuration that this node applied; the snapshot and log take precedence.
+        index: the log index of that configuration; 0 for the initial one.
+        removed_at: the index of the configuration that removed this node, as reported by other nodes; 0 if none.
+        level: the cluster's feature level, as last applied by this node.
         supersedes: ids of the clusters that this one replaced through ``discovery recover``.
         fenced_by: the node that reported that this node's cluster was replaced; empty if it was not.
         copies: ids of clusters that were recovered from a copy of a running member; they cannot fence off this node.

@@ -1,9 +1,9 @@
-"""Messages between peers: one strict msgpack schema a kind, and the length-prefixed frames they travel in. Pure.
+"""Peer messages, each with a strict msgpack schema, and their length-prefixed frames. No I/O.
 
-Every message that speaks for a node's Raft state carries the sender's ``term`` (hazards 10 and 16): a receiver drops
-what belongs to an older term and adopts a newer one. Nothing here can execute anything: plain data, decoded by schema.
+Every Raft message carries the sender's ``term`` (hazards 10 and 16). A receiver ignores an older term and adopts a
+newer one. Messages are plain data decoded by schema, so they cannot execute code.
 
-A frame is ``u32 big endian length | msgpack``. Handshake frames belong to the transport and travel before these.
+A frame is ``u32 big endian length | msgpack``. The transport's handshake frames precede these on a connection.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ Item = tuple[bytes, bytes]
 
 
 class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag="append"):
-    """Leader to follower: entries after (``prev_index``, ``prev_term``), none for a heartbeat.
+    """The leader's entries that follow (``prev_index``, ``prev_term``). A heartbeat has none.
 
     Args:
         commit: the leader's commit index.
-        round: number of the newest confirmation round of this leader in this term; echoed in the answer.
+        round: the number of the leader's newest confirmation round, which the response echoes.
     """
 
     term: Number
@@ -43,12 +43,13 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag="append"):
 
 
 class NextIndex(msgspec.Struct, frozen=True, array_like=True, tag="next"):
-    """Follower's answer to :class:`AppendEntries` (PySyncObj's ``next_node_idx``).
+    """The follower's response to :class:`AppendEntries` (PySyncObj's ``next_node_idx``).
 
     Args:
-        next: success: everything below is verified against this leader and durable here. ``reset``: send from here.
-        round: the number that came with the message being answered (0: none).
-        applied: last index applied here, for the status page.
+        next: with ``success``, all entries below it are verified against this leader and durable. With ``reset``, the
+            leader should resend from it.
+        round: the round number of the request; 0 if it had none.
+        applied: the follower's applied index, for status reports.
     """
 
     term: Number
@@ -60,7 +61,7 @@ class NextIndex(msgspec.Struct, frozen=True, array_like=True, tag="next"):
 
 
 class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag="vote"):
-    """Candidate to all."""
+    """A candidate's request for a vote."""
 
     term: Number
     last_log_index: Number
@@ -68,14 +69,14 @@ class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag="vote"):
 
 
 class ResponseVote(msgspec.Struct, frozen=True, array_like=True, tag="voted"):
-    """Answer to :class:`RequestVote`; a refusal only tells our term."""
+    """The response to :class:`RequestVote`. A rejection serves only to report the sender's term."""
 
     term: Number
     granted: bool
 
 
 class PreVote(msgspec.Struct, frozen=True, array_like=True, tag="prevote"):
-    """Would you vote for me in ``next_term``? Changes nothing at the receiver (Raft thesis section 9.6)."""
+    """A request to say whether the receiver would vote for the sender in ``next_term`` (dissertation, section 9.6)."""
 
     term: Number
     next_term: Number
@@ -85,7 +86,7 @@ class PreVote(msgspec.Struct, frozen=True, array_like=True, tag="prevote"):
 
 
 class PreVoteResponse(msgspec.Struct, frozen=True, array_like=True, tag="prevoted"):
-    """Answer to attempt ``attempt`` of :class:`PreVote`."""
+    """The response to the :class:`PreVote` with the same ``attempt``."""
 
     term: Number
     attempt: Number
@@ -93,14 +94,14 @@ class PreVoteResponse(msgspec.Struct, frozen=True, array_like=True, tag="prevote
 
 
 class Propose(msgspec.Struct, frozen=True, array_like=True, tag="propose"):
-    """Follower to the leader *of term* ``term``: any other term refuses (hazard 24)."""
+    """Commands that a follower forwards to the leader of ``term``. They are refused in any other term (hazard 24)."""
 
     term: Number
     items: tuple[Item, ...]
 
 
 class ProposeRefused(msgspec.Struct, frozen=True, array_like=True, tag="refused"):
-    """These items of a :class:`Propose` were not taken; ``overloaded`` says why."""
+    """The wire ids of refused :class:`Propose` items. Unless ``overloaded``, the sender does not lead that term."""
 
     term: Number
     ids: tuple[bytes, ...]
@@ -108,12 +109,12 @@ class ProposeRefused(msgspec.Struct, frozen=True, array_like=True, tag="refused"
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag="chunk"):
-    """Leader to a follower whose next entry the log no longer holds: raw bytes of a snapshot file.
+    """Raw bytes of a snapshot file, for a follower whose next entry has been compacted.
 
     Args:
-        index, last_term: the last log entry that the snapshot holds.
-        offset, size: where ``data`` belongs, and the size of the whole file.
-        digest: SHA-256 of the whole file.
+        index, last_term: the last log entry in the snapshot.
+        offset, size: the position of ``data``, and the size of the entire file.
+        digest: the SHA-256 of the entire file.
     """
 
     term: Number
@@ -126,7 +127,7 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag="chunk"):
 
 
 class SnapshotAck(msgspec.Struct, frozen=True, array_like=True, tag="chunked"):
-    """Answer to :class:`SnapshotChunk`: go on at ``offset``; ``done``: all up to ``index`` is applied and durable."""
+    """The response to :class:`SnapshotChunk`: continue at ``offset``, or ``done`` if ``index`` is applied durably."""
 
     term: Number
     index: Number
@@ -135,14 +136,14 @@ class SnapshotAck(msgspec.Struct, frozen=True, array_like=True, tag="chunked"):
 
 
 class ReadIndex(msgspec.Struct, frozen=True, array_like=True, tag="read"):
-    """Follower to leader: tell the index that must be applied to serve a read that began now."""
+    """A follower's request for the index that it must apply before serving a read that starts now."""
 
     term: Number
     token: Number
 
 
 class ReadIndexReply(msgspec.Struct, frozen=True, array_like=True, tag="readable"):
-    """The index, confirmed by a round begun after the question; ``None``: ask another."""
+    """The read index, confirmed by a round that started after the request; ``None`` if the sender is not the leader."""
 
     term: Number
     token: Number
@@ -150,13 +151,13 @@ class ReadIndexReply(msgspec.Struct, frozen=True, array_like=True, tag="readable
 
 
 class Campaign(msgspec.Struct, frozen=True, array_like=True, tag="campaign"):
-    """Leader to the target of a transfer: begin an election at once, without pre-vote."""
+    """The leader's request that the transfer target start an election at once, without a pre-vote (TimeoutNow)."""
 
     term: Number
 
 
 class AppRequest(msgspec.Struct, frozen=True, array_like=True, tag="ask"):
-    """A question between registries (a batch of heartbeats…); answered by :class:`AppResponse` with the same ``id``."""
+    """An application request between nodes, such as a batch of heartbeats."""
 
     id: Number
     kind: str
@@ -164,7 +165,10 @@ class AppRequest(msgspec.Struct, frozen=True, array_like=True, tag="ask"):
 
 
 class AppResponse(msgspec.Struct, frozen=True, array_like=True, tag="answer"):
-    """Answer to :class:`AppRequest`; ``error`` is a code of :mod:`discovery.errors`, with its text as payload."""
+    """The response to the :class:`AppRequest` with the same ``id``.
+
+    On failure, ``error`` is a code from :mod:`discovery.errors` and ``payload`` is the error text.
+    """
 
     id: Number
     error: str
@@ -186,10 +190,10 @@ RaftMessage = (
     | ReadIndexReply
     | Campaign
 )
-"""What the engine sends and receives."""
+"""The messages that the engine sends and receives."""
 
 Message = RaftMessage | AppRequest | AppResponse
-"""Everything on a peer connection after the handshake; the last two are the driver's."""
+"""Every message on a peer connection after the handshake. The last two belong to the RPC layer."""
 
 _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(Message)
@@ -198,59 +202,59 @@ LENGTH_BYTES: Final = _LENGTH.size
 
 
 def encode(message: Message) -> bytes:
-    """The payload of one frame."""
+    """Return the payload of the frame for a message."""
     return _encoder.encode(message)
 
 
 def decode(payload: bytes | memoryview) -> Message:
-    """The message.
+    """Decode the payload of a frame.
 
     Raises:
-        InvalidInput: the bytes are no message of this version; close the connection.
+        InvalidInput: it is not a message that this version knows; close the connection.
     """
     try:
         message: Message = _decoder.decode(payload)
         return message
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, OverflowError) as error:
-        raise InvalidInput(f"a peer sent something that is no message: {error}") from error
+        raise InvalidInput(f"cannot decode peer message: {error}") from error
 
 
 def frame(payload: bytes) -> bytes:
-    """The payload with its length before it.
+    """Prefix a payload with its length.
 
     Raises:
-        InvalidInput: above the frame limit (a defect here: entries, proposals and chunks are capped below it).
+        InvalidInput: it exceeds the frame limit. This is an internal error: entries, proposals and chunks are smaller.
     """
     if len(payload) > limits.PEER_FRAME_BYTES_MAX:
-        raise InvalidInput(f"a peer frame of {len(payload)} bytes is above {limits.PEER_FRAME_BYTES_MAX}")
+        raise InvalidInput(f"a peer frame of {len(payload)} bytes exceeds the limit of {limits.PEER_FRAME_BYTES_MAX}")
     return _LENGTH.pack(len(payload)) + payload
 
 
 class FrameDecoder:
-    """Splits a byte stream into payloads; never holds more than one frame's bytes beyond what it was fed."""
+    """A splitter of a byte stream into payloads. Between calls it buffers less than one frame."""
 
     def __init__(self, bytes_max: int = limits.PEER_FRAME_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The payloads that are complete now, in order.
+        """Add received bytes and return the payloads that are now complete, in order.
 
         Raises:
-            InvalidInput: a length above the limit; close the connection.
+            InvalidInput: a length exceeds the limit; close the connection.
         """
         buffer = self._buffer
         buffer += data
-        payloads, at = [], 0
-        while len(buffer) - at >= LENGTH_BYTES:
-            (length,) = _LENGTH.unpack_from(buffer, at)
+        payloads, offset = [], 0
+        while len(buffer) - offset >= LENGTH_BYTES:
+            (length,) = _LENGTH.unpack_from(buffer, offset)
             if length > self._bytes_max:
-                raise InvalidInput(f"a peer announced a frame of {length} bytes, above {self._bytes_max}")
-            end = at + LENGTH_BYTES + length
+                raise InvalidInput(f"a peer announced a frame of {length} bytes; the limit is {self._bytes_max}")
+            end = offset + LENGTH_BYTES + length
             if end > len(buffer):
                 break
-            payloads.append(bytes(memoryview(buffer)[at + LENGTH_BYTES : end]))
-            at = end
-        if at:
-            del buffer[:at]
+            payloads.append(bytes(memoryview(buffer)[offset + LENGTH_BYTES : end]))
+            offset = end
+        if offset:
+            del buffer[:offset]
         return payloads

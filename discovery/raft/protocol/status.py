@@ -1,4 +1,4 @@
-"""What Raft tells of itself: of the engine, of each peer, of the disk, and for people. Pure."""
+"""Status records for the engine, peers, members, disk and certificate. No I/O."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ Role = Literal["leader", "candidate", "follower"]
 
 
 class PeerStatus(msgspec.Struct, frozen=True):
-    """A peer as this node sees it. ``match`` is known at the leader, ``applied`` and contact where there was one."""
+    """A peer as this node sees it.
+
+    ``match`` and ``applied`` are known only on the leader. ``last_contact_s`` is ``None`` before the first message.
+    """
 
     id: str
     connected: bool
@@ -26,11 +29,11 @@ class EngineStatus(msgspec.Struct, frozen=True):
     """The Raft state of this node.
 
     Args:
-        leaderless_s: seconds since a leader was last known, 0 when one is.
-        full: why this node has no room to write, empty when it has.
-        standing: what this node is by the configuration in effect here.
-        caught_up: it leads, or has applied what was committed when it first heard a leader. ``commit`` does not
-            tell: that never passes the end of its own log.
+        leaderless_s: seconds since a leader was last known; 0 if one is known.
+        full: the disk-full error that blocks this node; empty if there is none.
+        member_role: this node's role in its active configuration.
+        caught_up: whether it leads, or has applied everything that was committed when it first heard from a leader.
+            ``commit`` does not show this, because it never passes the end of the local log.
     """
 
     node: str
@@ -53,11 +56,13 @@ class EngineStatus(msgspec.Struct, frozen=True):
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
-    """A member for people: :class:`PeerStatus` with the addresses that the transport knows.
+    """A member as reported to operators: :class:`PeerStatus` plus its addresses and version.
 
-    ``problem``: what hinders its disk, as it told; empty: nothing that is known here.
-    ``level``: the highest feature level that it announced, ``None`` before it was heard; ``version``: of its program.
-    ``raft_mismatch``: the Raft address that it advertises, if that contradicts ``raft``.
+    Args:
+        problem: the disk error that it reported; empty if none is known.
+        level: the highest feature level that it announced; ``None`` before its first announcement.
+        version: its program version.
+        raft_mismatch: the Raft address that it advertises, if that contradicts ``raft``.
     """
 
     id: str
@@ -74,15 +79,15 @@ class MemberStatus(msgspec.Struct, frozen=True):
 
 
 class DiskStatus(msgspec.Struct, frozen=True):
-    """The data directory in figures.
+    """Sizes and write statistics of the data directory.
 
     Args:
-        full: why there is no room to write, empty when there is.
-        log_bytes, snapshot_bytes: of the files of the log and of the newest snapshot.
-        syncs, sync_s: batches that were written to the log since the start, and the seconds that took in all.
-        fulls: batches of the log that found no room.
-        stalled: why the disk counts as one that does not answer, empty when it does.
-        stalled_s: seconds that the write which is under way has taken so far, 0 when none is.
+        full: the disk-full error; empty if there is space.
+        log_bytes, snapshot_bytes: the size of the log files and of the newest snapshot.
+        syncs, sync_s: the number of log batches written since startup, and the total seconds that they took.
+        full_count: the number of log batches that failed because the disk was full.
+        stalled: the error text if the disk is not responding; otherwise empty.
+        stalled_s: seconds that the current write has been in progress; 0 if there is none.
     """
 
     full: str = ""
@@ -96,16 +101,16 @@ class DiskStatus(msgspec.Struct, frozen=True):
 
     @property
     def problem(self) -> str:
-        """What keeps this node from writing, empty when nothing does."""
+        """The error that keeps this node from writing; empty if there is none."""
         return self.stalled or self.full
 
 
 class CertificateStatus(msgspec.Struct, frozen=True):
-    """The certificate that this node shows to peers.
+    """The certificate that this node presents to peers.
 
     Args:
-        expires: when it or its authority does, seconds since 1970; 0 when none fits.
-        unfit: why the files as they are now do not fit, empty when they do.
+        expires: the Unix time at which it or its CA expires; 0 if no valid certificate is loaded.
+        error: why the current certificate files are invalid; empty if they are valid.
     """
 
     expires: float = 0.0
@@ -113,9 +118,9 @@ class CertificateStatus(msgspec.Struct, frozen=True):
 
 
 class RaftStatus(msgspec.Struct, frozen=True):
-    """What the facade tells: :class:`EngineStatus` and all members, this node included.
+    """The result of ``Raft.status``: the engine's state and all members, including this node.
 
-    ``level``: the feature level in force, as this node has applied it.
+    ``level`` is the cluster's feature level, as applied on this node.
     """
 
     node: str

@@ -1,22 +1,24 @@
-"""What the rooms of Raft agree on: protocols of the seams, and the structs that cross them.
+"""The interfaces between the Raft packages, and the structs that they exchange.
 
-The engine (:mod:`.engine`) is sans-I/O: events go in, :class:`Output` comes out. Its driver (asyncio, or the
-simulator in virtual time) does this, and nothing else, in a loop::
+The engine (:mod:`discovery.raft.core.engine`) does no I/O: events go in and :class:`Output` comes out. Its driver,
+which is an asyncio task or the simulator, runs exactly this loop::
 
-    output = engine.step()                      # the pass of one wake-up
-    send(output.early)                          # append_entries, forwarded proposals: their term is already durable
-    for job in output.jobs: run_job(job) in a thread, afterwards engine.job_done(job, result)
+    output = engine.step()              # one pass
+    send(output.early)                  # appends and forwarded proposals: their term is already durable
+    for job in output.jobs:
+        start(job)                      # run_job(job) in a thread, then engine.job_done(job, result)
     if output.batch is not None:
-        wal.write(output.batch)                 # in a thread; the engine is not touched except by events
-    engine.synced()                             # always, also without a batch
-    send(output.late)                           # votes, acknowledgements: they speak of what is durable now
-    (or, when writing raised DiskFull: engine.unsynced(why), and output.late is dropped: nothing of it may be promised)
-    answer(output.resolved, output.confirmed, output.readable)
-    wait for an event or until engine.next_deadline()
+        wal.write(output.batch)         # in a thread; only events may reach the engine meanwhile
+    engine.synced()                     # always, even without a batch
+    send(output.late)                   # votes and acknowledgments: their content is now durable
+    resolve(output.resolved, output.confirmed, output.readable)
+    wait for an event, or until engine.next_deadline()
+
+If the write raises DiskFull, the driver calls ``engine.sync_failed`` instead of ``synced`` and drops ``output.late``.
+If it raises anything else, the driver ends the process at once.
 
 Events (:meth:`EngineAPI.receive`, ``connected``, ``disconnected``, ``propose``, ``confirm``, ``read_index``,
-``job_done``) only queue and may come at any time, also during the sync; after each, step again. If writing raises,
-end the process at once.
+``job_done``) are only queued. They may arrive at any time, even during the sync, and each requires another pass.
 """
 
 from __future__ import annotations
@@ -46,30 +48,33 @@ class Machine(Protocol):
 
     @property
     def time_ms(self) -> int:
-        """Log time of the last command applied (0: none); the next leader's log time never falls below it."""
+        """The log time of the last applied command, or 0. The next leader's log time never falls below it."""
 
     def apply(self, command: bytes, meta: Meta) -> object:
-        """Apply one committed command; the value goes to the proposer. Deterministic and total (hazard 13)."""
+        """Apply a committed command and return the proposer's result. Must be deterministic and total (hazard 13)."""
 
     def snapshot(self) -> Callable[[], Iterator[bytes]]:
-        """A cheap copy now; the function returned produces chunks (<= SNAPSHOT_CHUNK_BYTES), maybe in a thread."""
+        """Take a cheap copy, and return a function that yields it in chunks of at most SNAPSHOT_CHUNK_BYTES.
+
+        The function may run in another thread.
+        """
 
     def load(self, chunks: Iterator[bytes]) -> Any:
-        """Build a state from a snapshot's chunks without touching the present one; may run in a thread.
+        """Build a state from a snapshot's chunks without changing the current one. May run in another thread.
 
         Raises:
-            CorruptData: the chunks are no state.
+            CorruptData: the chunks are not a valid state.
         """
 
     def install(self, state: Any) -> None:
-        """Make what :meth:`load` built the present state."""
+        """Replace the current state with one that :meth:`load` built."""
 
     def role(self, role: Role, term: int, leader: str | None, ready: bool) -> None:
-        """Called on every change of any argument. ``ready``: leader, and the no-op of its term is applied."""
+        """Handle a change of any argument. ``ready`` means that this node leads and has applied its term's no-op."""
 
 
 class Log(Protocol):
-    """The write-ahead log (:class:`discovery.raft.storage.wal.Wal`), as the engine sees it; PySyncObj's journal and more."""
+    """The write-ahead log as the engine sees it: PySyncObj's journal interface plus hard state and batching."""
 
     term: int
     voted_for: str | None
@@ -78,18 +83,18 @@ class Log(Protocol):
         """Append one entry."""
 
     def clear(self) -> None:
-        """Forget all entries."""
+        """Remove all entries."""
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
-        """Cut from a *position* on."""
+        """Remove the entries from a list *position* on."""
 
     def __getitem__(self, item: Any) -> Any: ...
     def __len__(self) -> int: ...
     def getRaftCommitIndex(self) -> int:
-        """The commit hint."""
+        """Return the stored commit index, which is only a hint."""
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Note the commit index; it is written with the next batch."""
+        """Set the commit index. It is written with the next batch."""
 
     @property
     def commit_pending(self) -> bool:
@@ -99,26 +104,26 @@ class Log(Protocol):
         """Make the next :meth:`take` return a batch even if only the commit index has advanced."""
 
     def take(self) -> bytes | None:
-        """What has gathered, as one batch."""
+        """Return the changes since the last call as one batch, or ``None``."""
 
     def compact(self, index: int) -> None:
-        """Give up what a durable snapshot at ``index`` holds, but not entry ``index`` itself."""
+        """Release entries that a durable snapshot at ``index`` covers, except entry ``index`` itself."""
 
     @property
     def bytes_retained(self) -> int:
-        """Bytes on the disk."""
+        """The size of the log on disk."""
 
     @property
     def bytes_written(self) -> int:
-        """Bytes written since the start; only grows."""
+        """The total bytes written since startup."""
 
 
 class SnapshotFile(Protocol):
-    """A finished snapshot. It stays readable while held, also after a newer one replaced it (or raises OSError)."""
+    """A complete snapshot. After a newer one replaces it, reads either still succeed or raise OSError."""
 
     @property
     def index(self) -> int:
-        """Last log index it holds."""
+        """The index of its last log entry."""
 
     @property
     def term(self) -> int:
@@ -126,63 +131,63 @@ class SnapshotFile(Protocol):
 
     @property
     def size(self) -> int:
-        """Bytes of the raw file."""
+        """The file size in bytes."""
 
     @property
     def digest(self) -> bytes:
-        """SHA-256 of the raw file."""
+        """The SHA-256 of the file."""
 
     def read(self, offset: int, size: int) -> bytes:
-        """Raw bytes of the file (for a transfer)."""
+        """Return raw bytes of the file, for a transfer."""
 
     def chunks(self) -> Iterator[bytes]:
-        """What the writer was given, chunk by chunk, checksums verified; raises CorruptData."""
+        """Yield the chunks that were written, verifying their checksums. Raises CorruptData."""
 
 
 class SnapshotWriter(Protocol):
-    """A snapshot being written here."""
+    """A snapshot that is being written locally."""
 
     def append(self, chunk: bytes) -> None:
         """Add a chunk."""
 
     def commit_sync(self) -> SnapshotFile:
-        """fsync, rename, fsync the directory, remove older ones (blocking)."""
+        """Sync and rename the file, sync the directory, and remove older snapshots (blocking)."""
 
     def discard(self) -> None:
-        """Forget what was written."""
+        """Delete the partial file."""
 
 
 class SnapshotReceiver(Protocol):
-    """A snapshot file arriving from the leader, raw."""
+    """A snapshot file that is being received from the leader."""
 
     def append(self, data: bytes) -> None:
-        """Add the bytes that follow."""
+        """Append the next raw bytes."""
 
     def commit_sync(self) -> SnapshotFile:
-        """Verify size, SHA-256 and checksums, then as :meth:`SnapshotWriter.commit_sync`; raises CorruptData."""
+        """Verify size, SHA-256 and checksums, then commit like :class:`SnapshotWriter`. Raises CorruptData."""
 
     def discard(self) -> None:
-        """Forget what was written."""
+        """Delete the partial file."""
 
 
 class SnapshotStore(Protocol):
-    """Where snapshots are."""
+    """The snapshots of one node."""
 
     def latest(self) -> SnapshotFile | None:
-        """The newest finished one; raises CorruptData when it cannot be read (hazard 8: that stops the node)."""
+        """Return the newest complete snapshot. Raises CorruptData if it is damaged, which stops the node (hazard 8)."""
 
     def writer(self, index: int, term: int) -> SnapshotWriter:
-        """Begin a snapshot of the state at ``index``."""
+        """Start a snapshot of the state at ``index``."""
 
     def receiver(self, index: int, term: int, size: int, digest: bytes) -> SnapshotReceiver:
-        """Begin to receive a file."""
+        """Start receiving a snapshot file."""
 
     def free_bytes(self) -> int:
-        """How many bytes there is room for, as far as the file system says."""
+        """Return the free space that the file system reports."""
 
 
 class SaveSnapshot(msgspec.Struct, frozen=True, eq=False):
-    """Job: write a snapshot of state and members at ``index``."""
+    """A job that writes a snapshot of the state and configuration at ``index``."""
 
     index: int
     term: int
@@ -191,7 +196,7 @@ class SaveSnapshot(msgspec.Struct, frozen=True, eq=False):
 
 
 class InstallSnapshot(msgspec.Struct, frozen=True, eq=False):
-    """Job: make a received snapshot durable and build its state."""
+    """A job that makes a received snapshot durable and builds its state."""
 
     index: int
     term: int
@@ -204,20 +209,25 @@ Job = SaveSnapshot | InstallSnapshot
 def load_snapshot(
     snapshot: SnapshotFile, machine: Machine, known_level: int = feature_levels.LEVEL
 ) -> tuple[Configuration | None, Any]:
-    """Members (``None``: nothing was changed before it) and state of a snapshot; raises CorruptData, Beyond."""
+    """Return a snapshot's configuration (``None`` for the initial one) and its state.
+
+    Raises:
+        CorruptData: the snapshot is damaged.
+        UnsupportedFeatureLevel: its feature level is above ``known_level``.
+    """
     members, chunks = split_snapshot(snapshot.chunks())
     if members is not None:
-        feature_levels.check(members.level, known_level, "the snapshot is that of a cluster")
+        feature_levels.check(members.level, known_level, "the snapshot belongs to a cluster")
     return members, machine.load(chunks)
 
 
 def run_job(job: Job, snapshots: SnapshotStore, machine: Machine) -> Any:
-    """Do a job's blocking work (in a thread); its value goes into ``engine.job_done``.
+    """Do a job's blocking work in a thread. Pass the result to ``engine.job_done``.
 
     Raises:
-        OSError: the disk failed; the process must end.
-        CorruptData: a received snapshot is damaged; give the exception to ``engine.job_done``.
-        DiskFull: what was written so far is removed; give the exception to ``engine.job_done``.
+        OSError: the disk failed; the process must exit.
+        CorruptData: a received snapshot is damaged; pass the exception to ``engine.job_done``.
+        DiskFull: the partial file was removed; pass the exception to ``engine.job_done``.
     """
     if isinstance(job, InstallSnapshot):
         return load_snapshot(job.receiver.commit_sync(), machine)
@@ -238,16 +248,16 @@ def save_snapshot(job: SaveSnapshot, snapshots: SnapshotStore) -> SnapshotFile:
 
 
 class Output(msgspec.Struct, eq=False):
-    """What a pass asks of the driver.
+    """The work that a pass hands to the driver.
 
     Args:
-        early: may leave before the sync. One message object may stand for several peers: encode it once.
+        early: messages that may be sent before the sync. Several peers may share one message object; encode it once.
         batch: bytes for ``wal.write``, or ``None``.
-        late: must leave after the sync, in this order.
-        jobs: blocking work for a thread, beside everything else.
-        resolved: (token of ``propose``, result of ``apply`` or an exception), to be answered after the sync.
-        confirmed: (token of ``confirm``, term or NotApplied).
-        readable: (token of ``read_index``, index now applied or Unavailable).
+        late: messages that must be sent after the sync, in this order.
+        jobs: blocking work to run concurrently in a thread.
+        resolved: (``propose`` token, result of ``apply`` or an exception), to be delivered after the sync.
+        confirmed: (``confirm`` token, term or NotApplied).
+        readable: (``read_index`` token, applied index or Unavailable).
     """
 
     early: list[tuple[str, RaftMessage]] = []
@@ -260,7 +270,7 @@ class Output(msgspec.Struct, eq=False):
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """Times in seconds and sizes in bytes; slow disks or loaded hosts double the times."""
+    """Raft timeouts in seconds and sizes in bytes. Double the timeouts for slow disks or loaded hosts."""
 
     election_min_s: float = 0.5
     election_max_s: float = 1.0
@@ -293,82 +303,83 @@ class EngineAPI(Protocol):
                settings: Settings = Settings(), incarnation: str = "", members: Configuration | None = None,
                level: int = LEVEL)
 
-    ``members`` were founded (or, for tests, are this node and ``peers``): what snapshot and log say goes before them.
-    ``level`` is the highest feature level that this node knows.
-    ``clock`` is monotonic seconds, the one that ``next_deadline`` speaks of;
-    ``random`` must differ from process to process (it also names this incarnation of the process). It loads the
-    newest snapshot (blocking) and raises CorruptData.
+    The constructor loads the newest snapshot (blocking) and may raise CorruptData.
 
-    ``before_round``: attribute, ``Callable[[], None] | None``; called inside ``step`` before a round is answered;
-    what it hands to the transport stands before the answer in the stream.
+    * ``members`` is the initial configuration; tests may give ``peers`` instead. The snapshot and log take precedence.
+    * ``level`` is the highest feature level that this node supports.
+    * ``clock`` returns monotonic seconds; all deadlines refer to it.
+    * ``random`` must be seeded differently in each process, because it also generates the process id in wire ids.
+
+    The ``before_round`` callback runs inside ``step`` before a round is acknowledged. Anything that it sends precedes
+    the acknowledgment on the connection.
     """
 
     before_round: Callable[[], None] | None
 
     def receive(self, peer: str, message: RaftMessage) -> None:
-        """A message of a member, of its present connection only."""
+        """Queue a message that arrived on the peer's current connection."""
 
     def connected(self, peer: str, incarnation: str = "") -> None:
-        """A stream to and from a node of this cluster begins. Loss within it is impossible: a dropped frame ends it.
+        """Report a new connection to a node of this cluster. It must lose no message: a dropped frame ends it.
 
-        ``incarnation``: of its data directory; only with the one in the configuration the node counts as a member.
+        The node counts as a member only if ``incarnation``, that of its data directory, matches the configuration.
         """
 
     def empty_node_connected(self, peer: str, incarnation: str) -> None:
-        """A node with an empty data directory is connected: a learner of that id may be waited for."""
+        """Report a connected node with an empty data directory. It may be a learner that the leader is waiting for."""
 
     def level_announced(self, peer: str, level: int) -> None:
-        """A node announced the highest feature level that it knows; what was never announced holds the cluster's."""
+        """Record the highest feature level that a node supports. The level is not raised until all have announced."""
 
     def removal_reported(self, index: int) -> None:
-        """Others have applied a configuration, at ``index``, in which this node is not."""
+        """Record that other nodes applied a configuration at ``index`` that excludes this node."""
 
     def change(self, token: Hashable, change: Change) -> None:
-        """Leader only: add or remove a member; the answer (a :class:`Configuration`) comes in ``Output.resolved``."""
+        """Request a membership change (leader only). The new configuration appears in ``Output.resolved``."""
 
     def members(self) -> tuple[Configuration, Configuration]:
-        """The configurations (in effect, applied)."""
+        """Return the active configuration and the applied one."""
 
     def disconnected(self, peer: str, hint: bool = True) -> None:
-        """The stream ended; ``hint``: the peer's side was closed, its process may be dead."""
+        """Report a lost connection. ``hint`` means that the peer closed it, so its process may be dead."""
 
     def propose(self, token: Hashable, command: bytes, deadline: float, term: int | None = None) -> None:
-        """Replicate a command; the answer comes in ``Output.resolved`` under ``token``.
+        """Replicate a command. The result appears in ``Output.resolved`` under ``token``.
 
         Args:
-            token: given back with the answer.
+            token: identifies the result.
             command: at most COMMAND_BYTES_MAX bytes.
-            deadline: on ``clock``; then OutcomeUnknown, or NotApplied if it surely was not.
-            term: given: decided by the leader of that term; dropped (NotApplied) by any change of role or term, never
-                forwarded.
+            deadline: the ``clock`` time at which it fails with OutcomeUnknown, or NotApplied if that is certain.
+            term: binds the command to this node's leadership of that term. It is never forwarded, and any change of
+                role or term fails it with NotApplied.
         """
 
     def confirm(self, token: Hashable) -> None:
-        """Leader only: a round that begins after this call; answered in ``Output.confirmed``."""
+        """Confirm leadership with a round that starts after this call. The result appears in ``Output.confirmed``."""
 
     def read_index(self, token: Hashable, deadline: float) -> None:
-        """Any node: answered in ``Output.readable`` once local state holds all acknowledged before this call."""
+        """Start a linearizable read. It appears in ``Output.readable`` once all earlier writes are applied here."""
 
     def transfer(self, peer: str) -> None:
-        """Leader only: hand leadership to ``peer``; given up after ``transfer_s``."""
+        """Transfer leadership to ``peer`` (leader only). The attempt times out after ``transfer_s``."""
 
     def flush_commit(self) -> None:
         """Write the commit index in the next pass instead of within ``commit_flush_s``."""
 
     def job_done(self, job: Job, result: Any) -> None:
-        """A job of an output ended with this value (or CorruptData)."""
+        """Report the result of a job: its return value, CorruptData or DiskFull."""
 
     def step(self) -> Output:
-        """One pass; raises CorruptData or RuntimeError: end the process."""
+        """Run one pass. If it raises CorruptData or RuntimeError, the process must exit."""
 
     def synced(self) -> None:
-        """The batch of the last output is on the disk."""
+        """Report that the batch of the last output is durable."""
 
     def sync_failed(self, cause: str) -> None:
-        """Instead of ``synced``: there was no room for the batch (``cause``: for people); nothing of it was written."""
+        """Report, instead of ``synced``, that nothing was written because the disk is full. ``cause`` is the error."""
 
     def next_deadline(self) -> float:
-        """When to step next although nothing happened (on ``clock``; ``inf``: never)."""
+        """Return the ``clock`` time at which the next pass is due if no event arrives; ``inf`` means never."""
 
     def status(self) -> EngineStatus:
-        """The Raft state of this node."""
+        """Return the Raft state of this node."""

@@ -1,8 +1,8 @@
-"""Who this node is, for ever: the data directory's lock, format version and identity (DESIGN guarantee 11).
+"""The data directory: its lock, its format version and the node's identity (guarantee 11 in ``docs/guarantees.md``).
 
-``identity.json`` holds node id, zone, a random *incarnation* made when the directory was new, and, once the
-cluster was founded, its id and members. A directory that was emptied gets another incarnation, and a member of
-that id but another incarnation neither votes nor counts: it has forgotten what it promised.
+``identity.json`` holds the node id, the zone, and a random *incarnation* that is generated with the directory. After
+bootstrap it also holds the cluster id and members. An emptied directory gets a new incarnation. A node with a member's
+id but another incarnation does not vote or count, because it has lost its votes and acknowledged entries.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from discovery.raft.storage.disk import RealDisk
 
 FORMAT: Final = 3
 _FORMAT_BEFORE_RECOVERY: Final = 2
-_FORMAT_BEFORE_LEVELS: Final = 1  # which versions without levels can read, as long as they may
+_FORMAT_BEFORE_LEVELS: Final = 1  # written as long as possible, so that versions without feature levels can read it
 IDENTITY_FILE: Final = "identity.json"
 _LOCK_FILE: Final = "lock"
 _SUBDIRECTORIES: Final = ("raft",)
 _REMEDY: Final = (
-    "Way out: put the file back from a copy, or empty the directory, remove this node from the cluster "
+    "To fix this, restore the file from a copy, or empty the directory, remove this node from the cluster "
     "and add it again."
 )
 
 
 class DirectoryInUse(ConfigError):
-    """Another process has the directory; one that was killed a moment ago may still be at its last fsync."""
+    """Another process holds the directory's lock. One that was just killed may still be finishing an fsync."""
 
 
 class DataDirectory:
@@ -43,29 +43,29 @@ class DataDirectory:
     """
 
     def __init__(self, path: Path) -> None:
-        """Lock ``path``, created if absent.
+        """Lock ``path``, creating it if necessary.
 
         Raises:
-            InUse: another process has it.
-            ConfigError: it cannot be created or written.
+            DirectoryInUse: another process holds the lock.
+            ConfigError: the directory cannot be created or written.
         """
         self.path = path
         try:
             self._disk = RealDisk(path)
             self._lock = _acquire_lock(path / _LOCK_FILE)
         except OSError as error:
-            raise ConfigError(f"data_dir {path}: {error.strerror}; --data-dir names another directory") from error
+            raise ConfigError(f"data_dir {path}: {error.strerror}; choose another directory with --data-dir") from error
 
     def raft(self) -> RealDisk:
-        """The files of log and snapshots."""
+        """Return the subdirectory for the log and the snapshots."""
         return RealDisk(self.path / _SUBDIRECTORIES[0])
 
     def identity(self, node: str, zone: str) -> Identity:
-        """The identity in the directory, or a new one, stored, when the directory is new.
+        """Return the stored identity, or create and store one if the directory is new.
 
         Raises:
-            ConfigError: the directory is another node's or zone's, or of a later format.
-            CorruptData: the file is damaged, or missing where a log exists.
+            ConfigError: the directory belongs to another node or zone, or has a newer format.
+            CorruptData: the file is damaged, or is missing although a log exists.
         """
         return (
             _read_identity(self.path, node, zone)
@@ -78,9 +78,9 @@ class DataDirectory:
         return _decode_identity(self.path)
 
     def store(self, identity: Identity) -> None:
-        """Replace the identity, durably and in one step (blocking)."""
+        """Replace the identity atomically and durably (blocking)."""
         temporary = f"{IDENTITY_FILE}.new"
-        content = msgspec.to_builtins(identity)  # without what nothing changed yet; earlier versions read it so
+        content = msgspec.to_builtins(identity)  # omits default values, so that older versions can read the file
         content = {**content, "cluster": identity.cluster, "members": content.get("members", {})}
         content["format"] = _oldest_format(identity)
         self._disk.create(temporary)
@@ -90,38 +90,40 @@ class DataDirectory:
         self._disk.sync_dir()
 
     def close(self) -> None:
-        """Give the directory free."""
+        """Release the lock."""
         self._disk.close()
         os.close(self._lock)
 
     def _create_identity(self, node: str, zone: str) -> Identity:
-        used = [name for name in _SUBDIRECTORIES if (self.path / name).is_dir() and any((self.path / name).iterdir())]
-        if used:
+        non_empty = [
+            name for name in _SUBDIRECTORIES if (self.path / name).is_dir() and any((self.path / name).iterdir())
+        ]
+        if non_empty:
             raise CorruptData(
-                f"{self.path / IDENTITY_FILE}: missing, though {self.path / used[0]} is not empty. {_REMEDY}"
+                f"{self.path / IDENTITY_FILE}: missing, though {self.path / non_empty[0]} is not empty. {_REMEDY}"
             )
         identity = Identity(FORMAT, node, zone, os.urandom(16).hex())
         self.store(identity)
         return identity
 
 
-def check_directory(path: Path, node: str, zone: str, known: int) -> None:
-    """Refuse a directory as a node would that starts on it; without the lock, for the one that has it may go on.
+def check_directory(path: Path, node: str, zone: str, known_level: int) -> None:
+    """Run the startup checks on a directory without locking it, so that a running node can keep using it.
 
     Args:
-        known: the highest feature level that this version knows.
+        known_level: the highest feature level that this version supports.
 
     Raises:
-        ConfigError: as :meth:`DataDirectory.identity`, or it is at a higher level.
-        CorruptData: the file is damaged.
+        ConfigError: as :meth:`DataDirectory.identity`, or the directory is at a higher feature level.
+        CorruptData: the identity file is damaged.
     """
     if (path / IDENTITY_FILE).exists():
-        check_level(path, _read_identity(path, node, zone), known)
+        check_level(path, _read_identity(path, node, zone), known_level)
 
 
-def check_level(path: Path, identity: Identity, known: int) -> None:
-    """Refuse a directory above the feature level ``known``. Raises Beyond."""
-    feature_levels.check(identity.level, known, f"data_dir {path}: it is that of a cluster")
+def check_level(path: Path, identity: Identity, known_level: int) -> None:
+    """Raise UnsupportedFeatureLevel if the directory is at a feature level above ``known_level``."""
+    feature_levels.check(identity.level, known_level, f"data_dir {path} belongs to a cluster")
 
 
 def _oldest_format(identity: Identity) -> int:
@@ -132,15 +134,15 @@ def _oldest_format(identity: Identity) -> int:
 
 
 def _read_identity(path: Path, node: str, zone: str) -> Identity:
-    """What :meth:`DataDirectory.identity` says of a directory that has one."""
+    """Read the identity and check it against the node's options."""
     identity = _decode_identity(path)
     if identity.recovering:
         raise ConfigError(f"data_dir {path}: a recovery was interrupted; run `discovery recover` again to finish it")
-    for option, given, found in (("--id", node, identity.node), ("--zone", zone, identity.zone)):
-        if given != found:
+    for option, configured, stored in (("--id", node, identity.node), ("--zone", zone, identity.zone)):
+        if configured != stored:
             raise ConfigError(
-                f"{option} {given}: the data directory {path} belongs to {option} {found}; "
-                f"give that, or another --data-dir"
+                f"{option} {configured}: the data directory {path} belongs to {option} {stored}; "
+                f"use that value, or another --data-dir"
             )
     return identity
 
@@ -148,11 +150,11 @@ def _read_identity(path: Path, node: str, zone: str) -> Identity:
 def _decode_identity(path: Path) -> Identity:
     try:
         content = msgspec.json.decode((path / IDENTITY_FILE).read_bytes())
-        found = content.get("format") if isinstance(content, dict) else None
-        if isinstance(found, int) and found > FORMAT:
+        version = content.get("format") if isinstance(content, dict) else None
+        if isinstance(version, int) and version > FORMAT:
             raise ConfigError(
-                f"data_dir {path}: format {found} is of a later version, this one knows {FORMAT}; "
-                f"start the version that wrote it"
+                f"data_dir {path}: format {version} was written by a later version, and this one supports up to "
+                f"{FORMAT}; start the version that wrote it"
             )
         return msgspec.structs.replace(msgspec.convert(content, Identity), format=FORMAT)
     except msgspec.MsgspecError as error:
@@ -168,9 +170,9 @@ def _acquire_lock(path: Path) -> int:
         os.close(descriptor)
         raise DirectoryInUse(
             f"data_dir {path.parent}: in use by another process ({holder or 'unknown'}); "
-            f"stop it, or give another --data-dir"
+            f"stop it, or use another --data-dir"
         ) from None
-    with contextlib.suppress(OSError):  # the number is for people; a full disk has room for the lock, which needs none
+    with contextlib.suppress(OSError):  # the pid is informational; locking works even on a full disk
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"pid {os.getpid()}\n".encode(), 0)
     return descriptor

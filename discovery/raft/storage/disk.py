@@ -1,4 +1,4 @@
-"""The real files behind the log and the snapshots: one directory, few names, every sync explicit."""
+"""File access for the log and the snapshots: one flat directory, with every sync explicit."""
 
 from __future__ import annotations
 
@@ -12,106 +12,104 @@ from typing import Final, Protocol
 from discovery.errors import DiskFull
 
 _DISK_FULL_REMEDIES: Final = {
-    errno.ENOSPC: "make room in its file system (df -h and df -i show it)",
-    errno.EDQUOT: "raise the quota of the user that the daemon runs as, or make room within it",
-    errno.EFBIG: "raise the limit on file sizes (ulimit -f, LimitFSIZE=)",
+    errno.ENOSPC: "Free space on its file system (see df -h and df -i)",
+    errno.EDQUOT: "Raise the quota of the daemon's user, or free space within it",
+    errno.EFBIG: "Raise the file size limit (ulimit -f, LimitFSIZE=)",
 }
-"""Errors that say "not now": nothing is broken, and the way out is somebody else's."""
+"""The errors that count as a full disk, with their remedies. They are temporary and damage nothing."""
 
 
 class Disk(Protocol):
-    """A flat directory of files. What is not synced may be lost in a crash, block by block, in any order.
+    """A flat directory of files. A crash may lose any subset of the blocks that are not synced.
 
-    :meth:`create`, :meth:`append` and :meth:`rename` raise :class:`DiskFull` when there is no room; an append may have
-    written a part by then. Everything else that fails, and every failed sync whatever its reason, raises
-    :class:`OSError`.
+    :meth:`create`, :meth:`append` and :meth:`rename` raise :class:`DiskFull` if there is no space; an append may then
+    be partly written. Every other failure, including any failed sync, raises :class:`OSError`.
     """
 
     def list(self) -> list[str]:
-        """Names of the files, unordered."""
+        """Return the file names, in no particular order."""
 
     def read(self, name: str, offset: int = 0, size: int = -1) -> bytes:
-        """``size`` bytes from ``offset`` on (-1: to the end); fewer at the end of the file."""
+        """Return up to ``size`` bytes from ``offset``; -1 reads to the end."""
 
     def size(self, name: str) -> int:
-        """Bytes in the file."""
+        """Return the file size in bytes."""
 
     def create(self, name: str) -> None:
-        """An empty file; one of that name is replaced."""
+        """Create an empty file, replacing any file with that name."""
 
     def append(self, name: str, data: bytes) -> None:
-        """Add bytes at the end of an existing file."""
+        """Append to an existing file."""
 
     def sync(self, name: str) -> None:
-        """Wait until the bytes of the file (and its size) are on the medium."""
+        """Make the file's content and size durable."""
 
     def rewrite(self, name: str, offset: int, data: bytes) -> None:
-        """Write bytes that the file has already once more, so that the next :meth:`sync` cannot take them for clean."""
+        """Overwrite bytes with the same content, so that the next :meth:`sync` treats their pages as dirty."""
 
     def truncate(self, name: str, size: int) -> None:
-        """Cut the file to ``size`` bytes."""
+        """Truncate the file to ``size`` bytes."""
 
     def rename(self, old: str, new: str) -> None:
-        """Give ``old`` the name ``new`` in one step, replacing what had it."""
+        """Rename atomically, replacing any file named ``new``."""
 
     def remove(self, name: str) -> None:
         """Remove the file."""
 
     def sync_dir(self) -> None:
-        """Wait until creations, renames and removals are on the medium."""
+        """Make creations, renames and removals durable."""
 
     def free_bytes(self) -> int:
-        """About how many bytes more there is room for, as far as the file system says (quotas are not asked)."""
+        """Return the free space that the file system reports, ignoring quotas."""
 
 
 class RealDisk:
-    """A flat directory of files (fulfils :class:`Disk`).
+    """The :class:`Disk` implementation for a real directory.
 
-    Files that are appended to stay open until :meth:`close`, :meth:`remove` or :meth:`rename`. Nothing is durable
-    before :meth:`sync` (a file's bytes) and :meth:`sync_dir` (names). All methods block and raise :class:`OSError`, or
-    :class:`DiskFull` where :class:`Disk` says so.
+    Files that are appended to stay open until :meth:`close`, :meth:`remove` or :meth:`rename`. Content is durable only
+    after :meth:`sync`, and names only after :meth:`sync_dir`. All methods block.
     """
 
     def __init__(self, path: Path) -> None:
-        """Use the directory ``path``, created if absent (durably, with mode 0700)."""
+        """Use the directory ``path``. If it is missing, create it durably with mode 0700."""
         self.path = path
-        missing = [place for place in (path, *path.parents) if not place.exists()]
+        missing = [directory for directory in (path, *path.parents) if not directory.exists()]
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        for place in missing:
-            _sync_path(place.parent)
+        for directory in missing:
+            _sync_path(directory.parent)
         self._descriptors: dict[str, int] = {}
 
     def list(self) -> list[str]:
-        """Names of the files, unordered."""
+        """Return the file names, in no particular order."""
         return [entry.name for entry in os.scandir(self.path) if entry.is_file(follow_symlinks=False)]
 
     def read(self, name: str, offset: int = 0, size: int = -1) -> bytes:
-        """``size`` bytes from ``offset`` on (-1: to the end); fewer at the end of the file."""
+        """Return up to ``size`` bytes from ``offset``; -1 reads to the end."""
         with (self.path / name).open("rb") as file:
             file.seek(offset)
             return file.read(size)
 
     def size(self, name: str) -> int:
-        """Bytes in the file."""
+        """Return the file size in bytes."""
         return (self.path / name).stat().st_size
 
     def create(self, name: str) -> None:
-        """An empty file; one of that name is replaced."""
+        """Create an empty file, replacing any file with that name."""
         self._close_file(name)
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND | os.O_CLOEXEC
         with self._translate_disk_full(name):
             self._descriptors[name] = os.open(self.path / name, flags, 0o600)
 
     def append(self, name: str, data: bytes) -> None:
-        """Add bytes at the end of an existing file."""
+        """Append to an existing file."""
         descriptor = self._descriptor(name)
         with self._translate_disk_full(name):
             written = os.write(descriptor, data)
-            while written < len(data):  # a signal or a full disk cut the write short; the next one says which
+            while written < len(data):  # a short write means a signal or a full disk; the next write shows which
                 written += os.write(descriptor, memoryview(data)[written:])
 
     def sync(self, name: str) -> None:
-        """Wait until the bytes of the file (and its size) are on the medium."""
+        """Make the file's content and size durable."""
         descriptor = self._descriptor(name)
         try:
             os.fdatasync(descriptor)
@@ -119,7 +117,7 @@ class RealDisk:
             raise OSError(error.errno, f"fsync failed: {error.strerror}", str(self.path / name)) from error
 
     def rewrite(self, name: str, offset: int, data: bytes) -> None:
-        """Write bytes that the file has already once more, so that the next :meth:`sync` cannot take them for clean."""
+        """Overwrite bytes with the same content, so that the next :meth:`sync` treats their pages as dirty."""
         descriptor = os.open(self.path / name, os.O_WRONLY | os.O_CLOEXEC)  # O_APPEND would override the offset
         try:
             with self._translate_disk_full(name):
@@ -130,11 +128,11 @@ class RealDisk:
             os.close(descriptor)
 
     def truncate(self, name: str, size: int) -> None:
-        """Cut the file to ``size`` bytes."""
+        """Truncate the file to ``size`` bytes."""
         os.ftruncate(self._descriptor(name), size)
 
     def rename(self, old: str, new: str) -> None:
-        """Give ``old`` the name ``new`` in one step, replacing what had it."""
+        """Rename atomically, replacing any file named ``new``."""
         self._close_file(old)
         self._close_file(new)
         with self._translate_disk_full(new):
@@ -146,16 +144,16 @@ class RealDisk:
         (self.path / name).unlink()
 
     def sync_dir(self) -> None:
-        """Wait until creations, renames and removals are on the medium."""
+        """Make creations, renames and removals durable."""
         _sync_path(self.path)
 
     def free_bytes(self) -> int:
-        """Free bytes of the file system that this user may fill."""
-        found = os.statvfs(self.path)
-        return found.f_bavail * found.f_frsize if found.f_favail or not found.f_files else 0
+        """Return the free space available to this user; 0 if there are no free inodes."""
+        stats = os.statvfs(self.path)
+        return stats.f_bavail * stats.f_frsize if stats.f_favail or not stats.f_files else 0
 
     def close(self) -> None:
-        """Close all files; the disk may be used again."""
+        """Close all files. The object remains usable."""
         for name in tuple(self._descriptors):
             self._close_file(name)
 
@@ -167,8 +165,8 @@ class RealDisk:
             if error.errno not in _DISK_FULL_REMEDIES:
                 raise
             raise DiskFull(
-                f"the disk is full: {self.path / name}: {error.strerror}. Way out: {_DISK_FULL_REMEDIES[error.errno]}; this node "
-                f"goes on by itself as soon as there is room, the other nodes go on meanwhile"
+                f"the disk is full: {self.path / name}: {error.strerror}. {_DISK_FULL_REMEDIES[error.errno]}. This "
+                f"node resumes automatically when space is available; other nodes are not blocked"
             ) from error
 
     def _descriptor(self, name: str) -> int:

@@ -1,13 +1,13 @@
-"""Snapshots on a disk: written by chunk, checked by chunk and as a whole, replaced only once durable.
+"""Snapshot files. They are checksummed per chunk and overall, and replace the previous one only when durable.
 
-A file ``snapshot-INDEX-TERM`` is, big endian::
+A file ``snapshot-INDEX-TERM`` has this layout, big endian::
 
     "DSS1" | index u64 | term u64 | CRC-32 of these u32
-    then for each chunk   length u32 (not 0) | CRC-32 of the chunk u32 | chunk
-    then the end          length 0 u32       | CRC-32 of all the checksums u32
+    for each chunk:   length u32 (not 0) | CRC-32 of the chunk u32 | chunk
+    at the end:       length 0 u32       | CRC-32 of all chunk checksums u32
 
-The SHA-256 of the whole file travels with it between nodes. A snapshot that cannot be read stops the node
-(hazard 8): a state that is quietly empty could lead.
+A transfer between nodes also carries the SHA-256 of the file. An unreadable snapshot stops the node (hazard 8), because
+a node with a silently empty state could become the leader.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ CHUNK_BYTES_MAX: Final = 4 * limits.SNAPSHOT_CHUNK_BYTES
 
 
 class SnapshotFile:
-    """A finished snapshot of the state at ``index`` (whose entry has ``term``); readable until a newer one comes."""
+    """A complete snapshot whose last entry is (``index``, ``term``). It is readable until a newer one replaces it."""
 
     def __init__(self, disk: Disk, index: int, term: int, size: int, digest: bytes, name: str = "") -> None:
         self._disk = disk
@@ -47,7 +47,7 @@ class SnapshotFile:
         self.digest = digest
 
     def read(self, offset: int, size: int) -> bytes:
-        """Raw bytes for a transfer.
+        """Return raw bytes for a transfer.
 
         Raises:
             OSError: a newer snapshot replaced it.
@@ -55,30 +55,30 @@ class SnapshotFile:
         return self._disk.read(self.name, offset, size)
 
     def chunks(self) -> Iterator[bytes]:
-        """What was given to the writer, chunk by chunk, each checked before it is given on.
+        """Yield the chunks that were written, verifying each one first.
 
         Raises:
-            CorruptData: names file, offset and way out.
+            CorruptData: the file is damaged; the error names the file, the offset and the remedy.
             OSError: a newer snapshot replaced it.
         """
         _check_header(self._disk, self.name, self.index, self.term)
-        offset, sums = HEADER_BYTES, 0
+        offset, checksum = HEADER_BYTES, 0
         while True:
             length, crc = _read_chunk_header(self._disk, self.name, offset)
             if not length:
                 break
             chunk = self._disk.read(self.name, offset + _CHUNK_HEADER.size, length)
             if len(chunk) != length or zlib.crc32(chunk) != crc:
-                raise _corrupt(self.name, offset, "the checksum of a chunk fails")
+                raise _corrupt(self.name, offset, "chunk checksum mismatch")
             yield chunk
-            sums = zlib.crc32(_CRC.pack(crc), sums)
+            checksum = zlib.crc32(_CRC.pack(crc), checksum)
             offset += _CHUNK_HEADER.size + length
-        if crc != sums or offset + _CHUNK_HEADER.size != self._disk.size(self.name):
-            raise _corrupt(self.name, offset, "the end is not where the chunks say")
+        if crc != checksum or offset + _CHUNK_HEADER.size != self._disk.size(self.name):
+            raise _corrupt(self.name, offset, "the end marker does not match the chunks")
 
 
 class _PartialFile:
-    """A file that grows under a temporary name and is given its own only when it is durable."""
+    """A snapshot file that is written under a temporary name and renamed once it is durable."""
 
     def __init__(self, store: SnapshotStore, index: int, term: int) -> None:
         self._store = store
@@ -109,14 +109,14 @@ class _PartialFile:
         return file
 
     def discard(self) -> None:
-        """Forget what was written."""
+        """Delete the partial file."""
         if self._open:
             self._open = False
             self._disk.remove(self._temporary)
 
 
 class Writer(_PartialFile):
-    """A snapshot being written from the state's chunks (for a thread: each call blocks)."""
+    """A snapshot that is being written from the state's chunks. Every call blocks, so use a thread."""
 
     def __init__(self, store: SnapshotStore, index: int, term: int) -> None:
         super().__init__(store, index, term)
@@ -128,37 +128,37 @@ class Writer(_PartialFile):
             raise
 
     def append(self, chunk: bytes) -> None:
-        """Add one chunk, not empty, at most ``CHUNK_BYTES_MAX``; empty ones are left out."""
+        """Append a chunk of at most ``CHUNK_BYTES_MAX`` bytes. Empty chunks are skipped."""
         if not chunk:
             return
         if len(chunk) > CHUNK_BYTES_MAX:
-            raise ValueError(f"a snapshot chunk of {len(chunk)} bytes is above {CHUNK_BYTES_MAX}")
+            raise ValueError(f"a snapshot chunk of {len(chunk)} bytes exceeds the limit of {CHUNK_BYTES_MAX}")
         crc = zlib.crc32(chunk)
         self._checksum = zlib.crc32(_CRC.pack(crc), self._checksum)
         self._append(_CHUNK_HEADER.pack(len(chunk), crc) + chunk)
 
     def commit_sync(self) -> SnapshotFile:
-        """Make it durable and the latest; older ones are removed (blocking)."""
+        """Make the snapshot durable, and remove older ones (blocking)."""
         self._append(_CHUNK_HEADER.pack(0, self._checksum))
         return self._commit()
 
 
 class Receiver(_PartialFile):
-    """A snapshot file that arrives from the leader, raw."""
+    """A snapshot file that is being received from the leader."""
 
     def __init__(self, store: SnapshotStore, index: int, term: int, size: int, digest: bytes) -> None:
         super().__init__(store, index, term)
         self._expected = (size, digest)
 
     def append(self, data: bytes) -> None:
-        """Add the bytes that follow."""
+        """Append the next raw bytes."""
         self._append(data)
 
     def commit_sync(self) -> SnapshotFile:
-        """Check size, digest and every checksum, then make it durable and the latest (blocking).
+        """Verify the size, digest and checksums, make the snapshot durable, and remove older ones (blocking).
 
         Raises:
-            CorruptData: what arrived is not what was announced; it is discarded.
+            CorruptData: the data does not match what the leader announced; it is discarded.
         """
         if (self._size, self._sha.digest()) != self._expected:
             self.discard()
@@ -172,13 +172,13 @@ class Receiver(_PartialFile):
 
 
 class SnapshotStore:
-    """All snapshots of a node: the latest, and at most one in the making of each kind."""
+    """A node's snapshots: the latest one, at most one being written, and at most one being received."""
 
     def __init__(self, disk: Disk) -> None:
-        """Look at ``disk``; what an interrupted process left unfinished is removed."""
+        """Open the snapshots on ``disk`` and remove partial files left by an interrupted process."""
         self.disk = disk
         self.temporary_ids = itertools.count()
-        """Makes the names of unfinished files differ: one may be discarded after its successor began."""
+        """Makes temporary names unique, because a partial file may be discarded after the next one was started."""
         for name in disk.list():
             if name.startswith(_PREFIX) and name.endswith(_TEMPORARY_SUFFIX):
                 disk.remove(name)
@@ -186,10 +186,10 @@ class SnapshotStore:
         self._scanned = False
 
     def latest(self) -> SnapshotFile | None:
-        """The newest finished snapshot (blocking at the first call: its file is read whole).
+        """Return the newest complete snapshot. The first call blocks while it verifies the entire file.
 
         Raises:
-            CorruptData: it cannot be read; an older one is never taken instead.
+            CorruptData: it is damaged. An older snapshot is never used instead.
         """
         if not self._scanned:
             self._latest = self._load_newest()
@@ -198,27 +198,27 @@ class SnapshotStore:
 
     @property
     def latest_bytes(self) -> int:
-        """Bytes of the newest finished one."""
+        """The size of the newest complete snapshot; 0 if there is none."""
         latest = self.latest()
         return 0 if latest is None else latest.size
 
     def writer(self, index: int, term: int) -> Writer:
-        """Begin a snapshot of the state at ``index``."""
+        """Start a snapshot of the state at ``index``."""
         return Writer(self, index, term)
 
     def receiver(self, index: int, term: int, size: int, digest: bytes) -> Receiver:
-        """Begin to receive a snapshot file of ``size`` bytes whose SHA-256 is ``digest``."""
+        """Start receiving a snapshot file of ``size`` bytes whose SHA-256 is ``digest``."""
         return Receiver(self, index, term, size, digest)
 
     def free_bytes(self) -> int:
-        """How many bytes there is room for."""
+        """Return the free space on the disk."""
         return self.disk.free_bytes()
 
     def replace(self, file: SnapshotFile) -> None:
-        """``file`` is durable: it is the latest unless a newer one is; all others are removed."""
-        before = self.latest()
-        if before is not None and (before.index, before.term) > (file.index, file.term):
-            file = before
+        """Make the durable ``file`` the latest snapshot, unless a newer one exists, and remove all others."""
+        previous = self.latest()
+        if previous is not None and (previous.index, previous.term) > (file.index, file.term):
+            file = previous
         self._latest = file
         for name in self._complete_files():
             if name != file.name:
@@ -238,7 +238,7 @@ class SnapshotStore:
 
 
 def file_name(index: int, term: int) -> str:
-    """The name under which a finished snapshot stands; names sort by index, then term."""
+    """Return the file name of a complete snapshot. Names sort by index, then by term."""
     return f"{_PREFIX}{index:016x}-{term:016x}"
 
 
@@ -246,32 +246,32 @@ def _parse_name(name: str) -> tuple[int, int]:
     try:
         index, term = (int(part, 16) for part in name.removeprefix(_PREFIX).split("-"))
     except ValueError:
-        raise _corrupt(name, 0, "its name is none of this program's") from None
+        raise _corrupt(name, 0, "invalid snapshot file name") from None
     return index, term
 
 
 def _encode_header(index: int, term: int) -> bytes:
-    head = _HEADER.pack(_MAGIC, index, term)
-    return head + _CRC.pack(zlib.crc32(head))
+    header = _HEADER.pack(_MAGIC, index, term)
+    return header + _CRC.pack(zlib.crc32(header))
 
 
 def _check_header(disk: Disk, name: str, index: int, term: int) -> None:
     if disk.read(name, 0, HEADER_BYTES) != _encode_header(index, term):
-        raise _corrupt(name, 0, "its head is not that of this snapshot")
+        raise _corrupt(name, 0, "the header does not match the file name")
 
 
 def _read_chunk_header(disk: Disk, name: str, offset: int) -> tuple[int, int]:
     raw = disk.read(name, offset, _CHUNK_HEADER.size)
     if len(raw) < _CHUNK_HEADER.size:
-        raise _corrupt(name, offset, "it ends too early")
+        raise _corrupt(name, offset, "unexpected end of file")
     length, crc = _CHUNK_HEADER.unpack(raw)
     if length > CHUNK_BYTES_MAX:
-        raise _corrupt(name, offset, f"a chunk of {length} bytes is above {CHUNK_BYTES_MAX}")
+        raise _corrupt(name, offset, f"a chunk of {length} bytes exceeds the limit of {CHUNK_BYTES_MAX}")
     return length, crc
 
 
 def _verify(disk: Disk, name: str, index: int, term: int, size: int) -> None:
-    """Read everything once and believe nothing before."""
+    """Read the entire file to verify its checksums."""
     for _ in SnapshotFile(disk, index, term, size, b"", name).chunks():
         pass
 
@@ -283,5 +283,5 @@ def _digest(disk: Disk, name: str, size: int) -> bytes:
     return sha.digest()
 
 
-def _corrupt(name: str, offset: int, why: str) -> CorruptData:
-    return CorruptData(f"{name}: damaged at offset {offset}: {why}. {REPLACE_MEMBER}")
+def _corrupt(name: str, offset: int, reason: str) -> CorruptData:
+    return CorruptData(f"{name}: damaged at offset {offset}: {reason}. {REPLACE_MEMBER}")

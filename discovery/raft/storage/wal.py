@@ -1,19 +1,20 @@
-"""The write-ahead log: Raft's entries, term and vote, in segments of framed batches (:mod:`.wal_frame`).
+"""The write-ahead log: Raft's entries, term and vote, stored in segments of framed batches (:mod:`.wal_format`).
 
-It duck-types PySyncObj's journal, so the Raft core works on it as on a list; nothing is written until the driver
-asks for what has gathered (:meth:`Wal.take`) and writes it (:meth:`Wal.write`): one batch, one append, one
-fdatasync. Every batch begins with the hard state (term, vote) and the commit hint, so each segment does too. No
-clock, socket, thread or file of its own: all I/O goes through a :class:`Disk`.
+It implements PySyncObj's journal interface, so the core uses it like a list. Changes stay in memory until the driver
+collects them (:meth:`Wal.take`) and writes them (:meth:`Wal.write`) as one batch with one append and one fdatasync.
+Every batch, and thus every segment, starts with the hard state (term and vote) and the commit index. All I/O goes
+through a :class:`Disk`.
 
 Contract:
-    * After :meth:`Wal.write` returned, :meth:`Wal.open` on the same disk gives at least that state, whatever
-      crashes. An interrupted write is wholly there or wholly gone.
-    * :meth:`Wal.open` never reads something else: damage before the tail raises :class:`CorruptData`.
-    * :class:`DiskFull` from :meth:`Wal.write` leaves the disk as it was before, and what was taken waits for the next
-      :meth:`Wal.take`. Any other exception from it is final: the caller must end the process (a second fsync after a
-      failed one may report success for pages that were thrown away).
-    * :meth:`Wal.open` believes no page cache: a batch whose sync may have failed is written anew before it counts.
-    * Between :meth:`Wal.take` and the end of :meth:`Wal.write` (which may run in another thread) nothing but reads.
+
+* After :meth:`Wal.write` returns, :meth:`Wal.open` recovers at least that state after any crash. An interrupted write
+  is recovered completely or not at all.
+* :meth:`Wal.open` never returns altered data. Damage before the tail raises :class:`CorruptData`.
+* If :meth:`Wal.write` raises :class:`DiskFull`, the disk is unchanged and the next :meth:`Wal.take` includes the batch
+  again. After any other exception the caller must end the process, because a second fsync may report success for pages
+  that the kernel has dropped.
+* :meth:`Wal.open` does not trust the page cache. It rewrites and syncs the last batch, whose sync may have failed.
+* Only reads are allowed between :meth:`Wal.take` and the end of :meth:`Wal.write`, which may run in another thread.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _decoder: Final = msgspec.msgpack.Decoder(Batch)
 
 
 class Wal:
-    """Raft's journal on a disk. Build it with :meth:`open`."""
+    """The Raft log on disk. Create it with :meth:`open`."""
 
     def __init__(self, disk: Disk, salt: int, segment_bytes: int, retained_bytes: int) -> None:
         self._disk = disk
@@ -55,7 +56,7 @@ class Wal:
         self._sequence = 1
         self._tail = (0, b"")
         self.bytes_written = 0
-        """Bytes appended since :meth:`open`; only grows."""
+        """The total bytes appended since :meth:`open`."""
 
     @classmethod
     def open(
@@ -66,18 +67,16 @@ class Wal:
         segment_bytes: int = limits.WAL_SEGMENT_BYTES,
         retained_bytes: int = limits.LOG_RETAINED_BYTES,
     ) -> Wal:
-        """The log as the last completed write left it, or with the interrupted one wholly.
-
-        A torn tail is cut durably before anything else is written.
+        """Recover the log up to the last complete batch. A torn tail is durably truncated before any other write.
 
         Args:
-            disk: where the segments are.
-            salt: a secret of the data directory (its incarnation), see :mod:`.wal_frame`.
-            segment_bytes: a segment that has reached this size is closed.
-            retained_bytes: :meth:`compact` keeps at least this much.
+            disk: holds the segments.
+            salt: a secret of the data directory (its incarnation), see :mod:`.wal_format`.
+            segment_bytes: the size at which a new segment is started.
+            retained_bytes: the minimum size that :meth:`compact` keeps.
 
         Raises:
-            CorruptData: damage that no crash explains; names file, offset and the way out.
+            CorruptData: there is damage that a crash cannot cause. The error names the file, offset and remedy.
         """
         wal = cls(disk, wal_format.derive_salt(salt), segment_bytes, retained_bytes)
         names = sorted(filter(is_segment_name, disk.list()))
@@ -94,7 +93,7 @@ class Wal:
 
     @property
     def term(self) -> int:
-        """Raft's current term; assigning it makes it part of the next batch."""
+        """Raft's current term. A change is written with the next batch."""
         return self._term
 
     @term.setter
@@ -104,7 +103,7 @@ class Wal:
 
     @property
     def voted_for(self) -> str | None:
-        """Whom this node voted for in the current term; assigning it makes it part of the next batch."""
+        """The node that this node voted for in the current term. A change is written with the next batch."""
         return self._vote
 
     @voted_for.setter
@@ -112,10 +111,10 @@ class Wal:
         if node != self._vote:
             self._vote, self._hard_state_changed = node, True
 
-    # -- PySyncObj's journal ------------------------------------------------------------------------------------
+    # -- PySyncObj's journal interface --------------------------------------------------------------------------
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Append one entry. ``idx`` follows the last one; any index may begin an empty log."""
+        """Append an entry. ``idx`` must follow the last index, unless the log is empty."""
         entry = (command, idx, term)
         if not self._entries and not (self._parts and self._parts[-1] == (0, [])):
             self._parts = [(0, [])]
@@ -128,12 +127,12 @@ class Wal:
         self._parts.append((idx, [entry]))
 
     def clear(self) -> None:
-        """Forget all entries (before a snapshot's)."""
+        """Remove all entries, before the log restarts at a snapshot."""
         self._entries.clear()
         self._parts = [(0, [])]
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
-        """Cut the log from *position* ``entryFrom`` on."""
+        """Remove the entries from list *position* ``entryFrom`` on."""
         if not entryFrom:
             self.clear()
         elif entryFrom < len(self._entries):
@@ -142,7 +141,7 @@ class Wal:
             self._parts.append((index, []))
 
     def deleteEntriesTo(self, entryTo: int) -> None:
-        """Forget the entries before *position* ``entryTo`` in memory; the files follow by :meth:`compact`."""
+        """Drop the entries before list *position* ``entryTo`` from memory. :meth:`compact` removes the files."""
         del self._entries[:entryTo]
 
     @overload
@@ -156,11 +155,11 @@ class Wal:
         return len(self._entries)
 
     def getRaftCommitIndex(self) -> int:
-        """The commit hint: an index known to be committed (hazard 6: never beyond the log's end)."""
+        """Return an index known to be committed. It is only a hint, and never past the end of the log (hazard 6)."""
         return self._commit
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Note the commit index; it is written with the next batch."""
+        """Set the commit index. It is written with the next batch."""
         self._commit = raftCommitIndex
 
     @property
@@ -173,22 +172,22 @@ class Wal:
         self._hard_state_changed |= self.commit_pending
 
     def onOneSecondTimer(self) -> None:
-        """Nothing: the driver decides when to write."""
+        """Do nothing: the driver decides when to write."""
 
     # -- writing ------------------------------------------------------------------------------------------------
 
     @property
     def blank(self) -> bool:
-        """Whether no batch was ever written."""
+        """Whether no batch has ever been written."""
         return self._sequence == 1
 
     @property
     def bytes_retained(self) -> int:
-        """Bytes of all segments."""
+        """The total size of all segments."""
         return sum(segment.size for segment in self._segments)
 
     def take(self) -> bytes | None:
-        """All that has gathered since the last call, as one batch for :meth:`write`, or ``None``."""
+        """Return the changes since the last call as one batch for :meth:`write`, or ``None`` if there are none."""
         if not self._parts and not self._hard_state_changed:
             return None
         self._taken, self._parts, self._hard_state_changed = self._parts, [], False
@@ -196,14 +195,14 @@ class Wal:
         return _encoder.encode(Batch(self._term, self._vote, self._commit, self._taken))
 
     def write(self, batch: bytes) -> None:
-        """Append the batch and wait until the disk has it (blocking; for a thread).
+        """Append a batch and sync it. This blocks, so use a thread.
 
         Args:
-            batch: what :meth:`take` gave; batches are written in the order of their taking.
+            batch: the result of :meth:`take`. Batches must be written in the order in which they were taken.
 
         Raises:
-            DiskFull: there is no room; the disk is as it was, :meth:`take` will give all of it again.
-            OSError: the disk failed; the process must end.
+            DiskFull: the disk is unchanged, and the next :meth:`take` includes the batch again.
+            OSError: the disk failed; the process must exit.
         """
         try:
             segment = self._append_or_free_space(batch)
@@ -215,22 +214,22 @@ class Wal:
         self._remove_obsolete()
 
     def initialize(self) -> None:
-        """Write a first, empty batch (blocking), so that a log that is missing later can be told from a new one."""
+        """Write a first, empty batch (blocking), so that a lost log can later be distinguished from a new one."""
         if self.blank:
             self.write(self.take() or _encoder.encode(Batch(self._term, self._vote, self._commit, [])))
 
     def compact(self, index: int) -> None:
-        """Give up whole segments whose entries all lie below ``index``, but never the last ``retained_bytes``.
+        """Release the segments whose entries are all below ``index``, but keep at least ``retained_bytes``.
 
-        The entries are forgotten now, the files removed within the next :meth:`write`, oldest first. Entry
-        ``index`` itself stays, so that its term can be asked for.
+        The entries leave memory now. The next :meth:`write` removes the files, oldest first. Entry ``index`` itself is
+        kept so that its term can be looked up.
 
         Args:
-            index: a snapshot that was synced holds all up to it.
+            index: the last index in a durable snapshot.
         """
         index = min(index, self._entries[-1][1]) if self._entries else 0
         retained = self.bytes_retained
-        while len(self._segments) > 1 and self._segments[1].size:  # the hard state stands in every batch: one must stay
+        while len(self._segments) > 1 and self._segments[1].size:  # keep at least one batch: it holds the hard state
             segment = self._segments[0]
             if segment.max_index >= index or retained - segment.size < self._retained_bytes:
                 break
@@ -239,7 +238,7 @@ class Wal:
         self._drop_compacted_entries()
 
     def _drop_compacted_entries(self) -> None:
-        """Drop the entries that no segment holds any more, unless what waits to be written replaces them anyway."""
+        """Drop the entries that are no longer in any segment, unless a pending batch replaces them anyway."""
         first = next((segment.first_index for segment in self._segments if segment.first_index is not None), None)
         if first is None or not self._entries or any(start <= first for start, _ in self._parts):
             return
@@ -247,7 +246,7 @@ class Wal:
             del self._entries[: first - self._entries[0][1]]
 
     def _append_or_free_space(self, batch: bytes) -> Segment:
-        """Append durably. On a full disk, segments that are given up anyway go first, as long as a batch remains."""
+        """Append durably. If the disk is full, remove obsolete segments and retry, provided that a batch remains."""
         try:
             return self._append(batch)
         except DiskFull:
@@ -262,8 +261,8 @@ class Wal:
         try:
             self._disk.append(segment.name, frame)
         except DiskFull:
-            # The part that was written would otherwise stand between this batch and the next attempt. It is no matter
-            # if the cut is lost in a crash: then it is the torn tail that the next start cuts.
+            # Remove the partial frame, which would otherwise precede the retry. If a crash undoes this truncation, the
+            # next start removes the frame as a torn tail.
             self._disk.truncate(segment.name, segment.size)
             raise
         self._disk.sync(segment.name)
@@ -273,7 +272,7 @@ class Wal:
         return segment
 
     def _active_segment(self) -> Segment:
-        """The segment to append to; a new one, durably created, when there is none or the last is full."""
+        """Return the segment to append to. Durably create a new one if there is none or the last one is full."""
         if self._segments and self._segments[-1].size < self._segment_bytes:
             return self._segments[-1]
         segment = Segment(self._sequence)
@@ -284,14 +283,14 @@ class Wal:
         return segment
 
     def _remove_obsolete(self) -> None:
-        """Oldest first, each durably: a crash between leaves a log without a gap."""
+        """Remove obsolete segments durably and oldest first, so that a crash cannot leave a gap in the log."""
         while self._obsolete:
             self._disk.remove(self._obsolete[0].name)
             self._disk.sync_dir()
             del self._obsolete[0]
 
     def _update_segment_ranges(self, segment: Segment, parts: Sequence[tuple[int, list[Entry]]]) -> None:
-        """Keep account of which indices stand in which segment."""
+        """Record which entry indices each segment holds."""
         for start, entries in parts:
             for other in self._segments:
                 if other.first_index is not None and other.first_index >= start:
@@ -307,21 +306,21 @@ class Wal:
         segment = self._next_segment(name)
         self._segments.append(segment)
         data = memoryview(self._disk.read(name))
-        begin = 0
+        last_frame_offset = 0
         for frame in wal_format.frames(data, self._sequence, self._salt):
-            begin = segment.size
+            last_frame_offset = segment.size
             self._replay(segment, frame)
-        self._tail = (begin, bytes(data[begin : segment.size]))
+        self._tail = (last_frame_offset, bytes(data[last_frame_offset : segment.size]))
         if segment.size < len(data):
             self._truncate_torn_tail(segment, data, last=last)
 
     def _resync_tail(self, name: str) -> None:
-        """Make durable what may have been read from the page cache only, before anything rests on it.
+        """Make the last batch durable, because it may have been read from the page cache only.
 
-        A killed process may not have come to its sync; and one whose sync *failed* leaves pages that the kernel calls
-        clean and that are not on the medium, so that another sync reports success for them. Only the last batch can be
-        such: the one before was synced before it was written. Its own bytes are written over it, which harms nothing
-        that is there, and now the sync must fetch them.
+        A killed process may not have reached its sync. After a *failed* sync, the kernel marks pages as clean that are
+        not on disk, so another sync would report success. Only the last batch can be affected, because each batch is
+        written after the previous sync. Overwriting it with its own bytes is harmless and forces the sync to write
+        those pages.
         """
         offset, last_batch = self._tail
         if last_batch:
@@ -333,7 +332,9 @@ class Wal:
         if not self._segments:
             self._sequence = segment.sequence
         if segment.sequence != self._sequence or segment.name != name:
-            raise corruption_error(name, 0, f"the log before it ends at batch {self._sequence - 1}")
+            raise corruption_error(
+                name, 0, f"a segment is missing; the previous one ends at batch {self._sequence - 1}"
+            )
         return segment
 
     def _replay(self, segment: Segment, frame: wal_format.Frame) -> None:
@@ -341,7 +342,7 @@ class Wal:
             batch = _decoder.decode(frame.payload)
         except msgspec.MsgspecError as error:
             raise corruption_error(
-                segment.name, segment.size, f"its checksum is right, its content is not ({error})"
+                segment.name, segment.size, f"cannot decode a batch with a valid checksum ({error})"
             ) from error
         for start, entries in batch.parts:
             self._replace(segment, start, entries)
@@ -359,16 +360,18 @@ class Wal:
         log += entries
 
     def _truncate_torn_tail(self, segment: Segment, data: memoryview, *, last: bool) -> None:
-        """Remove the torn end of the last segment, or refuse when it cannot be one."""
+        """Truncate the torn tail of the last segment. Raise CorruptData if the damage cannot be a torn write."""
         offset = segment.size
-        later = wal_format.find_later_frame(data, offset, self._sequence, self._salt)
-        if later is not None:
-            raise corruption_error(segment.name, offset, f"but a later batch begins at offset {later}")
+        later_offset = wal_format.find_later_frame(data, offset, self._sequence, self._salt)
+        if later_offset is not None:
+            raise corruption_error(
+                segment.name, offset, f"invalid batch, but a later batch begins at offset {later_offset}"
+            )
         if not last:
-            raise corruption_error(segment.name, offset, "but a later segment exists")
+            raise corruption_error(segment.name, offset, "invalid batch, but a later segment exists")
         if wal_format.has_foreign_frames(data, offset):
             raise corruption_error(
-                segment.name, offset, "what follows was written for another data directory (its identity)"
+                segment.name, offset, "the log was written for another data directory (identity.json)"
             )
         self._disk.truncate(segment.name, offset)
         self._disk.sync(segment.name)

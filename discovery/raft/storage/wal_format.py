@@ -1,15 +1,15 @@
-"""One write of the log = one framed batch; this module frames, unframes and judges damage. Pure.
+"""The on-disk format of the write-ahead log: segments, frames and batches. No I/O.
 
-Layout of a frame, big endian::
+A segment is a file of frames. Each write appends one frame, whose payload is one :class:`Batch`. Big endian::
 
     magic "DWL1" | payload length u32 | sequence u64 | CRC-32 of the payload u32 | CRC-32 of the header u32 | payload
 
-Both checksums begin with a salt that only this data directory knows, so that no value a client stores can
-look like a frame of this log. The header's own checksum lets a reader believe a header whose payload is torn.
+Both checksums are salted with a value that only this data directory knows, so no value that a client stores can be
+mistaken for a frame. The separate header checksum lets a reader trust a header whose payload is torn.
 
-Damage is judged by one rule (rule 23 of the design's hazards): a frame is written only after the frame before it
-was synced, so a bad frame *followed by a believable later one* is corruption; a bad frame at the very end is a
-write that power or a crash interrupted, and nobody was told that it had succeeded.
+A frame is written only after the previous one is synced. An invalid frame that is *followed by a valid later header* is
+therefore corruption. An invalid frame at the very end is a write that a crash or power failure interrupted, and it was
+never acknowledged (hazard 23 in ``docs/internals/raft.md``).
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ Entry = tuple[bytes, int, int]
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True):
-    """Payload of a frame. Each part replaces the log from ``start`` on (0: all of it) by its entries."""
+    """The payload of a frame. Each part ``(start, entries)`` replaces the log from ``start`` on; 0 replaces it all."""
 
     term: int
     vote: str | None
@@ -45,7 +45,14 @@ class Batch(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Segment:
-    """One file: its first sequence number, bytes, greatest index ever in it, least index still in force."""
+    """One log file.
+
+    Attributes:
+        sequence: the sequence number of its first frame.
+        size: its length in bytes.
+        max_index: the highest entry index ever written to it.
+        first_index: its lowest entry index that has not been truncated; ``None`` if there is none.
+    """
 
     __slots__ = ("first_index", "max_index", "name", "sequence", "size")
 
@@ -58,15 +65,15 @@ class Segment:
 
     @classmethod
     def from_name(cls, name: str) -> Segment:
-        """The segment with that file name; raises CorruptData when it is no such name."""
+        """Return the segment with this file name. Raises CorruptData if the name is invalid."""
         try:
             return cls(int(name[len(PREFIX) : -len(SUFFIX)], 16))
         except ValueError:
-            raise corruption_error(name, 0, "its name is none of this program's") from None
+            raise corruption_error(name, 0, "invalid segment file name") from None
 
 
 class Header(NamedTuple):
-    """A header whose checksum holds. ``crc`` is the payload's, ``length`` its size in bytes."""
+    """A frame header with a valid checksum. ``length`` (in bytes) and ``crc`` describe the payload."""
 
     length: int
     sequence: int
@@ -74,7 +81,7 @@ class Header(NamedTuple):
 
 
 class Frame(NamedTuple):
-    """A good frame: its sequence number, its payload, and where the next one begins."""
+    """A valid frame. ``end`` is the offset of the next one."""
 
     sequence: int
     payload: memoryview
@@ -82,47 +89,47 @@ class Frame(NamedTuple):
 
 
 def encode(payload: bytes, sequence: int, salt: int) -> bytes:
-    """The frame of one batch. ``salt`` is :func:`derive_salt` of the data directory's secret."""
-    head = _HEADER.pack(MAGIC, len(payload), sequence, zlib.crc32(payload, salt))
-    return b"".join((head, _HEADER_CRC.pack(zlib.crc32(head, salt)), payload))
+    """Return the frame for one batch. ``salt`` comes from :func:`derive_salt`."""
+    header = _HEADER.pack(MAGIC, len(payload), sequence, zlib.crc32(payload, salt))
+    return b"".join((header, _HEADER_CRC.pack(zlib.crc32(header, salt)), payload))
 
 
 def derive_salt(secret: bytes) -> int:
-    """The initial value of both checksums."""
+    """Return the initial value of both checksums."""
     return zlib.crc32(secret)
 
 
 def header_at(data: memoryview, offset: int, salt: int) -> Header | None:
-    """The header at ``offset``, or ``None`` when it is cut off, is none or its checksum fails."""
+    """Return the header at ``offset``, or ``None`` if it is incomplete or invalid."""
     end = offset + HEADER_BYTES
     if end > len(data):
         return None
     magic, length, sequence, crc = _HEADER.unpack_from(data, offset)
     if magic != MAGIC or length > FRAME_BYTES_MAX:
         return None
-    (check,) = _HEADER_CRC.unpack_from(data, offset + _HEADER.size)
-    if check != zlib.crc32(data[offset : offset + _HEADER.size], salt):
+    (header_crc,) = _HEADER_CRC.unpack_from(data, offset + _HEADER.size)
+    if header_crc != zlib.crc32(data[offset : offset + _HEADER.size], salt):
         return None
     return Header(length, sequence, crc)
 
 
 def frame_at(data: memoryview, offset: int, salt: int) -> Frame | None:
-    """The whole, good frame at ``offset``, or ``None``."""
+    """Return the frame at ``offset``, or ``None`` if it is incomplete or invalid."""
     header = header_at(data, offset, salt)
     if header is None:
         return None
-    begin = offset + HEADER_BYTES
-    end = begin + header.length
+    start = offset + HEADER_BYTES
+    end = start + header.length
     if end > len(data):
         return None
-    payload = data[begin:end]
+    payload = data[start:end]
     if zlib.crc32(payload, salt) != header.crc:
         return None
     return Frame(header.sequence, payload, end)
 
 
 def frames(data: memoryview, sequence: int, salt: int) -> Iterator[Frame]:
-    """The good frames from the start of ``data``, numbered from ``sequence`` without a gap; stops at the first bad."""
+    """Yield valid frames numbered consecutively from ``sequence``, and stop at the first invalid one."""
     offset = 0
     while (frame := frame_at(data, offset, salt)) is not None and frame.sequence == sequence:
         yield frame
@@ -131,48 +138,47 @@ def frames(data: memoryview, sequence: int, salt: int) -> Iterator[Frame]:
 
 
 def has_foreign_frames(data: memoryview, offset: int) -> bool:
-    """Whether at least two frames of *another* salt stand at ``offset``, in a row by number and length.
+    """Return whether two consecutive frames with a *different* salt start at ``offset``.
 
-    A torn end is one frame at most, and what follows a header of ours is the beginning of a batch, which no client
-    can choose: two headers in a row are a log that belongs to another data directory, and not ours to cut.
+    A torn tail is at most one frame, and a header is followed by the start of a batch, which no client controls. Two
+    consecutive headers thus indicate the log of another data directory, which must not be truncated.
     """
-    numbers = []
+    sequences = []
     for _ in range(2):
         if offset + HEADER_BYTES > len(data):
             return False
         magic, length, sequence, _ = _HEADER.unpack_from(data, offset)
         if magic != MAGIC:
             return False
-        numbers.append(sequence)
+        sequences.append(sequence)
         offset += HEADER_BYTES + length
-    return bool(numbers[1] == numbers[0] + 1)
+    return bool(sequences[1] == sequences[0] + 1)
 
 
 def find_later_frame(data: memoryview, offset: int, sequence: int, salt: int) -> int | None:
-    """Where a believable frame stands that proves the bad one at ``offset`` was once complete, or ``None``.
+    """Return the offset of a header that proves that the invalid frame at ``offset`` was once complete, or ``None``.
 
-    ``sequence`` is the number that the frame at ``offset`` should have. A header alone is proof enough when
-    its number is higher: it was written after the sync of the bad one. At ``offset`` itself a good header with another
-    number is proof as well.
+    ``sequence`` is the number expected at ``offset``. A valid header with a higher number is proof, because it was
+    written after the invalid frame was synced. So is a valid header with any other number at ``offset`` itself.
     """
-    blob = bytes(data[offset:])
-    at = blob.find(MAGIC)
-    while at >= 0:
-        header = header_at(data, offset + at, salt)
-        if header is not None and (header.sequence > sequence or (at == 0 and header.sequence != sequence)):
-            return offset + at
-        at = blob.find(MAGIC, at + 1)
+    tail = bytes(data[offset:])
+    position = tail.find(MAGIC)
+    while position >= 0:
+        header = header_at(data, offset + position, salt)
+        if header is not None and (header.sequence > sequence or (position == 0 and header.sequence != sequence)):
+            return offset + position
+        position = tail.find(MAGIC, position + 1)
     return None
 
 
 def is_segment_name(name: str) -> bool:
-    """Whether a file is (or claims to be) a segment."""
+    """Return whether a file name has the prefix and suffix of a segment."""
     return name.startswith(PREFIX) and name.endswith(SUFFIX)
 
 
-def corruption_error(name: str, offset: int, why: str) -> CorruptData:
-    """The error that stops a node: what is damaged, where, and the way out."""
+def corruption_error(name: str, offset: int, reason: str) -> CorruptData:
+    """Return the error that stops the node. It names the file, the offset and the remedy."""
     return CorruptData(
-        f"{name}: damaged at offset {offset}: {why}. No crash explains this; acknowledged writes may be missing here. "
-        f"{REPLACE_MEMBER}"
+        f"{name}: damaged at offset {offset}: {reason}. A crash cannot cause this; acknowledged writes may be missing "
+        f"on this node. {REPLACE_MEMBER}"
     )

@@ -1,9 +1,10 @@
-"""One TCP connection to a peer: TLS when the node has a certificate, a handshake, then frames of messages.
+"""One TCP connection to a peer: TLS if the node has a certificate, then the handshake, then message frames.
 
-It is closed at the first thing that is neither. Memory is bounded: before the handshake a frame is at most
-``PEER_HANDSHAKE_BYTES_MAX``, afterwards ``PEER_FRAME_BYTES_MAX``; what waits to be sent at most
-``PEER_SEND_BUFFER_BYTES_MAX`` (else the connection is closed, and the peer starts again); what was received but not
-yet worked off makes the reader pause.
+Any invalid input closes the connection. Memory use is bounded:
+
+* A frame has at most ``PEER_HANDSHAKE_BYTES_MAX`` bytes during the handshake and ``PEER_FRAME_BYTES_MAX`` after it.
+* The connection is closed if its send buffer exceeds ``PEER_SEND_BUFFER_BYTES_MAX``; the peers then reconnect.
+* Reading pauses while too many received bytes are unprocessed.
 """
 
 from __future__ import annotations
@@ -29,11 +30,11 @@ _log: Final = logging.getLogger(__name__)
 _LENGTH: Final = struct.Struct(">I")
 _USER_TIMEOUT_MS: Final = 5_000
 _JOINED_BYTES_MAX: Final = 128 * 1024
-"""Below this one copy is cheaper than many buffers."""
+"""Below this size, joining frames is cheaper than writing many buffers."""
 
 
 class Connection(asyncio.Protocol):
-    """A connection in either direction. ``peer`` is empty until the handshake is done."""
+    """An incoming or outgoing connection. ``peer`` is empty until the handshake is complete."""
 
     def __init__(self, owner: Transport, handshake: Handshake) -> None:
         self._owner = owner
@@ -49,31 +50,31 @@ class Connection(asyncio.Protocol):
         self._address = ""
         self.dialed = isinstance(handshake, Dialer)
         self.host = ""
-        """Address of the other side, without its port."""
+        """The remote address without the port."""
         self.received_data = False
         """Whether anything was received."""
         self.unprocessed_bytes = 0
         self.peer = ""
         self.closed_locally = False
-        """Set when this side closes it: its end says nothing about the peer."""
+        """Whether this node closed the connection, in which case the close says nothing about the peer's health."""
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-    # -- asyncio's calls ----------------------------------------------------------------------------------------
+    # -- asyncio callbacks --------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin the handshake, with its time limit."""
+        """Start the handshake and its timeout."""
         self._transport = cast("asyncio.Transport", transport)
         self._address = _format_address(transport.get_extra_info("peername"))
         self.host = self._address.rpartition(":")[0]
         _set_options(transport.get_extra_info("socket"))
         if not self._owner.is_protected and not _is_loopback(transport.get_extra_info("peername")):
             self._refuse(
-                "is not on loopback, and this node has neither certificate (--tls-cert) nor cluster secret "
+                "is not on loopback, and this node has no certificate (--tls-cert) or cluster secret "
                 "(--raft-secret-file)"
             )
             return
         if self._owner.certificate_error:
-            self._refuse(f"is not spoken to: {self._owner.certificate_error}")
+            self._refuse(f"is rejected because this node has no valid certificate: {self._owner.certificate_error}")
             return
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(limits.PEER_HANDSHAKE_S_MAX, self._refuse, "did not finish the handshake in time")
@@ -85,7 +86,7 @@ class Connection(asyncio.Protocol):
             self._write(self._handshake.hello())
 
     def data_received(self, data: bytes) -> None:
-        """Split off frames and hand them on; anything improper closes the connection."""
+        """Deliver complete frames. Invalid input closes the connection."""
         self.received_data = True
         try:
             self._split_frames(data if self._tls is None else self._decrypt(self._tls, data))
@@ -95,10 +96,10 @@ class Connection(asyncio.Protocol):
             self._refuse(error.detail)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell the owner, at once: for a killed process this is the fastest sign there is."""
+        """Notify the transport at once, because this is the fastest sign of a killed process."""
         self._stop_timer()
         if isinstance(self._handshake, Dialer) and not (self.closed_locally or self._refused):
-            self._log_refusal("ended the connection before the handshake was done: its log says why")
+            self._log_refusal("closed the connection during the handshake; see its log for the reason")
             if self._handshake.peer is not None:
                 self._owner.rejected_by_peer(self._handshake.peer)
         self._buffer.clear()
@@ -106,11 +107,11 @@ class Connection(asyncio.Protocol):
         if not self.closed.done():
             self.closed.set_result(None)
 
-    # -- the owner's calls --------------------------------------------------------------------------------------
+    # -- calls from the transport -------------------------------------------------------------------------------
 
     @property
     def accepted_by_peer(self) -> bool:
-        """Whether the other side has accepted this one, whatever this one made of it."""
+        """Whether the peer has accepted this node, regardless of whether this node accepted the peer."""
         return self._handshake is None or self._handshake.done
 
     @property
@@ -119,7 +120,7 @@ class Connection(asyncio.Protocol):
         return self._handshake is None and self._transport is not None and not self._transport.is_closing()
 
     def send(self, frames: list[bytes]) -> None:
-        """Send frames, each whole, in order; a peer that does not read is dropped when its buffer is full."""
+        """Send complete frames in order. Close the connection if the peer lets the send buffer fill up."""
         transport, tls = self._transport, self._tls
         if transport is None or transport.is_closing():
             return
@@ -134,39 +135,39 @@ class Connection(asyncio.Protocol):
         else:
             transport.writelines(frames)
         if transport.get_write_buffer_size() > limits.PEER_SEND_BUFFER_BYTES_MAX:
-            _log.warning("peer %s does not read: its connection is closed, and opened anew", self.peer)
+            _log.warning("send buffer for peer %s is full; reconnecting", self.peer)
             transport.abort()
 
     def mark_processed(self) -> None:
-        """All that was handed on so far is done; read on."""
+        """Mark all delivered messages as processed and resume reading."""
         self.unprocessed_bytes = 0
         if self._paused and self._transport is not None:
             self._paused = False
             self._transport.resume_reading()
 
     def close(self) -> None:
-        """Close from this side, without a word to the owner about the peer's health."""
+        """Close the connection locally, without implying that the peer has failed."""
         self.closed_locally = True
         if self._transport is not None:
             self._transport.abort()
 
-    # -- inside -------------------------------------------------------------------------------------------------
+    # -- internals ----------------------------------------------------------------------------------------------
 
     def _decrypt(self, tls: TlsStream, data: bytes) -> bytes:
-        """What the bytes of the wire say; answers of TLS itself, alerts too, go out at once."""
-        agreed = tls.names is not None
+        """Return the plaintext of received bytes, and send any TLS handshake data or alerts at once."""
+        was_established = tls.names is not None
         try:
-            text = tls.receive(data)
-            if not agreed and tls.names is not None and self._handshake is not None:
+            plaintext = tls.receive(data)
+            if not was_established and tls.names is not None and self._handshake is not None:
                 self._handshake.set_certificate_names(tls.names)
                 if isinstance(self._handshake, Dialer):
                     self._write(self._handshake.hello())
-            return text
+            return plaintext
         finally:
             self._flush_tls(tls)
 
     def _encrypt(self, tls: TlsStream, frames: list[bytes]) -> None:
-        """Small frames share a record: each costs a call, 22 bytes and a tag."""
+        """Encrypt and send frames. Small ones share a TLS record, because each record costs a call and 22 bytes."""
         if len(frames) == 1 or sum(map(len, frames)) < _JOINED_BYTES_MAX:
             tls.encrypt(b"".join(frames))
         else:
@@ -182,50 +183,50 @@ class Connection(asyncio.Protocol):
     def _split_frames(self, data: bytes) -> None:
         buffer = self._buffer
         buffer += data
-        at = 0
-        while len(buffer) - at >= _LENGTH.size:
-            (length,) = _LENGTH.unpack_from(buffer, at)
+        offset = 0
+        while len(buffer) - offset >= _LENGTH.size:
+            (length,) = _LENGTH.unpack_from(buffer, offset)
             self._check_length(length)
-            end = at + _LENGTH.size + length
-            after = end if self._receive_mac is None else end + TAG_BYTES
-            if after > len(buffer):
+            end = offset + _LENGTH.size + length
+            next_offset = end if self._receive_mac is None else end + TAG_BYTES
+            if next_offset > len(buffer):
                 break
-            with memoryview(buffer) as whole, whole[at + _LENGTH.size : end] as payload:
+            with memoryview(buffer) as view, view[offset + _LENGTH.size : end] as payload:
                 if self._receive_mac is not None:
-                    self._receive_mac.check(whole[at:end], whole[end:after])
+                    self._receive_mac.check(view[offset:end], view[end:next_offset])
                 self._on_frame(payload)
-            at = after
-        if at:
-            del buffer[:at]
+            offset = next_offset
+        if offset:
+            del buffer[:offset]
 
     def _check_length(self, length: int) -> None:
-        most = limits.PEER_HANDSHAKE_BYTES_MAX if self._handshake is not None else limits.PEER_FRAME_BYTES_MAX
-        if length > most and self._tls is None and length.to_bytes(4, "big").startswith(RECORD_PREFIXES):
-            raise Refused("speaks TLS, and this node has no certificate: it needs --tls-cert, --tls-key and --tls-ca")
-        if length > most:
-            raise Refused(f"announced a frame of {length} bytes, above {most}")
+        limit = limits.PEER_HANDSHAKE_BYTES_MAX if self._handshake is not None else limits.PEER_FRAME_BYTES_MAX
+        if length > limit and self._tls is None and length.to_bytes(4, "big").startswith(RECORD_PREFIXES):
+            raise Refused("uses TLS, but this node has no certificate: set --tls-cert, --tls-key and --tls-ca")
+        if length > limit:
+            raise Refused(f"announced a frame of {length} bytes; the limit is {limit}")
 
     def _on_frame(self, payload: memoryview) -> None:
         if self._handshake is None:
             self._count_received(len(payload))
             self._owner.received(self, messages.decode(payload))
             return
-        answer = self._handshake.feed(bytes(payload))
-        announced = self._handshake.peer if self._handshake.done else None
-        if announced is not None:
-            self._owner.check_duplicate(announced)
-        if answer is not None:
-            self._write(answer)
-        if announced is not None:
-            self._open(announced)
+        response = self._handshake.feed(bytes(payload))
+        announcement = self._handshake.peer if self._handshake.done else None
+        if announcement is not None:
+            self._owner.check_duplicate(announcement)
+        if response is not None:
+            self._write(response)
+        if announcement is not None:
+            self._open(announcement)
 
-    def _open(self, announced: Announcement) -> None:
+    def _open(self, announcement: Announcement) -> None:
         self._stop_timer()
         assert self._handshake is not None
-        self.peer = announced.node
+        self.peer = announcement.node
         self._send_mac, self._receive_mac = self._handshake.frame_macs() or (None, None)
         self._handshake = None
-        self._owner.opened(self, announced)
+        self._owner.opened(self, announcement)
 
     def _count_received(self, size: int) -> None:
         self.unprocessed_bytes += size
@@ -237,20 +238,20 @@ class Connection(asyncio.Protocol):
         if self._transport is not None:
             self.send([_LENGTH.pack(len(payload)) + payload])
 
-    def _refuse(self, why: str) -> None:
+    def _refuse(self, reason: str) -> None:
         first, self._refused = not self._refused, True
         if first:
-            self._log_refusal(why)
+            self._log_refusal(reason)
         if self._transport is None:
             return
         if first and self._tls is not None and self._handshake is not None:
-            self._transport.close()  # sends first what TLS says about it; the timer sees to it that it ends
+            self._transport.close()  # flushes the TLS alert first; the handshake timer ensures that it closes
         else:
             self._transport.abort()
 
-    def _log_refusal(self, why: str) -> None:
+    def _log_refusal(self, reason: str) -> None:
         name = self.peer or (self._handshake.peer_id if self._handshake is not None else "")
-        self._owner.log_refusal(name, f"{name or 'someone'} at {self._address} {why}")
+        self._owner.log_refusal(name, f"{name or 'unknown peer'} at {self._address} {reason}")
 
     def _stop_timer(self) -> None:
         if self._timer is not None:
@@ -272,7 +273,7 @@ def _is_loopback(peername: Any) -> bool:
 
 
 def _set_options(sock: socket.socket) -> None:
-    """No Nagle; a peer whose host vanished is noticed after about 5 s, also when there is nothing to send."""
+    """Disable Nagle's algorithm, and detect a vanished host after about 5 s even on an idle connection."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in (

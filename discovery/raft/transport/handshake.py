@@ -1,21 +1,19 @@
-"""The handshake of two peers, without I/O: who is there, is it he, and does he know the cluster's secret.
+"""The peer handshake: it identifies and authenticates both nodes. No I/O.
 
-The node with the lesser id dials::
+The node with the lower id dials::
 
     dialer                                    listener
     Hello(protocol, node, to, nonce)    ->
-                                        <-    Welcome(node, nonce, announced, proof)
-    Proof(announced, proof)             ->
+                                        <-    Welcome(node, nonce, announcement, proof)
+    Proof(announcement, proof)          ->
                                         <-    Accepted()
 
-A proof is HMAC-SHA256 under the cluster secret over the role, both ids, both nonces and the announcement, so that
-none can be replayed, reflected or moved to another connection. Without a secret proofs are empty. Over TLS the id must
-moreover be a DNS name of the certificate that the other side proved (:meth:`Handshake.set_certificate_names`). With neither, the
-transport lets only loopback peers in.
+A proof is an HMAC-SHA256, keyed with the cluster secret, of the role, both ids, both nonces and the announcement. It
+cannot be replayed, reflected or moved to another connection. Without a secret the proofs are empty. Over TLS, the
+peer's id must also be a DNS name in its certificate. With neither, the transport accepts only loopback peers.
 
-With a secret and without TLS (protocol 2) every frame that follows carries a tag (:class:`FrameMac`) under keys of this
-connection, so that nobody on the way can change, replay, reorder or leave out one. Frames are not encrypted: TLS does
-that.
+With a secret but without TLS (protocol 2), every later frame carries a tag (:class:`FrameMac`) under per-connection
+keys. An attacker on the path cannot alter, replay, reorder or drop a frame undetected. Only TLS encrypts frames.
 """
 
 from __future__ import annotations
@@ -33,18 +31,21 @@ from discovery.raft.protocol.bootstrap import Announcement
 
 PROTOCOL: Final = 1
 PROTOCOL_TAGGED: Final = 2
-"""The protocol whose frames carry tags."""
+"""The protocol version whose frames carry authentication tags."""
 TAG_BYTES: Final = 16
 NONCE_BYTES: Final = 32
 SECRET_BYTES_MIN: Final = 16
 
 
 class Refused(Exception):
-    """The connection must be closed; the text says why, for the log (never for the other side)."""
+    """An error that closes the connection.
+
+    Its text follows the peer's name in the log and is never sent to the peer.
+    """
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
-    """First frame; ``to`` is whom the dialer believes to reach."""
+    """The first frame. ``to`` is the id that the dialer expects to reach."""
 
     protocol: int
     node: str
@@ -53,7 +54,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag="welcome"):
-    """The listener's answer; ``announced`` is an encoded :class:`Announcement`."""
+    """The listener's response. ``announcement`` is an encoded :class:`Announcement`."""
 
     node: str
     nonce: bytes
@@ -69,7 +70,7 @@ class Proof(msgspec.Struct, frozen=True, array_like=True, tag="proof"):
 
 
 class Accepted(msgspec.Struct, frozen=True, array_like=True, tag="accepted"):
-    """The listener is content; messages may flow."""
+    """The listener's confirmation, after which messages may be sent."""
 
 
 _Frame = Hello | Welcome | Proof | Accepted
@@ -78,34 +79,34 @@ _decoder: Final = msgspec.msgpack.Decoder(_Frame)
 _announcement_decoder: Final = msgspec.msgpack.Decoder(Announcement)
 
 
-def encode_announcement(announced: Announcement) -> bytes:
-    """The announcement's bytes.
+def encode_announcement(announcement: Announcement) -> bytes:
+    """Encode an announcement.
 
     Raises:
-        ValueError: they would not fit into a handshake frame (too long names or addresses).
+        ValueError: the ids or addresses are too long for a handshake frame.
     """
-    data = _encoder.encode(announced)
+    data = _encoder.encode(announcement)
     if len(data) > limits.PEER_HANDSHAKE_BYTES_MAX - 256:
-        raise ValueError(f"ids and addresses of the peers take {len(data)} bytes, too many for a handshake")
+        raise ValueError(f"the peers' ids and addresses take {len(data)} bytes, too many for a handshake")
     return data
 
 
 def decode_announcement(data: bytes) -> Announcement:
-    """The announcement.
+    """Decode an announcement.
 
     Raises:
-        Refused: the bytes are none.
+        Refused: the data is invalid.
     """
     try:
         return _announcement_decoder.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise Refused(f"sent an announcement that is none: {error}") from error
+        raise Refused(f"sent an invalid announcement: {error}") from error
 
 
 class FrameMac:
-    """Makes, or expects, the tag after each frame of one direction of one connection: BLAKE2b under its own key.
+    """The authentication tags for one direction of one connection, computed with keyed BLAKE2b.
 
-    The number of the frame goes in as the salt, so that each stands at its place in the stream.
+    The frame number is the salt, so a tag is valid only at its own position in the stream.
     """
 
     __slots__ = ("_count", "_key")
@@ -115,26 +116,26 @@ class FrameMac:
         self._count = 0
 
     def tag(self, frame: bytes | memoryview) -> bytes:
-        """The tag of the next frame."""
+        """Return the tag for the next frame."""
         self._count = count = self._count + 1
         return hashlib.blake2b(frame, digest_size=TAG_BYTES, key=self._key, salt=count.to_bytes(16, "big")).digest()
 
     def check(self, frame: bytes | memoryview, tag: bytes | memoryview) -> None:
-        """Expect the tag of the next frame.
+        """Verify the tag of the next frame.
 
         Raises:
-            Refused: it is another.
+            Refused: the tag is wrong.
         """
         if not hmac.compare_digest(self.tag(frame), tag):
-            raise Refused("sent a message whose tag is wrong: it was changed, or one is missing, on the way")
+            raise Refused("sent a message with an invalid tag: a message was altered or lost in transit")
 
 
 class Handshake(abc.ABC):
-    """What both sides share. After an exchange :attr:`peer` says who the other is, :attr:`done` that both agree."""
+    """The logic common to both sides. :attr:`peer` is set once the peer is authenticated, :attr:`done` at the end."""
 
-    def __init__(self, node: str, announced: Announcement, secret: bytes | None, nonce: bytes) -> None:
+    def __init__(self, node: str, announcement: Announcement, secret: bytes | None, nonce: bytes) -> None:
         self._node = node
-        self._announcement = encode_announcement(announced)
+        self._announcement = encode_announcement(announcement)
         self._secret = secret
         self._nonce = nonce
         self._peer_nonce = b""
@@ -144,7 +145,7 @@ class Handshake(abc.ABC):
         self.done = False
 
     def feed(self, payload: bytes) -> bytes | None:
-        """Take a frame of the other side; gives the payload to answer with, if any.
+        """Process a frame from the peer and return the payload of the response, if any.
 
         Raises:
             Refused: close the connection.
@@ -152,11 +153,11 @@ class Handshake(abc.ABC):
         try:
             frame = _decoder.decode(payload)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-            raise Refused(f"sent something that is no handshake: {error}") from error
+            raise Refused(f"sent an invalid handshake frame: {error}") from error
         return self._on_frame(frame)
 
     def set_certificate_names(self, names: frozenset[str]) -> None:
-        """The other side proved a certificate with these DNS names: its id must be one of them.
+        """Record the DNS names in the peer's verified certificate. Its id must be one of them.
 
         Raises:
             Refused: close the connection.
@@ -166,63 +167,63 @@ class Handshake(abc.ABC):
 
     def _check_name(self) -> None:
         if self._certificate_names is not None and self.peer_id and self.peer_id not in self._certificate_names:
-            found = ", ".join(sorted(self._certificate_names)) or "no name"
+            names = ", ".join(sorted(self._certificate_names)) or "no name"
             raise Refused(
-                f"shows a certificate for {found}, not for {self.peer_id}: either the address leads to another node, "
-                f"or its certificate lacks the DNS name {self.peer_id}"
+                f"presented a certificate for {names}, not for {self.peer_id}: either the address leads to another "
+                f"node, or its certificate lacks the DNS name {self.peer_id}"
             )
 
     @property
     def protocol(self) -> int:
-        """What this side speaks."""
+        """The protocol version that this side uses."""
         return PROTOCOL_TAGGED if self._secret is not None and self._certificate_names is None else PROTOCOL
 
     def frame_macs(self) -> tuple[FrameMac, FrameMac] | None:
-        """For what this side sends and receives after the handshake; ``None``: TLS does it, or nothing has to."""
+        """Return the (send, receive) MACs for later frames, or ``None`` with TLS or without a secret."""
         if self._secret is None or self.protocol != PROTOCOL_TAGGED:
             return None
         dialing = isinstance(self, Dialer)
         ids = (self._node, self.peer_id) if dialing else (self.peer_id, self._node)
-        of_dialer, of_listener = (FrameMac(self._mac(f"{role} frames", *ids)) for role in ("dialer", "listener"))
-        return (of_dialer, of_listener) if dialing else (of_listener, of_dialer)
+        dialer_mac, listener_mac = (FrameMac(self._mac(f"{role} frames", *ids)) for role in ("dialer", "listener"))
+        return (dialer_mac, listener_mac) if dialing else (listener_mac, dialer_mac)
 
     @abc.abstractmethod
     def _on_frame(self, frame: _Frame) -> bytes | None:
-        """Take a frame of this side's turn."""
+        """Process a decoded frame and return the payload of the response, if any."""
 
-    def _proof(self, role: str, dialer: str, listener: str, announced: bytes) -> bytes:
-        return b"" if self._secret is None else self._mac(role, dialer, listener, announced)
+    def _proof(self, role: str, dialer: str, listener: str, announcement: bytes) -> bytes:
+        return b"" if self._secret is None else self._mac(role, dialer, listener, announcement)
 
-    def _mac(self, role: str, dialer: str, listener: str, announced: bytes = b"") -> bytes:
+    def _mac(self, role: str, dialer: str, listener: str, announcement: bytes = b"") -> bytes:
         assert self._secret is not None
         nonces = (self._nonce, self._peer_nonce) if self._node == dialer else (self._peer_nonce, self._nonce)
         tag = b"discovery-peer-%d" % self.protocol
-        parts = (tag, role.encode(), dialer.encode(), listener.encode(), *nonces, announced)
+        parts = (tag, role.encode(), dialer.encode(), listener.encode(), *nonces, announcement)
         text = b"".join(len(part).to_bytes(4, "big") + part for part in parts)
         return hmac.new(self._secret, text, hashlib.sha256).digest()
 
     def _check_proof(self, expected: bytes, proof: bytes) -> None:
         if not hmac.compare_digest(expected, proof):
             raise Refused(
-                "does not know the cluster secret" if self._secret else "uses a cluster secret, this node none"
+                "does not know the cluster secret" if self._secret else "uses a cluster secret, but this node has none"
             )
 
-    def _accept_announcement(self, announced: bytes) -> None:
-        peer = decode_announcement(announced)
+    def _accept_announcement(self, announcement: bytes) -> None:
+        peer = decode_announcement(announcement)
         if peer.node != self.peer_id:
-            raise Refused(f"calls itself {self.peer_id} and {peer.node}")
+            raise Refused(f"identified itself as both {self.peer_id} and {peer.node}")
         self.peer = peer
 
 
 class Dialer(Handshake):
-    """The side that connects; send :meth:`hello` at once."""
+    """The connecting side. Send :meth:`hello` first."""
 
-    def __init__(self, node: str, to: str, announced: Announcement, secret: bytes | None, nonce: bytes) -> None:
-        super().__init__(node, announced, secret, nonce)
+    def __init__(self, node: str, to: str, announcement: Announcement, secret: bytes | None, nonce: bytes) -> None:
+        super().__init__(node, announcement, secret, nonce)
         self.peer_id = to
 
     def hello(self) -> bytes:
-        """The payload of the first frame."""
+        """Return the payload of the first frame."""
         return _encoder.encode(Hello(self.protocol, self._node, self.peer_id, self._nonce))
 
     def _on_frame(self, frame: _Frame) -> bytes | None:
@@ -230,7 +231,7 @@ class Dialer(Handshake):
             self.done = True
             return None
         if not isinstance(frame, Welcome) or self.peer is not None:
-            raise Refused(f"answered with {type(frame).__name__} out of turn")
+            raise Refused(f"sent an unexpected {type(frame).__name__} frame")
         if frame.node != self.peer_id:
             raise Refused(f"is {frame.node} and not {self.peer_id}: the address leads to another node")
         self._peer_nonce = _validate_nonce(frame.nonce, self._nonce)
@@ -242,12 +243,12 @@ class Dialer(Handshake):
 
 
 class Listener(Handshake):
-    """The side that was connected to; ``peers`` are the ids that may dial it."""
+    """The accepting side. ``peers`` holds the ids that may dial it."""
 
     def __init__(
-        self, node: str, peers: Container[str], announced: Announcement, secret: bytes | None, nonce: bytes
+        self, node: str, peers: Container[str], announcement: Announcement, secret: bytes | None, nonce: bytes
     ) -> None:
-        super().__init__(node, announced, secret, nonce)
+        super().__init__(node, announcement, secret, nonce)
         self._peers = peers
 
     def _on_frame(self, frame: _Frame) -> bytes | None:
@@ -258,17 +259,17 @@ class Listener(Handshake):
             self._accept_announcement(frame.announcement)
             self.done = True
             return _encoder.encode(Accepted())
-        raise Refused(f"sent {type(frame).__name__} out of turn")
+        raise Refused(f"sent an unexpected {type(frame).__name__} frame")
 
     def _welcome(self, hello: Hello) -> bytes:
         if hello.protocol not in (PROTOCOL, PROTOCOL_TAGGED):
-            raise Refused(f"speaks protocol {hello.protocol}, this node {self.protocol}")
+            raise Refused(f"uses protocol {hello.protocol}, but this node uses {self.protocol}")
         if hello.protocol < self.protocol:
-            raise Refused("has no cluster secret, or a version that does not protect messages with it")
+            raise Refused("has no cluster secret, or runs a version that does not authenticate messages with it")
         if hello.to != self._node:
-            raise Refused(f"{hello.node!r} looks for {hello.to!r}: its address for that leads here")
+            raise Refused(f"claims to be {hello.node!r} and dialed {hello.to!r}, but that address leads to this node")
         if hello.node not in self._peers or hello.node >= self._node:
-            raise Refused(f"{hello.node!r} is no peer that dials this node")
+            raise Refused(f"claims to be {hello.node!r}, which is not a peer that may dial this node")
         self.peer_id = hello.node
         self._check_name()
         self._peer_nonce = _validate_nonce(hello.nonce, self._nonce)
@@ -278,5 +279,5 @@ class Listener(Handshake):
 
 def _validate_nonce(nonce: bytes, own: bytes) -> bytes:
     if len(nonce) != NONCE_BYTES or nonce == own:
-        raise Refused("sent no proper nonce")
+        raise Refused("sent an invalid nonce")
     return nonce

@@ -1,8 +1,8 @@
-"""Connections to all peers: one for each pair, dialed by the lesser id, re-dialed every 50-200 ms, FIFO both ways.
+"""The connections to all peers: one per pair, FIFO in both directions. The lower id dials and retries in 50-200 ms.
 
-The owner hears, in the order of the stream: connected, messages, disconnected. A new connection from a peer replaces
-the one before (its process was restarted, and this side has not heard of the end yet), unless the owner says that it is
-another node under the same id.
+The owner receives events in connection order: connected, messages, disconnected. A new connection from a peer replaces
+the old one, because the peer may have restarted before this node noticed. The owner can veto that if the new connection
+comes from a different node with the same id.
 """
 
 from __future__ import annotations
@@ -35,34 +35,34 @@ _WARNING_INTERVAL_S: Final = 10.0
 
 
 class TransportEvents(Protocol):
-    """What the owner of a transport implements; all are called in the loop and must not block."""
+    """The callbacks of a transport's owner. They run in the event loop and must not block."""
 
-    def duplicate_reason(self, announced: Announcement) -> str:
-        """Why a peer that proved who it is must not take the place of the connection that stands; empty: it may."""
+    def duplicate_reason(self, announcement: Announcement) -> str:
+        """Return why an authenticated peer must not replace the existing connection with its id, or "" if it may."""
 
-    def rejected_by_peer(self, announced: Announcement) -> None:
-        """A peer that was dialed proved who it is, and ended the connection without taking this node."""
+    def rejected_by_peer(self, announcement: Announcement) -> None:
+        """Handle a dialed peer that authenticated itself but closed the connection without accepting this node."""
 
-    def peer_connected(self, peer: str, announced: Announcement) -> None:
-        """A stream to and from the peer begins."""
+    def peer_connected(self, peer: str, announcement: Announcement) -> None:
+        """Handle a new connection."""
 
     def peer_disconnected(self, peer: str, hint: bool) -> None:
-        """It ended; ``hint``: not by this side."""
+        """Handle a lost connection. ``hint`` is true if this node did not close it."""
 
     def peer_message(self, peer: str, message: messages.Message) -> None:
-        """A message, in the order in which it was sent."""
+        """Handle a message. Messages arrive in the order in which they were sent."""
 
 
 class Transport:
     """All peer connections of a node.
 
     Args:
-        node: own id.
-        secret: of the cluster, or ``None``.
-        announce: what to say of this node, asked at each connection.
-        addresses: for each peer's id the ``host:port`` strings to dial, tried in turn.
-        keeper: of this node's certificate, or ``None``: no TLS. With neither it nor a secret only loopback peers are
-            let in.
+        node: this node's id.
+        announce: returns this node's announcement; called for each connection.
+        addresses: the ``host:port`` addresses of each peer, which are tried in turn.
+        secret: the cluster secret, or ``None``.
+        cert_reloader: provides this node's certificate; ``None`` disables TLS. Without TLS or a secret, only loopback
+            peers are accepted.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class Transport:
         self._node = node
         self._events = events
         self._announce = announce
-        self._addresses = {peer: tuple(places) for peer, places in addresses.items() if peer != node}
+        self._addresses = {peer: tuple(candidates) for peer, candidates in addresses.items() if peer != node}
         self._secret = secret
         self._cert_reloader = cert_reloader
         self._connections: dict[str, Connection] = {}
@@ -92,12 +92,12 @@ class Transport:
 
     @property
     def is_protected(self) -> bool:
-        """Whether peers must prove who they are, by a certificate or with the cluster's secret."""
+        """Whether peers must authenticate, with a certificate or the cluster secret."""
         return self._secret is not None or self._cert_reloader is not None
 
     @property
     def certificate_error(self) -> str:
-        """Why no peer can be spoken to: this node should have a certificate and has none that fits."""
+        """The error if TLS is configured but no valid certificate is loaded. All peers are then rejected."""
         return (
             self._cert_reloader.load_error
             if self._cert_reloader is not None and self._cert_reloader.current is None
@@ -105,18 +105,18 @@ class Transport:
         )
 
     def create_tls_stream(self, *, server: bool) -> TlsStream | None:
-        """TLS for a new connection, with the certificate of the moment; ``None``: this node speaks plainly."""
+        """Return a TLS stream with the current certificate for a new connection, or ``None`` without TLS."""
         if self._cert_reloader is None or (current := self._cert_reloader.current) is None:
             return None
         return TlsStream(current.server if server else current.client, server=server)
 
     @property
     def peers(self) -> frozenset[str]:
-        """Ids of all peers, connected or not."""
+        """The ids of all peers, connected or not."""
         return frozenset(self._addresses)
 
     async def start(self, sockets: Sequence[socket.socket]) -> None:
-        """Accept on bound sockets and dial the peers that are ours to dial."""
+        """Accept connections on the bound sockets, and dial the peers with higher ids."""
         loop = asyncio.get_running_loop()
         for sock in sockets:
             self._servers.append(await loop.create_server(self._accept, sock=sock))
@@ -124,27 +124,28 @@ class Transport:
         for peer in self._addresses:
             self._start_dialer(peer)
 
-    def add_peer(self, peer: str, places: Sequence[str]) -> None:
-        """Know another peer, or an old one's other addresses."""
-        known = peer in self._addresses
-        self._addresses[peer] = tuple(places)
-        if self._started and not known:
+    def add_peer(self, peer: str, addresses: Sequence[str]) -> None:
+        """Add a peer, or replace the addresses of an existing one."""
+        exists = peer in self._addresses
+        self._addresses[peer] = tuple(addresses)
+        if self._started and not exists:
             self._start_dialer(peer)
 
     def notify_replaced(self, replaced: Collection[tuple[str, str]]) -> None:
-        """Say once at each of these ``(peer, place)`` who we are: a former data directory of that peer may run there.
+        """Announce this node once at each ``(peer, address)`` where a replaced member may still be running.
 
-        The connection to the peer itself stays. A former one with the lesser id dials by itself, and is told then.
+        The connection to the current member with that id is not affected. A replaced member with a lower id dials this
+        node itself and learns of its removal then.
         """
-        for one in set(self._notifiers) - set(replaced):
-            self._notifiers.pop(one).cancel()
-        for peer, place in replaced:
-            if self._node < peer and (peer, place) not in self._notifiers:
-                task = asyncio.get_running_loop().create_task(self._notify_loop(peer, place), name=f"tell {peer}")
-                self._notifiers[peer, place] = task
+        for key in set(self._notifiers) - set(replaced):
+            self._notifiers.pop(key).cancel()
+        for peer, address in replaced:
+            if self._node < peer and (peer, address) not in self._notifiers:
+                task = asyncio.get_running_loop().create_task(self._notify_loop(peer, address), name=f"notify {peer}")
+                self._notifiers[peer, address] = task
 
     def set_peers(self, addresses: Mapping[str, Sequence[str]], slow_peers: Collection[str] = ()) -> None:
-        """Know these peers and no others; those in ``rarely`` are dialed only now and then."""
+        """Replace the set of peers. Those in ``slow_peers`` are redialed less often."""
         for peer in set(self._addresses) - set(addresses):
             del self._addresses[peer]
             dialer = self._dialers.pop(peer, None)
@@ -155,19 +156,19 @@ class Transport:
                 connection.close()
                 self._events.peer_disconnected(peer, hint=False)
         self._slow_peers = frozenset(slow_peers)
-        for peer, places in addresses.items():
+        for peer, candidates in addresses.items():
             if peer != self._node:
-                self.add_peer(peer, places)
+                self.add_peer(peer, candidates)
 
     def disconnect(self, peer: str) -> None:
-        """End a connection that leads to another node than is meant. Who dials begins with the first address again."""
+        """Close a connection that leads to the wrong node. The dialer starts again with the first address."""
         connection = self._connections.pop(peer, None)
         if connection is not None:
             connection.close()
             self._events.peer_disconnected(peer, hint=False)
 
     async def stop(self) -> None:
-        """Close everything; what was given to the kernel is still delivered."""
+        """Close all connections. Data already passed to the kernel is still delivered."""
         self._stopping = True
         for server in self._servers:
             server.close()
@@ -175,18 +176,18 @@ class Transport:
         for task in dialers:
             task.cancel()
         await asyncio.gather(*dialers, return_exceptions=True)
-        ends = [connection.closed for connection in (*self._connections.values(), *self._handshakes)]
+        closed_futures = [connection.closed for connection in (*self._connections.values(), *self._handshakes)]
         for connection in (*self._connections.values(), *self._handshakes):
             connection.close()
-        if ends:
-            await asyncio.wait(ends, timeout=1.0)
+        if closed_futures:
+            await asyncio.wait(closed_futures, timeout=1.0)
 
     def is_connected(self, peer: str) -> bool:
-        """Whether a stream to the peer exists."""
+        """Return whether there is a connection to the peer."""
         return peer in self._connections
 
     def send(self, peer: str, frames: list[bytes]) -> bool:
-        """Hand frames to the stream of ``peer``; False: there is none, nothing was sent."""
+        """Send frames to ``peer``. Return False, and send nothing, if it is not connected."""
         connection = self._connections.get(peer)
         if connection is None or not connection.is_open:
             return False
@@ -194,119 +195,120 @@ class Transport:
         return True
 
     def mark_processed(self) -> None:
-        """All messages handed on so far are done: those that paused may read on."""
+        """Mark all delivered messages as processed, so that paused connections resume reading."""
         for connection in self._connections.values():
             if connection.unprocessed_bytes:
                 connection.mark_processed()
 
-    # -- the connections' calls ---------------------------------------------------------------------------------
+    # -- calls from connections ---------------------------------------------------------------------------------
 
     def handshake_started(self, connection: Connection) -> None:
-        """Count it; when too many that came are unfinished one must go.
+        """Track a new handshake, and close another one if too many incoming handshakes are unfinished.
 
-        A flood must not lock real peers out, who need some round trips. It mostly comes from few addresses and says
-        nothing, while a peer speaks at once: so the oldest goes of the address that has most, a silent one first.
+        A flood must not lock out real peers, which need a few round trips. Floods usually come from few addresses and
+        send nothing, while a peer sends at once. So the victim is the oldest connection from the busiest address,
+        preferably a silent one.
         """
         self._handshakes[connection] = None
-        came = [one for one in self._handshakes if not one.dialed]
-        if len(came) > limits.PEER_HANDSHAKES_MAX:
-            crowds = Counter(one.host for one in came)
-            victim = min(came[:-1], key=lambda one: (-crowds[one.host], one.received_data))
+        incoming = [other for other in self._handshakes if not other.dialed]
+        if len(incoming) > limits.PEER_HANDSHAKES_MAX:
+            per_host = Counter(other.host for other in incoming)
+            victim = min(incoming[:-1], key=lambda other: (-per_host[other.host], other.received_data))
             del self._handshakes[victim]
             victim.close()
 
-    def check_duplicate(self, announced: Announcement) -> None:
-        """Called before the handshake is accepted.
+    def check_duplicate(self, announcement: Announcement) -> None:
+        """Check a peer before its handshake is accepted.
 
         Raises:
-            Refused: another connection under this id stands, and has more right to it.
+            Refused: an existing connection with this id takes precedence.
         """
-        why = self._events.duplicate_reason(announced) if announced.node in self._connections else ""
-        if why:
-            raise Refused(why)
+        reason = self._events.duplicate_reason(announcement) if announcement.node in self._connections else ""
+        if reason:
+            raise Refused(reason)
 
-    def rejected_by_peer(self, announced: Announcement) -> None:
-        """A peer that was dialed ended the connection before it accepted, but after it said and proved this."""
-        self._events.rejected_by_peer(announced)
+    def rejected_by_peer(self, announcement: Announcement) -> None:
+        """Report a dialed peer that authenticated this announcement and then closed the connection."""
+        self._events.rejected_by_peer(announcement)
 
-    def opened(self, connection: Connection, announced: Announcement) -> None:
-        """The handshake is done; the connection takes the place of an older one."""
+    def opened(self, connection: Connection, announcement: Announcement) -> None:
+        """Register a connection whose handshake is complete, replacing any older one."""
         self._handshakes.pop(connection, None)
-        before = self._connections.pop(connection.peer, None)
-        if before is not None:
-            before.close()
+        previous = self._connections.pop(connection.peer, None)
+        if previous is not None:
+            previous.close()
             self._events.peer_disconnected(connection.peer, hint=False)
         self._connections[connection.peer] = connection
         self._warned_at.pop(connection.peer, None)
-        self._events.peer_connected(connection.peer, announced)
+        self._events.peer_connected(connection.peer, announcement)
 
     def received(self, connection: Connection, message: messages.Message) -> None:
-        """A message came; from a connection that was replaced it is dropped."""
+        """Deliver a message, unless its connection has been replaced."""
         if self._connections.get(connection.peer) is connection:
             self._events.peer_message(connection.peer, message)
 
     def lost(self, connection: Connection) -> None:
-        """The connection ended."""
+        """Unregister a closed connection."""
         self._handshakes.pop(connection, None)
         if self._connections.get(connection.peer) is connection:
             del self._connections[connection.peer]
             self._events.peer_disconnected(connection.peer, hint=not connection.closed_locally)
 
     def log_refusal(self, peer: str, text: str) -> None:
-        """Warn about a peer, but not more than every few seconds about the same one (strangers are one)."""
+        """Log a refused connection at most once per interval and peer. All unknown peers share one limit."""
         now = time.monotonic()
-        known = peer if peer in self._addresses else ""
-        if now - self._warned_at.get(known, -_WARNING_INTERVAL_S) >= _WARNING_INTERVAL_S:
-            self._warned_at[known] = now
+        key = peer if peer in self._addresses else ""
+        if now - self._warned_at.get(key, -_WARNING_INTERVAL_S) >= _WARNING_INTERVAL_S:
+            self._warned_at[key] = now
             _log.warning("peer connection refused: %s", text)
 
-    # -- inside -------------------------------------------------------------------------------------------------
+    # -- internals ----------------------------------------------------------------------------------------------
 
     def _accept(self) -> Connection:
         nonce = os.urandom(NONCE_BYTES)
         return Connection(self, Listener(self._node, self._addresses, self._announce(), self._secret, nonce))
 
     def _start_dialer(self, peer: str) -> None:
-        """Of two nodes the lesser id dials, so that there is one connection a pair."""
+        """Start dialing if this node has the lower id, so that each pair has one connection."""
         if self._node < peer:
             task = asyncio.get_running_loop().create_task(self._dial_loop(peer), name=f"dial {peer}")
             self._dialers[peer] = task
 
     async def _dial_loop(self, peer: str) -> None:
-        """Dial for ever; names are resolved again at each attempt, by the loop's threads."""
+        """Keep a connection open. Host names are resolved again, in the loop's executor, for each attempt."""
         attempt = 0
         while not self._stopping:
-            places = self._addresses[peer]
-            connection = await self._dial(peer, places[attempt % len(places)])
+            addresses = self._addresses[peer]
+            connection = await self._dial(peer, addresses[attempt % len(addresses)])
             if connection is not None:
                 await asyncio.shield(connection.closed)
             attempt = 0 if connection is not None and connection.peer else attempt + 1
             wait = _SLOW_REDIAL_S if peer in self._slow_peers else _REDIAL_S
-            await asyncio.sleep(random.uniform(*wait))  # noqa: S311 - spreads attempts, protects nothing
+            await asyncio.sleep(random.uniform(*wait))  # noqa: S311 -- jitter, not security
 
-    async def _notify_loop(self, peer: str, place: str) -> None:
-        """Until it was heard: who was replaced stores that. Whoever else answers there is not asked often."""
-        heard = False
-        while not (heard or self._stopping):
-            connection = await self._dial(peer, place)
+    async def _notify_loop(self, peer: str, address: str) -> None:
+        """Dial until the replaced member has received the announcement. Dial rarely if something else responds."""
+        notified = False
+        while not (notified or self._stopping):
+            connection = await self._dial(peer, address)
             if connection is not None:
                 await asyncio.shield(connection.closed)
-                heard = connection.accepted_by_peer
+                notified = connection.accepted_by_peer
             wait = (
                 _FOREIGN_REDIAL_S if connection is not None and connection.received_data else _SLOW_REDIAL_S
             )  # a starting node is silent
-            await asyncio.sleep(random.uniform(*wait))  # noqa: S311 - as above
+            await asyncio.sleep(random.uniform(*wait))  # noqa: S311 -- jitter, not security
 
-    async def _dial(self, peer: str, place: str) -> Connection | None:
-        host, _, port = place.rpartition(":")
+    async def _dial(self, peer: str, address: str) -> Connection | None:
+        host, _, port = address.rpartition(":")
         loop = asyncio.get_running_loop()
 
-        def connection() -> Connection:
+        def create_protocol() -> Connection:
             nonce = os.urandom(NONCE_BYTES)
             return Connection(self, Dialer(self._node, peer, self._announce(), self._secret, nonce))
 
         with contextlib.suppress(OSError, TimeoutError, UnicodeError):
             async with asyncio.timeout(_DIAL_TIMEOUT_S):
-                _, made = await loop.create_connection(connection, host.strip("[]"), int(port))
-                return made
+                _, protocol = await loop.create_connection(create_protocol, host.strip("[]"), int(port))
+                return protocol
         return None

@@ -1,8 +1,8 @@
-"""Questions between nodes (batches of heartbeats, remaining TTLs) on the same ordered streams as Raft's messages.
+"""Requests between nodes, such as heartbeat batches and remaining TTLs, on the same connections as Raft messages.
 
-A question stands in the stream where :meth:`Rpc.request` was called, and its handler's first part runs where it
-stands in the receiver's order: before any Raft message that was sent after it. The rule "a follower hands its
-heartbeats over before it answers a round" rests on this.
+:meth:`Rpc.request` writes the request to the connection immediately. The receiver runs the synchronous part of the
+handler before it processes any Raft message that was sent later. This ordering lets a follower deliver its heartbeats
+to the leader before it acknowledges a round.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from discovery.raft.protocol.messages import AppRequest, AppResponse
 _log: Final = logging.getLogger(__name__)
 
 Handler = Callable[[str, bytes], bytes | Awaitable[bytes]]
-"""(peer, payload) -> answer. What must keep its place in the stream happens before the first ``await``."""
+"""A function (peer, payload) -> response. Work that depends on message order must precede the first ``await``."""
 
 
 class Rpc:
-    """Questions asked and answered by one node.
+    """The RPC client and server of one node.
 
     Args:
-        node: own id; a question to oneself is answered without a stream.
-        send: hands a message to a peer's stream, False when there is none.
+        node: this node's id. A request to it is handled locally.
+        send: sends a message to a peer, and returns False if it is not connected.
     """
 
     def __init__(self, node: str, send: Callable[[str, AppRequest | AppResponse], bool]) -> None:
@@ -37,22 +37,22 @@ class Rpc:
         self._send = send
         self._handlers: dict[str, Handler] = {}
         self._pending: dict[int, tuple[str, asyncio.Future[bytes]]] = {}
-        # A peer may still answer what a former process of this node asked: that must not fit a question of ours.
+        # Start at random, so that a late response to a previous process matches no request of this one.
         self._last_id = secrets.randbits(48)
         self._handler_tasks: dict[asyncio.Task[None], str] = {}
         self._active_requests: Counter[str] = Counter()
 
     def on_request(self, kind: str, handler: Handler) -> None:
-        """Answer questions of this kind with ``handler``; its :class:`RegistryError` goes to the one who asked."""
+        """Register the handler for one kind of request. A :class:`RegistryError` that it raises goes to the caller."""
         self._handlers[kind] = handler
 
     def request(self, peer: str, kind: str, payload: bytes, timeout_s: float) -> asyncio.Future[bytes]:
-        """Ask now (the question is in the stream when this returns); await the answer.
+        """Send a request before returning, and return a future for the response.
 
         Raises (from the future):
-            Unavailable: no stream to the peer; surely not asked.
-            OutcomeUnknown: no answer in time, or the stream ended before it.
-            RegistryError: what the handler raised.
+            Unavailable: the peer is not connected, so the request was definitely not sent.
+            OutcomeUnknown: the request timed out, or the connection was lost first.
+            RegistryError: the handler raised it.
         """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[bytes] = loop.create_future()
@@ -60,107 +60,109 @@ class Rpc:
             self._call_locally(future, kind, payload)
             return future
         self._last_id += 1
-        number = self._last_id
-        self._pending[number] = (peer, future)
-        timer = loop.call_later(timeout_s, self._fail_request, number, f"{peer} did not answer within {timeout_s:g} s")
-        future.add_done_callback(lambda _: self._remove_request(number, timer))
-        if not self._send(peer, AppRequest(number, kind, payload)):
+        request_id = self._last_id
+        self._pending[request_id] = (peer, future)
+        timer = loop.call_later(
+            timeout_s, self._fail_request, request_id, f"{peer} did not respond within {timeout_s:g} s"
+        )
+        future.add_done_callback(lambda _: self._remove_request(request_id, timer))
+        if not self._send(peer, AppRequest(request_id, kind, payload)):
             future.set_exception(Unavailable(f"there is no connection to {peer}"))
         return future
 
     def message(self, peer: str, message: AppRequest | AppResponse) -> None:
-        """A question or an answer came."""
+        """Handle a received request or response."""
         if isinstance(message, AppResponse):
             self._on_response(peer, message)
         elif self._active_requests[peer] >= limits.PEER_REQUESTS_MAX:
-            self._send_error(peer, message.id, Overloaded("too many unanswered questions"))
+            self._send_error(peer, message.id, Overloaded("too many concurrent peer requests"))
         else:
             self._on_request(peer, message)
 
     def disconnected(self, peer: str) -> None:
-        """The stream ended: what was asked there has no answer any more."""
-        for number in [number for number, (asked, _) in self._pending.items() if asked == peer]:
-            self._fail_request(number, f"the connection to {peer} ended before its answer")
+        """Fail the pending requests to a peer whose connection was lost."""
+        for request_id in [request_id for request_id, (target, _) in self._pending.items() if target == peer]:
+            self._fail_request(request_id, f"the connection to {peer} was lost before it responded")
 
     def close(self) -> None:
-        """Drop everything."""
+        """Cancel running handlers and fail pending requests."""
         for task in tuple(self._handler_tasks):
             task.cancel()
-        for number in tuple(self._pending):
-            self._fail_request(number, "this node stops")
+        for request_id in tuple(self._pending):
+            self._fail_request(request_id, "this node is shutting down")
 
-    def _fail_request(self, number: int, why: str) -> None:
-        asked = self._pending.pop(number, None)
-        if asked is not None and not asked[1].done():
-            asked[1].set_exception(OutcomeUnknown(why))
+    def _fail_request(self, request_id: int, reason: str) -> None:
+        pending = self._pending.pop(request_id, None)
+        if pending is not None and not pending[1].done():
+            pending[1].set_exception(OutcomeUnknown(reason))
 
-    def _remove_request(self, number: int, timer: asyncio.TimerHandle) -> None:
+    def _remove_request(self, request_id: int, timer: asyncio.TimerHandle) -> None:
         timer.cancel()
-        self._pending.pop(number, None)
+        self._pending.pop(request_id, None)
 
     def _on_response(self, peer: str, message: AppResponse) -> None:
-        asked = self._pending.get(message.id)
-        if asked is None or asked[0] != peer or asked[1].done():
+        pending = self._pending.get(message.id)
+        if pending is None or pending[0] != peer or pending[1].done():
             return
         if message.error:
-            asked[1].set_exception(from_code(message.error, message.payload.decode("utf-8", "replace")))
+            pending[1].set_exception(from_code(message.error, message.payload.decode("utf-8", "replace")))
         else:
-            asked[1].set_result(message.payload)
+            pending[1].set_result(message.payload)
 
     def _call(self, peer: str, kind: str, payload: bytes) -> bytes | Awaitable[bytes]:
         handler = self._handlers.get(kind)
         if handler is None:
-            raise NotFound(f"this node answers no question of kind {kind!r}")
+            raise NotFound(f"this node has no handler for requests of kind {kind!r}")
         return handler(peer, payload)
 
     def _on_request(self, peer: str, message: AppRequest) -> None:
         try:
-            answer = self._call(peer, message.kind, message.payload)
+            response = self._call(peer, message.kind, message.payload)
         except Exception as error:
             self._send_error(peer, message.id, error)
             return
-        if isinstance(answer, bytes):
-            self._send(peer, AppResponse(message.id, "", answer))
+        if isinstance(response, bytes):
+            self._send(peer, AppResponse(message.id, "", response))
             return
-        task = asyncio.get_running_loop().create_task(self._respond_async(peer, message.id, answer))
+        task = asyncio.get_running_loop().create_task(self._respond_async(peer, message.id, response))
         self._handler_tasks[task] = peer
         self._active_requests[peer] += 1
         task.add_done_callback(self._on_handler_done)
 
-    async def _respond_async(self, peer: str, number: int, answer: Awaitable[bytes]) -> None:
+    async def _respond_async(self, peer: str, request_id: int, response: Awaitable[bytes]) -> None:
         try:
-            self._send(peer, AppResponse(number, "", await answer))
+            self._send(peer, AppResponse(request_id, "", await response))
         except Exception as error:
-            self._send_error(peer, number, error)
+            self._send_error(peer, request_id, error)
 
     def _on_handler_done(self, task: asyncio.Task[None]) -> None:
         self._active_requests[self._handler_tasks.pop(task)] -= 1
 
-    def _send_error(self, peer: str, number: int, error: Exception) -> None:
+    def _send_error(self, peer: str, request_id: int, error: Exception) -> None:
         if not isinstance(error, RegistryError):
-            _log.error("answering peer %s failed: a defect, report it", peer, exc_info=error)
-            error = InvalidInput(f"the question could not be answered: {type(error).__name__}")
-        self._send(peer, AppResponse(number, error.code, error.detail.encode()))
+            _log.error("internal error while handling a request from peer %s", peer, exc_info=error)
+            error = InvalidInput(f"internal error in the request handler: {type(error).__name__}")
+        self._send(peer, AppResponse(request_id, error.code, error.detail.encode()))
 
     def _call_locally(self, future: asyncio.Future[bytes], kind: str, payload: bytes) -> None:
         try:
-            answer = self._call(self._node, kind, payload)
+            response = self._call(self._node, kind, payload)
         except RegistryError as error:
             future.set_exception(error)
             return
-        if isinstance(answer, bytes):
-            future.set_result(answer)
+        if isinstance(response, bytes):
+            future.set_result(response)
             return
-        task = asyncio.ensure_future(answer)
+        task = asyncio.ensure_future(response)
         task.add_done_callback(lambda done: _copy_result(done, future))
 
 
-def _copy_result(done: asyncio.Future[bytes], future: asyncio.Future[bytes]) -> None:
+def _copy_result(source: asyncio.Future[bytes], future: asyncio.Future[bytes]) -> None:
     if future.done():
-        done.cancelled() or done.exception()
-    elif done.cancelled():
+        source.cancelled() or source.exception()
+    elif source.cancelled():
         future.cancel()
-    elif (error := done.exception()) is not None:
+    elif (error := source.exception()) is not None:
         future.set_exception(error)
     else:
-        future.set_result(done.result())
+        future.set_result(source.result())

@@ -1,7 +1,7 @@
-"""TLS 1.3 around a stream between peers, without I/O: bytes of the wire in, bytes of the handshake and frames out.
+"""TLS 1.3 for a peer connection, on memory buffers. No I/O.
 
-OpenSSL does the work on buffers in memory, in the one loop and in the order of the stream; there is no second queue
-between a frame and its socket. Who the other side is, is told by :attr:`TlsStream.names` once its certificate was proved.
+OpenSSL runs in the event loop and in stream order, so there is no extra queue between a frame and its socket. Once the
+peer's certificate is verified, :attr:`TlsStream.names` identifies the peer.
 """
 
 from __future__ import annotations
@@ -14,42 +14,42 @@ from discovery import limits
 from discovery.raft.transport.handshake import Refused
 from discovery.security.server_tls import dns_names
 
-_RECORD_BYTES: Final = 16 * 1024  # RFC 8446 section 5.1: no record holds more
+_RECORD_BYTES: Final = 16 * 1024  # the maximum record size (RFC 8446, section 5.1)
 RECORD_PREFIXES: Final = (b"\x15\x03", b"\x16\x03")
-"""How TLS begins (RFC 8446 section 5.1): with an alert or the handshake."""
+"""The first bytes of a TLS alert and of a TLS handshake record (RFC 8446, section 5.1)."""
 
-# What OpenSSL says against the other side's certificate, and what the operator makes of it.
+# OpenSSL's verification errors for the peer's certificate, with remedies.
 _VERIFY_ERRORS: Final[dict[int, str]] = {
-    9: "shows a certificate that is not valid yet: compare the clocks of both hosts",
-    10: "shows a certificate that has expired: put a new one in its place there",
-    26: "shows a certificate that is not for this use: it must be for servers and clients (extended key usage)",
-} | dict.fromkeys(
-    (2, 18, 19, 20, 21), "shows a certificate of an authority that is not trusted here: compare --tls-ca of both"
-)
+    9: "presented a certificate that is not valid yet: compare the clocks of both hosts",
+    10: "presented a certificate that has expired: renew it on that node",
+    26: "presented a certificate with the wrong extended key usage: it must allow server and client authentication",
+} | dict.fromkeys((2, 18, 19, 20, 21), "presented a certificate from an untrusted CA: compare --tls-ca on both nodes")
 
-# Reasons of OpenSSL: the other side's words about our certificate; a dialer hears them after its own handshake is done.
+# The peer's alerts about this node's certificate. A dialer receives them after its own handshake has completed.
 _PEER_ALERTS: Final[dict[str, str]] = {
-    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "wants a certificate of this node: it needs --tls-cert and --tls-key",
-    "TLSV1_ALERT_UNKNOWN_CA": "does not trust the authority of this node's certificate: compare --tls-ca of both",
-    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "refuses this node's certificate as expired: put a new one in its place here",
-    "SSLV3_ALERT_BAD_CERTIFICATE": "refuses this node's certificate: its log says why",
-    "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE": "refuses this node's certificate: it must be for servers and clients",
-    "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "refuses this node's certificate: its log says why",
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "requires a certificate from this node: set --tls-cert and --tls-key",
+    "TLSV1_ALERT_UNKNOWN_CA": "does not trust the CA of this node's certificate: compare --tls-ca on both nodes",
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "rejected this node's certificate as expired: renew it on this node",
+    "SSLV3_ALERT_BAD_CERTIFICATE": "rejected this node's certificate; see its log for the reason",
+    "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE": (
+        "rejected this node's certificate: it must allow server and client authentication"
+    ),
+    "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "rejected this node's certificate; see its log for the reason",
 }
 _REASONS: Final[dict[str, str]] = _PEER_ALERTS | {
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "shows no certificate: it needs --tls-cert, --tls-key and --tls-ca",
-    "TLSV1_ALERT_PROTOCOL_VERSION": "does not speak TLS 1.3",
-    "UNSUPPORTED_PROTOCOL": "does not speak TLS 1.3",
-    "WRONG_VERSION_NUMBER": "does not speak TLS: it needs --tls-cert, --tls-key and --tls-ca, as this node has",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "presented no certificate: it needs --tls-cert, --tls-key and --tls-ca",
+    "TLSV1_ALERT_PROTOCOL_VERSION": "does not support TLS 1.3",
+    "UNSUPPORTED_PROTOCOL": "does not support TLS 1.3",
+    "WRONG_VERSION_NUMBER": "does not use TLS: like this node, it needs --tls-cert, --tls-key and --tls-ca",
 }
 
 
 class TlsStream:
-    """One side of a connection.
+    """One side of a TLS session.
 
     Args:
-        context: with this node's certificate and the authorities it trusts, for the role.
-        server: whether this side was connected to.
+        context: holds this node's certificate and the trusted CAs for this role.
+        server: whether this side accepted the connection.
     """
 
     def __init__(self, context: ssl.SSLContext, *, server: bool) -> None:
@@ -57,16 +57,16 @@ class TlsStream:
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server)
         self._received = 0
         self.names: frozenset[str] | None = None
-        """DNS names of the other side's certificate; ``None`` until the handshake is done."""
+        """The DNS names in the peer's certificate; ``None`` until the handshake is complete."""
         if not server:
             with contextlib.suppress(ssl.SSLWantReadError):
                 self._tls.do_handshake()
 
     def receive(self, data: bytes) -> bytes:
-        """Take bytes of the wire; gives what they say. There may be :meth:`outgoing` bytes afterwards, in any case.
+        """Process received bytes and return their plaintext. Send :meth:`outgoing` afterward, even on an error.
 
         Raises:
-            Refused: the other side is not to be spoken to, or ended the stream.
+            Refused: the peer is not trusted, sent invalid data, or closed the session.
         """
         self._incoming.write(data)
         try:
@@ -79,22 +79,22 @@ class TlsStream:
             raise Refused(_describe_error(error, established=self.names is not None)) from error
 
     def encrypt(self, data: bytes) -> None:
-        """Encrypt ``data``; it waits in :meth:`outgoing`."""
+        """Encrypt ``data`` for the next :meth:`outgoing`."""
         write = self._tls.write
         sent = write(data)
         if sent < len(data):
-            with memoryview(data) as whole:
+            with memoryview(data) as view:
                 while sent < len(data):
-                    sent += write(whole[sent:])
+                    sent += write(view[sent:])
 
     def outgoing(self) -> bytes:
-        """What must be sent now, in order."""
+        """Return the bytes to send next."""
         return self._outgoing.read()
 
     def _continue_handshake(self, size: int) -> None:
         self._received += size
         if self._received > limits.PEER_TLS_HANDSHAKE_BYTES_MAX:
-            raise Refused(f"sent more than {limits.PEER_TLS_HANDSHAKE_BYTES_MAX} bytes before TLS was agreed on")
+            raise Refused(f"sent more than {limits.PEER_TLS_HANDSHAKE_BYTES_MAX} bytes during the TLS handshake")
         self._tls.do_handshake()
         self.names = dns_names(self._tls.getpeercert() or {})
 
@@ -106,7 +106,7 @@ class TlsStream:
             while incoming.pending or tls.pending():
                 part = read(_RECORD_BYTES)
                 if not part:
-                    raise Refused("ended the TLS session")
+                    raise Refused("closed the TLS session")
                 if first:
                     parts.append(part)
                 else:
@@ -116,9 +116,9 @@ class TlsStream:
 
 def _describe_error(error: ssl.SSLError, *, established: bool) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
-        known = _VERIFY_ERRORS.get(error.verify_code)
-        return known or f"shows a certificate that is refused: {error.verify_message}"
+        description = _VERIFY_ERRORS.get(error.verify_code)
+        return description or f"presented an invalid certificate: {error.verify_message}"
     reason = error.reason or str(error)
     if established and reason not in _PEER_ALERTS:
-        return f"sent something that is no TLS record of this connection ({reason})"
-    return _REASONS.get(reason) or f"failed in the TLS handshake ({reason})"
+        return f"sent an invalid TLS record ({reason})"
+    return _REASONS.get(reason) or f"failed the TLS handshake ({reason})"
