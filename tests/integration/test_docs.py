@@ -1,4 +1,4 @@
-"""What the pages say to type is typed: the README's first screen on three nodes, each TOML block as a configuration."""
+"""The manual's examples work: the README and security guide commands, and every TOML block."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from harness.cluster.nodes import Cluster, eventually, free_port, running_cluste
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-END = "that was the last line of the answer"
+END = "end of command output"
 
 
 def blocks(page: Path, language: str) -> list[str]:
@@ -26,18 +26,18 @@ def blocks(page: Path, language: str) -> list[str]:
 
 
 def steps(block: str) -> list[tuple[str, list[str]]]:
-    """The commands of a console block, each with the lines it shows."""
-    found: list[tuple[str, list[str]]] = []
+    """Return the commands of a console block, each with its expected output."""
+    commands: list[tuple[str, list[str]]] = []
     for line in block.replace("\\\n", " ").splitlines():
         if line.startswith("$"):
-            found.append((line[1:].strip(), []))
+            commands.append((line[1:].strip(), []))
         else:
-            found[-1][1].append(line)
-    return [(command, lines) for command, lines in found if command]
+            commands[-1][1].append(line)
+    return [(command, lines) for command, lines in commands if command]
 
 
 class Shell:
-    """A bash that is told one command after the other."""
+    """A bash process that runs one command at a time."""
 
     def __init__(self, env: dict[str, str], folder: Path = ROOT) -> None:
         self.process = subprocess.Popen(
@@ -46,7 +46,7 @@ class Shell:
         )  # fmt: skip
 
     def run(self, command: str) -> list[str]:
-        """The lines that the command writes to stdout."""
+        """Run a command and return the non-empty lines of its stdout."""
         assert self.process.stdin is not None
         assert self.process.stdout is not None
         self.process.stdin.write(f"{command}\necho; echo {END}\n")
@@ -79,28 +79,26 @@ def shell(cluster: Cluster) -> Iterator[Shell]:
     shell.close()
 
 
-def elsewhere(text: str, cluster: Cluster, service_port: int) -> str:
-    """The text with the ports of the page replaced by those of the cluster."""
+def with_ports(text: str, cluster: Cluster, service_port: int) -> str:
+    """Replace the page's ports with those of the cluster."""
     ports = {"8500": cluster.nodes[0].http_port, "8600": cluster.nodes[0].dns_port}
     ports |= {"8602": cluster.nodes[2].dns_port, "8080": service_port}
     return re.sub(r"\b(8500|8600|8602|8080)\b", lambda match: str(ports[match[1]]), text)
 
 
-def matches(expected: list[str], shown: list[str]) -> bool:
-    """Whether that is what the page shows; ``…`` stands for anything, ``myhost`` for the host's name."""
+def matches(expected: list[str], output: list[str]) -> bool:
+    """Return whether the output matches the page. ``…`` matches anything, and ``myhost`` any host name."""
     patterns = [re.escape(line).replace("…", ".*").replace("myhost", "[a-z0-9-]+") for line in expected]
-    return len(patterns) == len(shown) and all(map(re.fullmatch, patterns, shown))
+    return len(patterns) == len(output) and all(map(re.fullmatch, patterns, output))
 
 
-def test_the_first_screen_of_the_readme_does_what_it_shows(cluster: Cluster, shell: Shell, require_tool) -> None:
+def test_readme_commands_print_what_it_shows(cluster: Cluster, shell: Shell, require_tool) -> None:
     require_tool("dig", "bind9-dnsutils")
     require_tool("curl", "curl")
     port = free_port()
-    text = "".join(
-        block for block in blocks(ROOT / "README.md", "console") if "make run" not in block and "pip" not in block
-    )
+    text = "".join(blocks(ROOT / "README.md", "console"))
     done = 0
-    for command, expected in steps(elsewhere(text, cluster, port)):
+    for command, expected in steps(with_ports(text, cluster, port)):
         if "dig" in command or expected:
             eventually(lambda c=command, e=expected: matches(e, shell.run(c)), what=f"{expected} from {command}")  # type: ignore[misc]
         else:
@@ -109,8 +107,8 @@ def test_the_first_screen_of_the_readme_does_what_it_shows(cluster: Cluster, she
     assert done >= 7
 
 
-@pytest.mark.parametrize("page", PAGES, ids=[page.name for page in PAGES])
-def test_every_configuration_in_the_pages_is_one(page: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("page", PAGES, ids=[str(page.relative_to(ROOT)) for page in PAGES])
+def test_toml_examples_are_valid_configurations(page: Path, tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text("0123456789abcdef0123456789abcdef")
     secret.chmod(0o600)
@@ -126,12 +124,12 @@ def test_every_configuration_in_the_pages_is_one(page: Path, tmp_path: Path) -> 
 
 
 def section(page: Path, title: str) -> str:
-    """The text under a heading of the second level."""
+    """Return the text under a second-level heading."""
     return page.read_text().partition(f"\n## {title}\n")[2].partition("\n## ")[0]
 
 
-def test_three_hosts_are_secured_by_what_the_page_says(tmp_path: Path, require_tool) -> None:
-    """Each host is a folder and an address of loopback; ``scp`` copies from one folder to another."""
+def test_security_guide_secures_three_hosts(tmp_path: Path, require_tool) -> None:
+    """Each host is a directory and a loopback address. ``scp`` copies between the directories."""
     require_tool("dig", "bind9-dnsutils")
     require_tool("curl", "curl")
     text = section(ROOT / "docs/security.md", "Three hosts in ten minutes")
@@ -139,24 +137,24 @@ def test_three_hosts_are_secured_by_what_the_page_says(tmp_path: Path, require_t
     text = re.sub(r"\b(8300|8500|8600)\b", lambda match: ports[match[1]], text.replace("10.0.0.", "127.77.0."))
     certificates, serving, first, service = re.findall(r"^```console\n(.*?)^```$", text, re.M | re.S)
     hosts = re.findall(r"ID=(n\d)\s+IP=([\d.]+)", text)
-    assert sorted(hosts) == [(f"n{one}", f"127.77.0.{one}") for one in (1, 2, 3)]
+    assert sorted(hosts) == [(f"n{number}", f"127.77.0.{number}") for number in (1, 2, 3)]
     environment = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": str(tmp_path)}
     for _, address in hosts:
         (tmp_path / address).mkdir()
     shells = [Shell(environment, tmp_path / address) for _, address in sorted(hosts)]
-    own = Shell(environment, tmp_path)
+    workstation = Shell(environment, tmp_path)
     try:
-        own.run('scp() { local to="${!#}"; cp "${@:1:$#-1}" "${to%:}"; }')
+        workstation.run('scp() { local to="${!#}"; cp "${@:1:$#-1}" "${to%:}"; }')
         for command, _ in steps(certificates):
-            own.run(command)
+            workstation.run(command)
         for shell, (id, address) in zip(shells, sorted(hosts), strict=True):
             for command, _ in steps(serving):
-                own_line = re.sub(r"^ID=n1 IP=\S+", f"ID={id} IP={address}", command)
-                shell.run(own_line + (" > serve.log 2>&1 &" if "discovery serve" in command else ""))
+                host_command = re.sub(r"^ID=n1 IP=\S+", f"ID={id} IP={address}", command)
+                shell.run(host_command + (" > serve.log 2>&1 &" if "discovery serve" in command else ""))
         for command, expected in [*steps(first), *steps(service)]:
             if "bootstrap" in command:
-                made = f"{command}; cat operator.token"
-                eventually(lambda c=made: shells[0].run(c), 60, "the first token")  # type: ignore[misc]
+                bootstrap = f"{command}; cat operator.token"
+                eventually(lambda c=bootstrap: shells[0].run(c), 60, "the first token")  # type: ignore[misc]
             elif expected:
                 eventually(lambda c=command, e=expected: matches(e, shells[0].run(c)), 30, f"{expected} from {command}")  # type: ignore[misc]
             else:
@@ -165,4 +163,4 @@ def test_three_hosts_are_secured_by_what_the_page_says(tmp_path: Path, require_t
         for shell in shells:
             shell.run("kill $!; wait")
             shell.close()
-        own.close()
+        workstation.close()

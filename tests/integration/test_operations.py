@@ -1,4 +1,4 @@
-"""What docs/operations.md, the alert rules and the dashboard speak of is what a real node shows."""
+"""A real node exports the metrics that the manual, the alerts and the dashboard use."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture(scope="module")
-def shown(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
-    """Name and type of every metric of a node with certificates, encrypted DNS, forwarding and xDS."""
+def exported(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
+    """Return the name and type of each metric of a node with certificates, encrypted DNS, forwarding and xDS."""
     folder = tmp_path_factory.mktemp("operations")
     files = Authority(folder / "tls").files("n1")
     options = [*certificates.options(files), "--http-cert", files.cert, "--http-key", files.key]
@@ -27,35 +27,35 @@ def shown(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
     options += ["--backup-dir", str(folder / "backups")]
     node = Node("n1", folder, options=[*options, "--dns-forward", f"{HOST}:{free_port()}"])
     trust = ssl.create_default_context(cafile=files.ca)
-    trust.check_hostname = False  # it is for n1
+    trust.check_hostname = False  # the certificate is for n1
 
     def metrics() -> dict[str, str]:
-        with urllib.request.urlopen(f"https://{HOST}:{node.http_port}/metrics", context=trust, timeout=30) as answer:
-            text = answer.read().decode()
-        found = dict(re.findall(r"^# TYPE (\w+) (\w+)$", text, re.M))
-        told = {"discovery_dns_upstream_up", "discovery_dns_responses_total"}  # a worker tells once a second
-        return found if told | {"discovery_backup_age_seconds"} <= found.keys() else {}
+        with urllib.request.urlopen(f"https://{HOST}:{node.http_port}/metrics", context=trust, timeout=30) as response:
+            text = response.read().decode()
+        types = dict(re.findall(r"^# TYPE (\w+) (\w+)$", text, re.M))
+        from_worker = {"discovery_dns_upstream_up", "discovery_dns_responses_total"}  # a worker reports once per second
+        return types if from_worker | {"discovery_backup_age_seconds"} <= types.keys() else {}
 
     try:
         node.start().wait_ready()
-        node.query("nobody.default")  # answers are counted by their rcode
+        node.query("missing.default")  # creates the counter for one rcode
         yield eventually(metrics, what="the metrics of a DNS worker")
     finally:
         node.close()
 
 
-ELSEWHERE = ("discovery_containers_", "discovery_edge_")  # of agents and edges
+OTHER_PROCESSES = ("discovery_containers_", "discovery_edge_")  # exported by agents and edges
 
 
-def test_a_real_node_shows_every_metric_that_is_explained_and_no_other(shown: dict[str, str]) -> None:
-    explained = set(re.findall(r"^\| `(discovery_\w+)` \|", (ROOT / "docs/operations.md").read_text(), re.M))
-    assert {name for name in explained if not name.startswith(ELSEWHERE)} == {
-        name for name in shown if name.startswith("discovery_")
+def test_node_exports_exactly_the_documented_metrics(exported: dict[str, str]) -> None:
+    documented = set(re.findall(r"^\| `(discovery_\w+)` \|", (ROOT / "docs/reference/metrics.md").read_text(), re.M))
+    assert {name for name in documented if not name.startswith(OTHER_PROCESSES)} == {
+        name for name in exported if name.startswith("discovery_")
     }
 
 
 @pytest.mark.parametrize("file", ["deploy/prometheus/alerts.yml", "deploy/grafana/discovery.json"])
-def test_what_is_asked_of_prometheus_is_what_a_real_node_shows(shown: dict[str, str], file: str) -> None:
-    asked = set(re.findall(r"\b(?:discovery|process)_[a-z_]+[a-z]\b", (ROOT / file).read_text()))
-    assert len(asked) >= 20
-    assert {re.sub(r"_(bucket|sum|count)$", "", name) for name in asked} <= set(shown)
+def test_alerts_and_dashboard_use_exported_metrics(exported: dict[str, str], file: str) -> None:
+    used = set(re.findall(r"\b(?:discovery|process)_[a-z_]+[a-z]\b", (ROOT / file).read_text()))
+    assert len(used) >= 20
+    assert {re.sub(r"_(bucket|sum|count)$", "", name) for name in used} <= set(exported)

@@ -1,4 +1,4 @@
-"""The units of deploy/systemd: read by systemd's own tools, and the node run by a real systemd."""
+"""The units in deploy/systemd, checked with systemd's tools and run by a real systemd."""
 
 from __future__ import annotations
 
@@ -16,14 +16,18 @@ from harness.cluster.dns_query import query_dns
 from harness.cluster.nodes import eventually, request
 from harness.cluster.systemd import UNITS, Systemd, running_systemd
 
-EXPOSED = {"discovery": 20, "discovery-agent": 20, "discovery-attend": 60}  # the last is root, to enter namespaces
+EXPOSURE_MAX = {
+    "discovery": 20,
+    "discovery-agent": 20,
+    "discovery-attend": 60,
+}  # the last runs as root, to enter namespaces
 PROGRAM = "/opt/discovery/bin/discovery"
-PATIENCE_S = 60
+TIMEOUT_S = 60
 DNS = ("127.0.0.1", 53)
 URL = "http://127.0.0.1:8500"
-ALONE = 'data_dir = "/var/lib/discovery"\n[dns]\nlisten = ["127.0.0.1:53"]\nworkers = 1\n'
+SINGLE_NODE = 'data_dir = "/var/lib/discovery"\n[dns]\nlisten = ["127.0.0.1:53"]\nworkers = 1\n'
 AGENT = f"DISCOVERY_SERVER={URL}\nAGENT_OPTIONS=--host-address 10.0.0.9 --ttl 30\n"
-LONELY = 'id = "n1"\n' + ALONE + '[peers]\nn1 = "127.0.0.1:8300"\nn2 = "127.0.0.1:8301"\n'
+MISSING_PEER = 'id = "n1"\n' + SINGLE_NODE + '[peers]\nn1 = "127.0.0.1:8300"\nn2 = "127.0.0.1:8301"\n'
 
 
 @pytest.fixture
@@ -39,51 +43,49 @@ def analyze(require_tool: Callable[[str, str], str]) -> Callable[..., str]:
 
 
 def settings(name: str) -> dict[str, list[str]]:
-    """The lines of a unit's section [Service]."""
-    found: dict[str, list[str]] = {}
+    """Return the settings in a unit's [Service] section."""
+    values: dict[str, list[str]] = {}
     for line in (UNITS / f"{name}.service").read_text().partition("[Service]")[2].partition("\n[")[0].splitlines():
         key, equals, value = line.partition("=")
         if equals and not line.startswith("#"):
-            found.setdefault(key, []).append(value)
-    return found
+            values.setdefault(key, []).append(value)
+    return values
 
 
-@pytest.mark.parametrize("name", EXPOSED)
-def test_systemd_finds_no_fault_in_the_unit_and_little_exposed(
-    name: str, analyze: Callable[..., str], tmp_path: Path
-) -> None:
+@pytest.mark.parametrize("name", EXPOSURE_MAX)
+def test_unit_is_valid_and_hardened(name: str, analyze: Callable[..., str], tmp_path: Path) -> None:
     unit = tmp_path / f"{name}.service"
     unit.write_text((UNITS / unit.name).read_text().replace(PROGRAM, sys.executable))
     assert analyze("verify", "--man=no", str(unit)) == ""
-    said = analyze("security", "--offline=yes", "--no-pager", f"--threshold={EXPOSED[name]}", str(unit))
-    assert re.search(rf"exposure level for {name}.service: \d\.\d (OK|MEDIUM)", said)
+    report = analyze("security", "--offline=yes", "--no-pager", f"--threshold={EXPOSURE_MAX[name]}", str(unit))
+    assert re.search(rf"exposure level for {name}.service: \d\.\d (OK|MEDIUM)", report)
 
 
-def test_the_unit_of_the_node_waits_watches_and_ends_as_the_daemon_needs_it() -> None:
-    found = settings("discovery")
-    assert found["ExecStart"][0].split()[:2] == [PROGRAM, "serve"]
-    wanted = {
+def test_node_unit_has_required_settings() -> None:
+    values = settings("discovery")
+    assert values["ExecStart"][0].split()[:2] == [PROGRAM, "serve"]
+    expected = {
         "Type": "notify",
         "NotifyAccess": "main",
         "User": "discovery",
         "KillMode": "mixed",
         "LimitNOFILE": "65536",
     }
-    wanted |= {"StateDirectory": "discovery", "AmbientCapabilities": "CAP_NET_BIND_SERVICE"}
-    assert {key: found[key][-1] for key in wanted} == wanted
-    assert float(found["TimeoutStopSec"][0]) > 23, "the longest drain"
+    expected |= {"StateDirectory": "discovery", "AmbientCapabilities": "CAP_NET_BIND_SERVICE"}
+    assert {key: values[key][-1] for key in expected} == expected
+    assert float(values["TimeoutStopSec"][0]) > 23, "must exceed the longest shutdown"
 
 
-def test_no_exit_code_keeps_the_node_down() -> None:
-    """An address that comes late after a boot is exit code 2, as is a port that is taken for a moment."""
-    found = settings("discovery")
-    assert found["Restart"] == ["always"]
-    assert "RestartPreventExitStatus" not in found
+def test_node_unit_restarts_after_any_exit_code() -> None:
+    """Exit code 2 includes an address that is not up yet after a boot, and a port that is briefly in use."""
+    values = settings("discovery")
+    assert values["Restart"] == ["always"]
+    assert "RestartPreventExitStatus" not in values
 
 
 @pytest.mark.timeout(240)
 def test_systemd_starts_watches_and_stops_the_node(tmp_path: Path) -> None:
-    with running_systemd(tmp_path, {"discovery.toml": ALONE, "agent.env": AGENT}, "WatchdogSec=5\n") as systemd:
+    with running_systemd(tmp_path, {"discovery.toml": SINGLE_NODE, "agent.env": AGENT}, "WatchdogSec=5\n") as systemd:
         systemd.run("systemctl", "start", "discovery", "discovery-agent")
         assert systemd.show("ActiveState") == "active"
         assert systemd.show("StatusText").startswith("ready id=n1 ")
@@ -99,18 +101,18 @@ def test_systemd_starts_watches_and_stops_the_node(tmp_path: Path) -> None:
             assert query_dns(DNS, "web.default.svc.cluster.local.").addresses == ["10.1.2.3"]
 
         systemd.run("systemctl", "kill", "--signal=USR2", "--kill-whom=main", "discovery")
-        eventually(lambda: "are of the installed version" in systemd.log(), PATIENCE_S, "an upgrade")
-        eventually(lambda: systemd.show("ActiveState") == "active", PATIENCE_S, "active again")
+        eventually(lambda: "are of the installed version" in systemd.log(), TIMEOUT_S, "an upgrade")
+        eventually(lambda: systemd.show("ActiveState") == "active", TIMEOUT_S, "active again")
         assert systemd.show("NRestarts") == "0"
 
         os.kill(supervisor(systemd), signal.SIGSTOP)
-        eventually(lambda: systemd.show("NRestarts") == "1", PATIENCE_S, "a restart by the watchdog")
-        eventually(lambda: systemd.show("ActiveState") == "active", PATIENCE_S, "active again")
+        eventually(lambda: systemd.show("NRestarts") == "1", TIMEOUT_S, "a restart by the watchdog")
+        eventually(lambda: systemd.show("ActiveState") == "active", TIMEOUT_S, "active again")
         with systemd.inside():
             assert query_dns(DNS, "web.default.svc.cluster.local.").addresses == ["10.1.2.3"]
 
-        # An agent whose engine is not there looks for it again and again.
-        eventually(lambda: "engine=/run/docker.sock" in systemd.log(), PATIENCE_S, "a word of the agent")
+        # An agent keeps retrying while its engine is absent.
+        eventually(lambda: "engine=/run/docker.sock" in systemd.log(), TIMEOUT_S, "a log message of the agent")
         agent = "discovery-agent.service"
         assert (systemd.show("ActiveState", agent), systemd.show("NRestarts", agent)) == ("active", "0")
         systemd.run("systemctl", "stop", "discovery-agent", "discovery")
@@ -120,12 +122,14 @@ def test_systemd_starts_watches_and_stops_the_node(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(240)
-def test_systemd_kills_no_node_for_want_of_a_quorum(tmp_path: Path) -> None:
-    """A start may take five seconds, the other node never comes; the node asks for more time until told to stop."""
-    with running_systemd(tmp_path, {"discovery.toml": LONELY}, "TimeoutStartSec=5\nWatchdogSec=2\n") as systemd:
+def test_systemd_does_not_kill_node_without_quorum(tmp_path: Path) -> None:
+    """The start timeout is five seconds and the peer never starts. The node extends the timeout until it is stopped."""
+    with running_systemd(tmp_path, {"discovery.toml": MISSING_PEER}, "TimeoutStartSec=5\nWatchdogSec=2\n") as systemd:
         systemd.run("systemctl", "start", "--no-block", "discovery")
-        eventually(lambda: "n2" in systemd.show("StatusText"), PATIENCE_S, "a node that says for whom it waits")
-        eventually(lambda: systemd.log().count("not ready yet: waiting for") >= 2, PATIENCE_S, "a patient node")
+        eventually(lambda: "n2" in systemd.show("StatusText"), TIMEOUT_S, "the missing peer in the status")
+        eventually(
+            lambda: systemd.log().count("not ready yet: waiting for") >= 2, TIMEOUT_S, "repeated waiting messages"
+        )
         assert systemd.show("SubState") == "start"
         assert systemd.show("NRestarts") == "0"
         systemd.run("systemctl", "stop", "discovery")
@@ -133,10 +137,10 @@ def test_systemd_kills_no_node_for_want_of_a_quorum(tmp_path: Path) -> None:
 
 
 def supervisor(systemd: Systemd) -> int:
-    """The pid of the main process, as everybody outside sees it."""
+    """Return the pid of the main process as seen from outside its PID namespace."""
     inner = systemd.show("MainPID")
 
-    def found() -> int:
+    def find_pid() -> int:
         for path in Path("/proc").glob("[0-9]*/status"):
             try:
                 text = path.read_text()
@@ -146,7 +150,7 @@ def supervisor(systemd: Systemd) -> int:
                 return int(path.parent.name)
         return 0
 
-    return eventually(found, PATIENCE_S, f"the process {inner}")
+    return eventually(find_pid, TIMEOUT_S, f"the process {inner}")
 
 
 def _within(path: Path, systemd: Systemd) -> bool:

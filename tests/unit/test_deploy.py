@@ -1,4 +1,4 @@
-"""What is shipped beside the code agrees with it and with itself: Dockerfile, compose.yaml, quadlet, pages."""
+"""The deployment files agree with the code and the manual: Dockerfile, compose.yaml, quadlet and units."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ def secret(tmp_path: Path) -> Path:
     return file
 
 
-def served(line: str, secret: Path) -> Config:
-    """The configuration that a command line with ``serve …`` in it makes."""
+def parse_serve(line: str, secret: Path) -> Config:
+    """Return the configuration of a command line that contains ``serve …``."""
     words = shlex.split(line.replace("\\\n", " "))
     flags = words[words.index("serve") + 1 :]
     flags[flags.index("--raft-secret-file") + 1] = str(secret)
-    given: dict[str, Any] = serve.make_context("serve", flags).params
-    return load(given.pop("config"), {}, given)
+    params: dict[str, Any] = serve.make_context("serve", flags).params
+    return load(params.pop("config"), {}, params)
 
 
 def assert_three_hosts(config: Config) -> None:
@@ -61,42 +61,42 @@ def published(lines: list[str]) -> set[str]:
     return {re.sub(r"^10\.0\.0\.1:\d+:", "", line) for line in lines}
 
 
-def test_the_line_of_the_docker_page_is_a_configuration_and_publishes_what_it_listens_on(secret: Path) -> None:
+def test_docker_page_command_is_valid_and_publishes_its_ports(secret: Path) -> None:
     line = re.search(r"^docker run --detach (?:.*\\\n)+.*$", DOCKER_PAGE, re.M)
     assert line
-    assert_three_hosts(served(line[0], secret))
+    assert_three_hosts(parse_serve(line[0], secret))
     assert published(re.findall(r"--publish (\S+)", line[0])) == {"53/udp", "53/tcp", "8300", "8500"}
     assert "--read-only" in line[0]
 
 
-def test_the_quadlet_says_the_same(secret: Path) -> None:
+def test_quadlet_matches_docker_page(secret: Path) -> None:
     text = QUADLET.replace("\\\n", " ")
     section = text.partition("[Container]")[2].partition("\n[")[0]
     pairs = [line.split("=", 1) for line in section.splitlines() if "=" in line and not line.startswith("#")]
     assert {key for key, _ in pairs} == QUADLET_KEYS
     (line,) = (value for key, value in pairs if key == "Exec")
-    assert_three_hosts(served(line, secret))
+    assert_three_hosts(parse_serve(line, secret))
     assert published([value for key, value in pairs if key == "PublishPort"]) == {"53/udp", "53/tcp", "8300", "8500"}
     assert ["Volume", "discovery:/var/lib/discovery"] in pairs
     assert ["Secret", "discovery,uid=65532,gid=65532,mode=0400"] in pairs
 
 
-def test_systemd_does_not_kill_a_container_that_waits_for_the_others() -> None:
-    """Podman hands on READY=1 alone: the node cannot ask for more time, and systemd's own limit is 90 s."""
+def test_quadlet_has_no_start_timeout() -> None:
+    """Podman passes on only READY=1, so the node cannot extend systemd's default timeout of 90 s."""
     assert "TimeoutStartSec=infinity" in QUADLET.partition("\n[Service]")[2].partition("\n[")[0].splitlines()
 
 
-def test_the_image_is_of_two_stages_and_keeps_nothing_of_the_first_but_the_daemon() -> None:
+def test_image_has_two_stages_and_copies_only_the_daemon() -> None:
     assert re.findall(r"^FROM (\S+)", DOCKERFILE, re.M) == ["${BASE}", "${BASE}"]
     assert re.findall(r"^COPY --from=(.*)$", DOCKERFILE, re.M) == ["build /opt/discovery /opt/discovery"]
     assert re.findall(r"^USER (.*)$", DOCKERFILE, re.M) == ["65532:65532"]
     assert DOCKERFILE.count("--require-hashes") == 2
     ignored = (ROOT / ".dockerignore").read_text().splitlines()
-    assert ignored[0] == "*", "what is not named does not reach the builder: no secret, no data"
+    assert ignored[0] == "*", "unlisted files, such as secrets, must not reach the builder"
 
 
-def test_the_nodes_of_compose_differ_only_in_their_own_id_and_address() -> None:
-    """Checked by a real Compose in tests/drills/test_image.py; this needs nothing."""
+def test_compose_nodes_differ_only_in_id_and_address() -> None:
+    """tests/drills/test_image.py checks the file with a real Compose."""
     blocks = [re.search(rf"^  {node}:\n((?:    .*\n)+)", COMPOSE, re.M) for node in NODES]
     bodies = [
         block[1].replace(f"172.28.53.1{node[1]}", "ADDRESS").replace(node, "NODE")
@@ -109,11 +109,16 @@ def test_the_nodes_of_compose_differ_only_in_their_own_id_and_address() -> None:
     assert "/var/lib/discovery" in bodies[0]
 
 
-def test_the_drill_of_compose_can_do_what_it_breaks() -> None:
-    assert plan.parse((ROOT / "deploy/docker/drill.toml").read_text()).actions("n1") >= {"kill", "start", "stop", "pause"}
+def test_compose_drill_plan_has_required_commands() -> None:
+    assert plan.parse((ROOT / "deploy/docker/drill.toml").read_text()).actions("n1") >= {
+        "kill",
+        "start",
+        "stop",
+        "pause",
+    }
 
 
-def test_the_configuration_of_the_systemd_page_is_where_the_unit_looks(secret: Path) -> None:
+def test_systemd_page_configuration_matches_unit(secret: Path) -> None:
     block = re.search(r"^```toml\n(.*?)^```$", SYSTEMD_PAGE, re.M | re.S)
     assert block
     parsed = tomllib.loads(block[1])
@@ -125,15 +130,15 @@ def test_the_configuration_of_the_systemd_page_is_where_the_unit_looks(secret: P
     assert unit["Service"]["StateDirectory"] == "discovery"
 
 
-def test_a_node_with_an_engine_may_do_what_the_agent_of_a_host_may() -> None:
+def test_systemd_page_override_matches_agent_unit() -> None:
     block = re.search(r"^```ini\n\[Service\]\n(.*?)^```$", SYSTEMD_PAGE, re.M | re.S)
     assert block
     agent = (ROOT / "deploy/systemd/discovery-agent.service").read_text().splitlines()
-    rights = [line for line in agent if line.startswith(("SupplementaryGroups=", "ProtectProc="))]
-    assert block[1].splitlines() == rights
+    permissions = [line for line in agent if line.startswith(("SupplementaryGroups=", "ProtectProc="))]
+    assert block[1].splitlines() == permissions
 
 
-def test_the_agent_of_the_unit_takes_the_options_of_its_line() -> None:
+def test_agent_unit_accepts_documented_options() -> None:
     from discovery.cli.daemon.agent import agent
 
     line = re.search(r"^ExecStart=\S+ agent (.*)$", (ROOT / "deploy/systemd/discovery-agent.service").read_text(), re.M)

@@ -1,0 +1,58 @@
+"""The files of this checkout, for tests that inspect the project itself."""
+
+from __future__ import annotations
+
+import ast
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+ROOT: Final = Path(__file__).parents[3]
+
+
+@cache
+def product_files() -> list[Path]:
+    """Return every module of the wheel, by its real path."""
+    paths = (path for top in ("discovery", "dns", "api") for path in (ROOT / top).rglob("*.py"))
+    return sorted({path.resolve() for path in paths})
+
+
+@cache
+def harness_files() -> list[Path]:
+    """Return every module of the test harness."""
+    return sorted((ROOT / "tests/harness").rglob("*.py"))
+
+
+@cache
+def suite_files() -> list[Path]:
+    """Return every Python file below ``tests/`` that is not part of the harness."""
+    return sorted(set((ROOT / "tests").rglob("*.py")) - set(harness_files()))
+
+
+@cache
+def pages() -> list[Path]:
+    """Return every page of the manual."""
+    return sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
+
+
+@cache
+def text_of(path: Path) -> str:
+    """Return the content of a file."""
+    return path.read_text(encoding="utf-8")
+
+
+@cache
+def syntax_of(path: Path) -> ast.Module:
+    """Return the syntax tree of a module."""
+    return ast.parse(text_of(path), str(path))
+
+
+def relative(path: Path) -> str:
+    """Return the path relative to the checkout."""
+    return str(path.relative_to(ROOT))
+
+
+def module_name(path: Path) -> str:
+    """Return the import name of a product or harness file, such as ``discovery.dns.worker`` for ``dns/worker.py``."""
+    name = relative(path).removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+    return name.removeprefix("tests.") if name.startswith(("discovery", "tests.")) else f"discovery.{name}"

@@ -1,0 +1,32 @@
+"""The lock files in ``requirements/``."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from harness.dev.tree import ROOT
+
+LOCKS = ROOT / "requirements"
+
+
+def pins(name):
+    return set(re.findall(r"^[\w-]+==\S+", (LOCKS / name).read_text(), re.M))
+
+
+@pytest.mark.parametrize("name", sorted(path.name for path in LOCKS.glob("*.txt")))
+def test_lock_has_only_versions_and_hashes(name):
+    lines = (LOCKS / name).read_text().splitlines()
+    allowed = re.compile(r"[a-z0-9-]+==[^ ]+( ; [^\\]+)? \\|    --hash=sha256:[0-9a-f]{64}( \\)?")
+    assert lines
+    assert [line for line in lines if not allowed.fullmatch(line) or "//" in line or "@" in line] == []
+
+
+def test_runtime_versions_are_the_tested_versions():
+    assert pins("run.txt") <= pins("dev.txt")
+
+
+def test_oldest_lock_matches_lower_bound_of_aiohttp():
+    [bound] = re.findall(r'"aiohttp>=([\d.]+)', (ROOT / "pyproject.toml").read_text())
+    assert pins("oldest.txt") == {f"aiohttp=={bound}"}

@@ -1,0 +1,175 @@
+"""The manual matches the code: limits, metrics, log messages, routes, packages and links."""
+
+from __future__ import annotations
+
+import ast
+import re
+from functools import cache
+
+from discovery import limits
+from discovery.api.routes import ROUTES
+from discovery.containers.agent.telemetry import Telemetry
+from harness.dev.tree import ROOT, harness_files, pages, product_files, relative, suite_files, syntax_of, text_of
+
+README_LINES_MAX = 120
+DOCS = ROOT / "docs"
+
+
+def first_cells(page):
+    """Return the first cell of each table row on a page, if that cell is code."""
+    return {cell.replace("\\|", "|") for cell in re.findall(r"^\| `([^`]+)` \|", text_of(page), re.M)}
+
+
+def string_value(node):
+    return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else ""
+
+
+def format_limit(name, value):
+    """Format a limit as the manual does: sizes in KiB and MiB, times in seconds, and commas in large numbers."""
+    if "_BYTES" in name:
+        for unit, size in (("MiB", 2**20), ("KiB", 2**10)):
+            if value >= size and value % size == 0:
+                return f"{value // size:,} {unit}"
+        return f"{value:,} bytes"
+    if re.search(r"_MS(_|$)", name):
+        return f"{value / 1000:,g} s" if value < 3_600_000 else f"{value / 3_600_000:g} h"
+    return f"{value:,g} s" if re.search(r"_S(_|$)", name) and value < 2**31 - 1 else f"{value:,}"
+
+
+def test_limits_page_lists_every_limit_with_its_value():
+    rows = dict(re.findall(r"^\| `([A-Z_0-9]+)` \| ([^|]+) \|", text_of(DOCS / "reference/limits.md"), re.M))
+    assert rows == {name: format_limit(name, value) for name, value in vars(limits).items() if name.isupper()}
+
+
+@cache
+def product_nodes():
+    """Return every call and function definition of the product, with its file."""
+    nodes = ((path, node) for path in product_files() for node in ast.walk(syntax_of(path)))
+    return [(path, node) for path, node in nodes if isinstance(node, ast.Call | ast.FunctionDef)]
+
+
+def metric_names():
+    """Return the metrics of the node, of DNS workers (functions named ``samples``) and of the container agent."""
+    names = set(re.findall(r"^# TYPE (\w+) ", Telemetry().exposition().decode(), re.M))
+    names = {name for name in names if not name.endswith("_created")}
+    for _, node in product_nodes():
+        if isinstance(node, ast.Call) and node.args and (name := string_value(node.args[0])).startswith("discovery_"):
+            counter = "counter" in ast.unparse(node.func).lower() and not name.endswith("_total")
+            names.add(f"{name}_total" if counter else name)
+        elif isinstance(node, ast.FunctionDef) and node.name.strip("_") == "samples":
+            words = {string_value(part) for part in ast.walk(node)}
+            names |= {f"discovery_{word}" for word in words if re.fullmatch(r"[a-z]+(_[a-z]+)+", word)}
+    return names
+
+
+def test_metrics_page_lists_every_metric():
+    """``tests/integration/test_operations.py`` checks the same against a running node."""
+    assert first_cells(DOCS / "reference/metrics.md") == metric_names()
+
+
+def warning_messages():
+    """Return the location of each log message at WARNING or above. In the message, … replaces each argument."""
+    messages = {}
+    for path, node in product_nodes():
+        if not isinstance(node, ast.Call) or not isinstance(node.func, ast.Attribute):
+            continue
+        method = node.func.attr
+        if method not in ("warning", "error", "exception", "critical", "log"):
+            continue
+        below_warning = method == "log" and ast.unparse(node.args[0]) in ("logging.INFO", "logging.DEBUG")
+        if ast.unparse(node.func.value).strip("_") in ("log", "logger") and not below_warning:
+            text = string_value(node.args[method == "log"])
+            messages[re.sub(r"%(\.\d+)?[a-z]", "…", text)] = f"{relative(path)}:{node.lineno}"
+    return messages
+
+
+def test_log_messages_page_lists_every_warning():
+    assert first_cells(DOCS / "reference/log-messages.md") == set(warning_messages())
+
+
+def test_every_warning_names_its_event():
+    """An operator cannot search for a message such as ``engine %s``."""
+    messages = warning_messages()
+    assert {text: place for text, place in messages.items() if len(re.findall(r"[A-Za-z]{2,}", text)) < 3} == {}
+
+
+def test_api_reference_lists_every_route():
+    sections = {}
+    for section in re.split(r"`(?=/)", text_of(DOCS / "reference/api.md"))[1:]:
+        path = section.partition("`")[0]
+        sections[path] = sections.get(path, "") + section
+    routes = [(method, route.pattern) for route in ROUTES for method in route.methods]
+    assert [(method, path) for method, path in routes if f"**{method}**" not in sections.get(path, "")] == []
+
+
+def test_architecture_page_lists_every_package():
+    tree = text_of(DOCS / "internals/architecture.md").partition("```\ndiscovery/\n")[2].partition("```")[0]
+    listed = {(line.split()[0][:-1], name) for line in tree.splitlines() for name in re.findall(r"(\w+)/", line)}
+    packages = {relative(path.parent).removeprefix("discovery/") for path in product_files()} - {"discovery"}
+    assert listed == {(package.split("/")[0], package.split("/")[-1]) for package in packages}
+
+
+def test_readme_is_short():
+    assert len(text_of(ROOT / "README.md").splitlines()) <= README_LINES_MAX
+
+
+def test_make_targets_in_pages_exist():
+    targets = set(re.findall(r"^([a-z-]+):", text_of(ROOT / "Makefile"), re.M))
+    mentioned = {name for page in pages() for name in re.findall(r"(?:`|^)make ([a-z-]+)", text_of(page), re.M)}
+    assert {"run", "test"} <= mentioned <= targets
+
+
+def exists(path, anchor):
+    if not path.exists() or not anchor:
+        return path.exists()
+    headings = re.findall(r"^#+ (.+)$", text_of(path), re.M)
+    return anchor in {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def links(page):
+    """Return the file and the anchor of each local link on a page."""
+    targets = re.findall(r"\]\(([^)#\s]*)#?([^)\s]*)\)", text_of(page))
+    return [((page.parent / file).resolve() if file else page, anchor) for file, anchor in targets if "://" not in file]
+
+
+def test_links_between_pages_resolve():
+    assert [(relative(page), link) for page in pages() for link in links(page) if not exists(*link)] == []
+
+
+def test_pages_cited_by_code_and_alerts_exist():
+    files = [*product_files(), *harness_files(), *suite_files(), ROOT / "deploy/prometheus/alerts.yml"]
+    citations = [
+        (relative(path), page, anchor)
+        for path in files
+        for page, anchor in re.findall(r"\bdocs/([\w/-]+\.md)#?([\w-]*)", text_of(path))
+    ]
+    assert [(file, page, anchor) for file, page, anchor in citations if not exists(DOCS / page, anchor)] == []
+
+
+def test_every_page_is_in_an_index():
+    indexes = [DOCS / "README.md", DOCS / "decisions/README.md"]
+    linked = {path for index in indexes for path, _ in links(index)}
+    assert set(DOCS.rglob("*.md")) - linked == {DOCS / "README.md"}
+
+
+def test_files_and_tests_named_in_pages_exist():
+    tests = {name for path in suite_files() for name in re.findall(r"def (test_\w+)", text_of(path))}
+    tests |= {path.name for path in suite_files()}
+    missing = []
+    for page in pages():
+        text = text_of(page)
+        missing += [(page.name, name) for name in re.findall(r"`(test_\w+(?:\.py)?)[`[]", text) if name not in tests]
+        paths = re.findall(r"(?<![\w/])((?:tests|discovery|dns|api)/[\w/]+\.py)\b", text)
+        missing += [(page.name, path) for path in paths if not (ROOT / path).exists()]
+    assert not missing
+
+
+def test_decisions_have_unique_numbers():
+    numbers = [path.name[:4] for path in (DOCS / "decisions").glob("*.md") if path.name != "README.md"]
+    assert all(re.fullmatch(r"\d{3}-", number) for number in numbers)
+    assert 0 < len(set(numbers)) == len(numbers)
+
+
+def test_no_page_installs_the_unrelated_pypi_package():
+    lines = [line for page in pages() for line in text_of(page).splitlines()]
+    assert not [line for line in lines if re.match(r"[$ ]*\S*pip install\b.* discovery(\s|$)", line)]
