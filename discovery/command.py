@@ -1,8 +1,8 @@
-"""Commands of the state machine and what ``apply`` answers: plain msgpack data, versioned.
+"""Commands of the state machine and the results of ``apply``, as versioned msgpack data.
 
-A command on the wire and in the log is ``msgpack([version, [tag, …fields], idempotency | nil, actor])``. Decoding
-checks every type; bytes that do not decode give a :class:`Failure`, never an exception, so that one poisoned
-entry cannot stop a cluster. Times and random numbers are *in* the command: ``apply`` has none of its own.
+On the wire and in the log, a command is ``msgpack([version, [tag, …fields], idempotency | nil, actor])``. Decoding
+checks every type. Bytes that do not decode yield a :class:`Failure` instead of an exception, so one malformed entry
+cannot stop a cluster. Commands carry their own timestamps and random numbers, because ``apply`` must be deterministic.
 """
 
 from __future__ import annotations
@@ -19,16 +19,15 @@ COMMAND_VERSION: Final = 1
 
 
 class Register(msgspec.Struct, frozen=True, array_like=True, tag="register"):
-    """Put an instance, with its lease, in one step.
+    """Command that creates or replaces an instance and its lease in one step.
 
-    Exactly one of the lease choices holds: ``ttl_ms`` (a lease of its own), ``join`` (an existing lease),
-    neither (permanent). ``status_given`` False keeps the status of an instance that is replaced.
+    Exactly one lease option applies: ``ttl_ms`` (a new lease for this instance), ``join`` (an existing lease) or
+    neither (a permanent instance). If ``status_given`` is False, a replaced instance keeps its status.
 
     Args:
-        holder: the ``?lease=`` of the request, 0 when absent. A different holder replaces the instance and
-            gets a new lease.
-        new_lease: random 63-bit id for the lease that may have to be granted.
-        ttl_given: False when the body named no ``ttl``: the service's ``default_ttl`` or 15 s applies.
+        holder: the request's ``?lease=``, or 0. A different holder replaces the instance and gets a new lease.
+        new_lease: random 63-bit ID to use if a lease has to be granted.
+        ttl_given: False if the body had no ``ttl``; the service's ``default_ttl`` or 15 s applies.
     """
 
     instance: Instance
@@ -45,7 +44,7 @@ DeregisterReason = Literal["deregistered", "drained", "container_died", "check_f
 
 
 class Deregister(msgspec.Struct, frozen=True, array_like=True, tag="deregister"):
-    """Remove an instance (and the lease of its own). ``reason`` is an event kind."""
+    """Command that removes an instance and its implicit lease. ``reason`` becomes the event kind."""
 
     namespace: str
     service: str
@@ -57,7 +56,7 @@ class Deregister(msgspec.Struct, frozen=True, array_like=True, tag="deregister")
 
 
 class SetStatus(msgspec.Struct, frozen=True, array_like=True, tag="set_status"):
-    """Change only the status of an instance."""
+    """Command that changes only the status of an instance."""
 
     namespace: str
     service: str
@@ -67,46 +66,47 @@ class SetStatus(msgspec.Struct, frozen=True, array_like=True, tag="set_status"):
 
 
 class ReportChecks(msgspec.Struct, frozen=True, array_like=True, tag="judge"):
-    """What a node found out by its checks, of many instances at once."""
+    """Command that applies one node's health check results to many instances at once."""
 
     verdicts: tuple[Verdict, ...]
 
 
 class SetService(msgspec.Struct, frozen=True, array_like=True, tag="set_service"):
-    """Put the settings of a service."""
+    """Command that creates or replaces the settings of a service."""
 
     service: Service
     if_revision: int | None = None
 
 
 class DeleteService(msgspec.Struct, frozen=True, array_like=True, tag="delete_service"):
-    """Remove the settings of a service; refused while instances live."""
+    """Command that removes the settings of a service. It fails while the service has instances."""
 
     namespace: str
     service: str
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, tag="grant"):
-    """Create a lease."""
+    """Command that creates a lease."""
 
     id: int
     ttl_ms: int
 
 
 class Revoke(msgspec.Struct, frozen=True, array_like=True, tag="revoke"):
-    """Remove a lease and all that hangs on it, on request."""
+    """Command that removes a lease and everything attached to it, at a client's request."""
 
     id: int
 
 
 class Evict(msgspec.Struct, frozen=True, array_like=True, tag="evict"):
-    """The leader's decision that leases have expired.
+    """Command with which the leader removes expired leases.
 
-    Skipped whole when ``term`` is not the entry's term; a pair is skipped when the lease's version moved.
+    The whole command is skipped if ``term`` differs from the entry's term. A lease is skipped if its version has
+    changed.
 
     Args:
-        leases: (lease id, lease version, last heartbeat in Unix ms or ``None``).
-        overdue: ids among them that the leader saw held back for as long as their service's brake holds.
+        leases: (lease ID, lease version, last heartbeat in Unix ms or ``None``).
+        overdue: the IDs among them whose brake timeout has elapsed on the leader's clock.
     """
 
     term: int
@@ -115,21 +115,21 @@ class Evict(msgspec.Struct, frozen=True, array_like=True, tag="evict"):
 
 
 class Unbrake(msgspec.Struct, frozen=True, array_like=True, tag="unbrake"):
-    """Leases that were held back have been renewed, so the leader says."""
+    """Command with which the leader records that braked leases have been renewed."""
 
     term: int
     leases: tuple[int, ...]
 
 
 class Checkpoint(msgspec.Struct, frozen=True, array_like=True, tag="checkpoint"):
-    """Remaining TTLs of long leases, (id, version, remaining ms), so that elections cannot keep the dead alive."""
+    """Command that records (ID, version, remaining ms) of long leases, so that elections cannot extend them forever."""
 
     term: int
     leases: tuple[tuple[int, int, int], ...]
 
 
 class Put(msgspec.Struct, frozen=True, array_like=True, tag="put"):
-    """Write a public key. ``if_revision`` 0: must not exist."""
+    """Command that writes a key. With ``if_revision`` 0, the key must not exist."""
 
     key: str
     value: bytes
@@ -138,11 +138,11 @@ class Put(msgspec.Struct, frozen=True, array_like=True, tag="put"):
 
 
 class Delete(msgspec.Struct, frozen=True, array_like=True, tag="delete"):
-    """Delete a public key, or with ``prefix`` all keys that begin with it.
+    """Command that deletes a key or, with ``prefix``, all keys that start with it.
 
     Args:
-        limit: with ``prefix``: of these keys the first so many, in order; 0: all, or a refusal when they are more than
-            ``limits.DELETIONS_PER_COMMAND_MAX``.
+        limit: with ``prefix``, delete only the first ``limit`` keys in sort order. 0 deletes all of them, and fails if
+            there are more than ``limits.DELETIONS_PER_COMMAND_MAX``.
     """
 
     key: str
@@ -152,7 +152,7 @@ class Delete(msgspec.Struct, frozen=True, array_like=True, tag="delete"):
 
 
 class Get(msgspec.Struct, frozen=True, array_like=True, tag="get"):
-    """Read inside a transaction."""
+    """Read operation inside a transaction."""
 
     key: str
     prefix: bool = False
@@ -174,7 +174,7 @@ TxnOp = Put | Delete | Get
 
 
 class Txn(msgspec.Struct, frozen=True, array_like=True, tag="txn"):
-    """If all of ``compare`` hold do ``then``, else ``orelse``; one revision."""
+    """Transaction: run ``then`` if every condition in ``compare`` holds, otherwise ``orelse``, in one revision."""
 
     compare: tuple[Compare, ...]
     then: tuple[TxnOp, ...]
@@ -182,19 +182,19 @@ class Txn(msgspec.Struct, frozen=True, array_like=True, tag="txn"):
 
 
 class StartHistory(msgspec.Struct, frozen=True, array_like=True, tag="found"):
-    """Begin a history; applied once, by the first leader of a new cluster (later ones change nothing)."""
+    """Command with which the first leader of a new cluster starts the history. Repeating it changes nothing."""
 
     history: str
 
 
 class Stage(msgspec.Struct, frozen=True, array_like=True, tag="stage"):
-    """The next part of a backup that is being restored; nobody sees it before :class:`Switch`.
+    """Command that stages the next part of a backup. Staged data is invisible until :class:`Switch`.
 
     Args:
-        id: random 63-bit number of the restore. Position 0 begins it and drops what another one left behind.
-        position: how many parts came before this one.
-        frames: whole frames of a backup (``store/snapshot/backup.py``).
-        level: the feature level that the backup needs; 0: none.
+        id: random 63-bit ID of the restore.
+        position: number of parts before this one. Position 0 starts the restore and discards any other staged data.
+        frames: complete backup frames (``store/snapshot/backup.py``).
+        level: the feature level that the backup requires, or 0.
         force: accept a cluster that is not empty.
     """
 
@@ -206,14 +206,14 @@ class Stage(msgspec.Struct, frozen=True, array_like=True, tag="stage"):
 
 
 class Switch(msgspec.Struct, frozen=True, array_like=True, tag="switch"):
-    """Let what was staged become the state, in one step, under a new history.
+    """Command that atomically replaces the state with the staged backup and starts a new history.
 
     Args:
-        id: of the restore.
-        parts: how many were staged.
-        history: random id of the new history.
-        revision: of the state that the backup holds.
-        serial: of the zone, not below that of the backup (``store/snapshot/backup.py``).
+        id: ID of the restore.
+        parts: number of staged parts.
+        history: random ID of the new history.
+        revision: revision of the state in the backup.
+        serial: zone serial, at least that of the backup (``store/snapshot/backup.py``).
         force: replace a state that is not empty.
     """
 
@@ -226,29 +226,29 @@ class Switch(msgspec.Struct, frozen=True, array_like=True, tag="switch"):
 
 
 class Unstage(msgspec.Struct, frozen=True, array_like=True, tag="unstage"):
-    """Drop what a restore staged: it was given up."""
+    """Command that discards the staged data of an aborted restore."""
 
     id: int
 
 
 class PutToken(msgspec.Struct, frozen=True, array_like=True, tag="put_token"):
-    """Add a token; refused when there is one of its name."""
+    """Command that adds a token. It fails if the name is in use."""
 
     token: Token
 
 
 class DropToken(msgspec.Struct, frozen=True, array_like=True, tag="drop_token"):
-    """Revoke a token; gone already is no error."""
+    """Command that revokes a token. A missing token is not an error."""
 
     name: str
 
 
 class Guarded(msgspec.Struct, frozen=True, array_like=True, tag="guarded"):
-    """Do a command of the catalogue, unless something that it was decided by has changed since.
+    """Catalog command that applies only if the state it was based on has not changed.
 
     Args:
-        revision: of the state that it was decided by.
-        places: what was looked at there: (namespace, service, instance id), empty from where on it is all of them.
+        revision: the revision at which that state was read.
+        places: the parts that were read, as (namespace, service, instance ID). Trailing empty names match everything.
     """
 
     command: Register | Deregister
@@ -271,7 +271,7 @@ class Guards(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True, tag="batch"):
-    """Change leases, keys and instances in one revision if all guards hold; otherwise change nothing.
+    """Command that changes leases, keys and instances in one revision if all guards hold, and nothing otherwise.
 
     Args:
         grants: leases for keys in ``puts``. Each ends when its last key is removed.
@@ -305,7 +305,7 @@ SINCE: Final[dict[type, int]] = {
     Guarded: feature_levels.EXACT,
     Batch: feature_levels.ATOMIC,
 }
-"""The feature level that a kind of command needs, unless it is :data:`discovery.core.feature_levels.BASE`."""
+"""The feature level that each command type requires. Types not listed require the base level."""
 
 SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
     Delete: (("limit", feature_levels.BOUNDED),),
@@ -313,14 +313,14 @@ SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
     Switch: (("force", feature_levels.RECOVERY),),
     Register: (("instance.networks", feature_levels.NETWORKS), ("instance.checks", feature_levels.CHECKS)),
 }
-"""Younger fields of an old kind, and the level that a command needs in which they are not 0 or empty."""
+"""Fields added to existing command types, and the level required when such a field is not 0 or empty."""
 _FIELD_LEVELS: Final = {
     kind: tuple((attrgetter(field), level) for field, level in fields) for kind, fields in SINCE_FIELD.items()
 }
 
 
 def level_of(command: Command) -> int:
-    """The feature level that must be in force before this command may be in the log."""
+    """Return the feature level that must be in force before this command may enter the log."""
     kind = type(command)
     needed = SINCE.get(kind, feature_levels.BASE)
     for value_of, level in _FIELD_LEVELS.get(kind, ()):
@@ -330,14 +330,14 @@ def level_of(command: Command) -> int:
 
 
 class Idempotency(msgspec.Struct, frozen=True, array_like=True):
-    """A client's Idempotency-Key and a digest of his request (method, path, query, body)."""
+    """A client's Idempotency-Key and a digest of its request (method, path, query, body)."""
 
     key: str
     digest: bytes
 
 
 class Envelope(msgspec.Struct, frozen=True, array_like=True):
-    """A command with who asked for it."""
+    """A command with its format version, idempotency key and the actor that submitted it."""
 
     version: int
     command: Command
@@ -346,11 +346,11 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Meta(msgspec.Struct, frozen=True):
-    """What the log says about the entry a command stands in.
+    """Metadata of the log entry that contains a command.
 
     Args:
-        index, term: of the Raft entry.
-        time_ms: the log time of the entry, Unix ms, never falling (DESIGN guarantee 7).
+        index, term: position of the Raft entry.
+        time_ms: log time of the entry in Unix ms. It never decreases (docs/guarantees.md, guarantee 7).
         level: the feature level in force at the entry.
     """
 
@@ -361,14 +361,14 @@ class Meta(msgspec.Struct, frozen=True):
 
 
 class Written(msgspec.Struct, frozen=True, array_like=True, tag="written"):
-    """A command was applied.
+    """Result of a command that was applied.
 
     Args:
-        revision: the registry's revision after it (unmoved when nothing changed).
-        changed: whether the revision moved.
-        created: whether the thing did not exist before.
-        dns: the revision that DNS workers must have reached for this write to be visible; 0 = touches no name.
-        braked: of an eviction: leases that their service's brake holds back, and for how many ms yet.
+        revision: the registry's revision after the command.
+        changed: whether the revision advanced.
+        created: whether the command created the record.
+        dns: the revision that DNS workers must reach for this write to be visible; 0 if it affects no DNS name.
+        braked: for an eviction, the leases held back by a brake, each with the remaining brake time in ms.
     """
 
     revision: int
@@ -383,7 +383,7 @@ class Written(msgspec.Struct, frozen=True, array_like=True, tag="written"):
 
 
 class OpResult(msgspec.Struct, frozen=True, array_like=True):
-    """Result of one operation of a transaction: items of a get (sorted by key), number of a delete."""
+    """Result of one transaction operation: the items of a get (sorted by key) or the count of a delete."""
 
     kind: Literal["put", "delete", "get"]
     deleted: int = 0
@@ -391,7 +391,7 @@ class OpResult(msgspec.Struct, frozen=True, array_like=True):
 
 
 class TxnDone(msgspec.Struct, frozen=True, array_like=True, tag="txn_done"):
-    """A transaction was evaluated."""
+    """Result of a transaction. ``succeeded`` is whether its conditions held."""
 
     revision: int
     changed: bool
@@ -400,7 +400,7 @@ class TxnDone(msgspec.Struct, frozen=True, array_like=True, tag="txn_done"):
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, tag="failure"):
-    """A command was refused and changed nothing. ``code`` is one of :mod:`discovery.errors`."""
+    """Result of a rejected command, which changed nothing. ``code`` names a class in :mod:`discovery.errors`."""
 
     code: str
     detail: str
@@ -412,9 +412,10 @@ Result = Written | TxnDone | Failure
 
 
 class LeaseEffect(msgspec.Struct, frozen=True, gc=False):
-    """What a command did to a lease, for the leader's clocks.
+    """A command's effect on a lease, used to update the leader's lease clocks.
 
-    ``started``: (re)start the full TTL; ``gone``: forget it; ``kept``: an eviction skipped it.
+    ``started`` restarts the full TTL, ``gone`` removes the clock, and ``kept`` means that an eviction skipped the
+    lease.
     """
 
     kind: Literal["started", "gone", "kept"]
@@ -428,12 +429,12 @@ _decoder = msgspec.msgpack.Decoder(Envelope)
 
 
 def encode(command: Command, idempotency: Idempotency | None = None, actor: str = "") -> bytes:
-    """The command's bytes for the log."""
+    """Encode a command for the log."""
     return _encoder.encode(Envelope(COMMAND_VERSION, command, idempotency, actor))
 
 
 def decode(data: bytes) -> Envelope | Failure:
-    """The envelope, or a :class:`Failure` when the bytes are no command of a version we know."""
+    """Decode a log entry. Return a :class:`Failure` if it is not a command of a supported version."""
     try:
         envelope = _decoder.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, OverflowError) as error:

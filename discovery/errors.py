@@ -1,8 +1,8 @@
-"""One tree of errors: each knows its problem type, HTTP status and a hint for DNS (RFC 9457, RFC 1035 4.1.1).
+"""The error hierarchy. Each class has a problem type (RFC 9457), an HTTP status and a DNS RCODE (RFC 1035 4.1.1).
 
-Shells raise these; the state machine's ``apply`` never raises, it returns :class:`discovery.command.Failure`
-whose ``code`` names one of these classes (:func:`from_code`). Two guilts are kept apart: below
-:class:`ClientError` the caller must change something, below :class:`ServerError` he may simply try again.
+The state machine's ``apply`` never raises. It returns a :class:`discovery.command.Failure`, which :func:`from_code`
+converts to one of these classes. After a :class:`ClientError` the client must change its request; after a
+:class:`ServerError` it may retry.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import msgspec
 
 
 class FieldError(msgspec.Struct, frozen=True):
-    """One broken rule of one field: ``{"field": "ports[0].port", "rule": "must be 1..65535", "value": 70000}``."""
+    """A validation error in one field: ``{"field": "ports[0].port", "rule": "must be 1..65535", "value": 70000}``."""
 
     field: str
     rule: str
@@ -21,12 +21,12 @@ class FieldError(msgspec.Struct, frozen=True):
 
 
 class RegistryError(Exception):
-    """Root of the tree.
+    """Base class of all registry errors.
 
     Args:
-        detail: a sentence for the person who reads it: what was wrong and the way out.
-        errors: the fields at fault, for bad input.
-        retry_after_s: seconds after which a retry makes sense (503 only).
+        detail: human-readable cause and remedy.
+        errors: the invalid fields, if any.
+        retry_after_s: seconds to wait before retrying (503 only).
     """
 
     code: ClassVar[str] = "error"
@@ -47,58 +47,58 @@ class RegistryError(Exception):
 
 
 class ClientError(RegistryError):
-    """The request must change."""
+    """Base class of errors that require a different request."""
 
     status = 400
 
 
 class InvalidInput(ClientError):
-    """A field breaks a rule."""
+    """A field failed validation."""
 
     code, title = "invalid_input", "Invalid input"
 
 
 class Unauthorized(ClientError):
-    """It takes a token, and there is none, or none that is known (RFC 9110 section 15.5.2)."""
+    """The request requires a token, and the token is missing or unknown (RFC 9110 section 15.5.2)."""
 
     code, title, status = "unauthorized", "Unauthorized", 401
     rcode = 5
 
 
 class Forbidden(ClientError):
-    """A foreign origin or host, or a right that the token lacks."""
+    """The origin or host is not allowed, or the token lacks a permission."""
 
     code, title, status = "forbidden", "Forbidden", 403
     rcode = 5
 
 
 class NotFound(ClientError):
-    """No such thing."""
+    """The resource does not exist."""
 
     code, title, status = "not_found", "Not found", 404
     rcode = 3
 
 
 class MethodNotAllowed(ClientError):
-    """The path exists, the method does not."""
+    """The path exists but does not support the method."""
 
     code, title, status = "method_not_allowed", "Method not allowed", 405
 
 
 class Conflict(ClientError):
-    """The present state forbids it (an instance into an external service, a service with living instances)."""
+    """The request conflicts with the current state, for example by adding an instance to an external service."""
 
     code, title, status = "conflict", "Conflict", 409
 
 
 class HolderConflict(ClientError):
-    """Another holder has the id now."""
+    """The instance ID is now held by another lease."""
 
     code, title, status = "holder_conflict", "Held by another lease", 409
 
 
 class Compacted(ClientError):
-    """The revision asked for was compacted, or belongs to another history."""
+    """The requested revision was compacted or belongs to another history."""
 
     code, title, status = "compacted", "Revision compacted", 410
 
@@ -110,37 +110,37 @@ class PreconditionFailed(ClientError):
 
 
 class TooLarge(ClientError):
-    """A body, command or transaction above its limit."""
+    """A body, command or transaction exceeds its size limit."""
 
     code, title, status = "too_large", "Too large", 413
 
 
 class UnsupportedMedia(ClientError):
-    """Content-Encoding or multipart."""
+    """The request uses Content-Encoding or a multipart body."""
 
     code, title, status = "unsupported_media", "Unsupported media type", 415
 
 
 class IdempotencyMismatch(ClientError):
-    """The same Idempotency-Key with another request."""
+    """An Idempotency-Key was reused for a different request."""
 
     code, title, status = "idempotency_mismatch", "Idempotency key reused", 422
 
 
 class TooManyRequests(ClientError):
-    """More requests than a client may send (RFC 6585 section 4); surely not done."""
+    """The client exceeded its rate limit (RFC 6585 section 4). The request was not applied."""
 
     code, title, status = "too_many_requests", "Too many requests", 429
 
 
 class ServerError(RegistryError):
-    """The server could not; the request may be repeated."""
+    """Base class of server-side failures. The client may retry the request."""
 
     status = 503
 
 
 class NotApplied(ServerError):
-    """Surely not applied: no leader, or leadership changed before the command could enter the log."""
+    """The write was definitely not applied: there is no leader, or leadership changed before it entered the log."""
 
     code, title = "not_applied", "Not applied"
 
@@ -149,59 +149,59 @@ class NotApplied(ServerError):
 
 
 class Overloaded(NotApplied):
-    """Surely not applied: a queue or table is full."""
+    """The write was definitely not applied, because a queue or table is full."""
 
     code, title = "overloaded", "Overloaded"
 
 
 class DiskFull(NotApplied):
-    """Surely not applied: this node's disk has no room for it (full, over quota, or above the limit of a file)."""
+    """The write was definitely not applied, because this node's disk is full or hit a quota or file size limit."""
 
     code, title = "disk_full", "Disk full"
 
 
 class Unavailable(NotApplied):
-    """A read could not be served as asked: no leader for a strong read, a revision this node has not reached."""
+    """A read cannot be served: a strong read has no leader, or this node has not reached the requested revision."""
 
     code, title = "unavailable", "Unavailable"
 
 
 class OutcomeUnknown(ServerError):
-    """The write may or may not have been applied; repeat it with the same Idempotency-Key."""
+    """The write may or may not have been applied. Retry it with the same Idempotency-Key."""
 
     code, title, status = "outcome_unknown", "Outcome unknown", 504
 
 
 class CorruptData(RegistryError):
-    """A file of the data directory is damaged before its tail: the node stops (names file, offset, way out)."""
+    """A data file is corrupt before its tail, so the node stops. The message gives the file, offset and remedy."""
 
     code, title = "corrupt_data", "Corrupt data"
 
 
 REPLACE_MEMBER: Final = (
-    "Way out: keep a copy of the data directory, empty it, remove this node from the cluster and add it again (the "
-    "other nodes send it everything). A backup of the directory may be put back only if this node has not run since: "
-    "an older one has forgotten votes and writes."
+    "To recover, keep a copy of the data directory, empty it, remove this node from the cluster and add it again (the "
+    "other nodes send it all data). Restore a backup of the directory only if this node has not run since the backup: "
+    "an older copy lacks votes and writes."
 )
-"""Of damage to log or snapshots."""
+"""The remedy for a corrupt log or snapshot."""
 
 
 class ConfigError(RegistryError):
-    """A configuration error: exit code 2; the text names file or option, key and rule."""
+    """An invalid configuration (exit code 2). The message names the file or option, the key and the rule."""
 
     code, title = "config_error", "Configuration error"
 
 
 def _classes_by_code(root: type[RegistryError]) -> dict[str, type[RegistryError]]:
-    found = {root.code: root}
+    classes = {root.code: root}
     for child in root.__subclasses__():
-        found.update(_classes_by_code(child))
-    return found
+        classes.update(_classes_by_code(child))
+    return classes
 
 
 BY_CODE = _classes_by_code(RegistryError)
 
 
 def from_code(code: str, detail: str, errors: tuple[FieldError, ...] = ()) -> RegistryError:
-    """The exception for a failure code of the state machine (an unknown code is an :class:`InvalidInput`)."""
+    """Return the exception for a failure code. An unknown code yields :class:`InvalidInput`."""
     return BY_CODE.get(code, InvalidInput)(detail, errors)

@@ -1,11 +1,10 @@
-"""The registry's nouns: what a namespace, service, instance, key and lease *are*.
+"""The registry's data model: services, instances, keys, leases, tokens and events. No I/O, clocks or randomness.
 
-Pure data and pure rules; no clock, socket or randomness. Records are ``msgspec.Struct(gc=False)`` with
-tuples inside, so that a full garbage collection never walks them (a collection over 100,000 dict records
-stops a process for 0.14 s, over these for about 1 ms).
+Records are ``msgspec.Struct(gc=False)`` and contain only tuples, so a full garbage collection never visits them. A
+collection over 100,000 dict records pauses the process for 0.14 s; over these records it takes about 1 ms.
 
-Names are RFC 1123 labels (RFC 1123 section 2.1: letters, digits, hyphen, at most 63 octets, a digit may come
-first), port names RFC 6335 section 5.1 service names.
+Names are RFC 1123 labels (section 2.1: letters, digits and hyphens, at most 63 octets, may start with a digit). Port
+names are RFC 6335 section 5.1 service names.
 """
 
 from __future__ import annotations
@@ -50,16 +49,16 @@ class Port(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Check(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """How the nodes find out whether an instance works (docs/guides/checks.md).
+    """An active health check that the nodes run against an instance (docs/guides/checks.md).
 
     Args:
-        place: of the address that is tried among those of the instance.
-        port: it need not be one of the instance's ports.
-        path: what an ``http`` check asks for.
-        service: what a ``grpc`` check asks about; empty: the server as a whole.
-        interval_ms, timeout_ms: between two tries, and for one, milliseconds.
-        successes, failures: how many in a row change the verdict.
-        on_failure: what becomes of the instance: it leaves the answers, or the registry.
+        place: index of the address to probe in the instance's addresses.
+        port: port to probe. It need not be one of the instance's ports.
+        path: request path of an ``http`` check.
+        service: service name of a ``grpc`` check; empty for the whole server.
+        interval_ms, timeout_ms: time between probes, and the timeout of one probe.
+        successes, failures: consecutive results needed to change the status.
+        on_failure: whether a failing instance is marked not ready or deregistered.
     """
 
     type: CheckType
@@ -75,24 +74,22 @@ class Check(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Checks(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The checks of an instance, and the node that took the registration: it runs them while it lives."""
+    """The checks of an instance, and the node that accepted the registration and runs them while it is alive."""
 
     node: str
     items: tuple[Check, ...]
 
 
 class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """One reachable copy of a service, as registered (the *specification*, without lease and revisions).
+    """The specification of one instance of a service, as registered, without lease and revisions.
 
     Args:
-        addresses: IPv4 and IPv6 literals in their canonical text form (:mod:`ipaddress`), in the order given.
-        hostname: the instance's own DNS label if one was given, else ``None`` (see ``dns/protocol/name.py`` for the
-            name that is derived then).
+        addresses: IPv4 and IPv6 literals in canonical form (:mod:`ipaddress`), in the client's order.
+        hostname: the instance's DNS label, or ``None`` to derive one (see ``dns/protocol/name.py``).
         dns_ttl: seconds, or ``None`` for the service's or the zone's default.
         meta: sorted (key, value) pairs.
-        networks: of each address, in their order, the network that it is on; ``None``: on all. Empty when no address
-            names one.
-        checks: ``None``: nobody but its holder says how it is.
+        networks: the network of each address, where ``None`` means all networks. Empty if no address has a network.
+        checks: ``None`` if only the instance's own client reports its health.
     """
 
     namespace: str
@@ -112,13 +109,13 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True):
-    """What the checks of an instance say of it.
+    """The combined result of an instance's health checks.
 
     Args:
-        revision: of the instance that was judged; of another one nothing is said.
-        to: the status that it gets, or ``gone``: it is deregistered.
-        detail: for people, what failed.
-        overdue: it failed for as long as the brake of its service may hold it.
+        revision: the instance revision that was checked. The result is ignored for any other revision.
+        to: the new status, or ``gone`` to deregister the instance.
+        detail: human-readable reason for a failure.
+        overdue: the instance has been failing for the whole brake timeout of its service.
     """
 
     namespace: str
@@ -131,7 +128,7 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True):
 
 
 class InstanceRecord(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """An instance as the state machine holds it: specification, lease id (0 = none, permanent), revisions."""
+    """A stored instance: its specification, lease ID (0 if permanent) and revisions."""
 
     spec: Instance
     lease: int
@@ -141,13 +138,14 @@ class InstanceRecord(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The settings of a service; a service needs none before its first instance.
+    """The settings of a service. They are optional: instances can register without them.
 
     Args:
         dns_ttl: seconds, or ``None``.
-        default_ttl_ms: lease TTL for registrations that name none, milliseconds, or ``None``.
-        min_healthy_ppm: millionths of its ready instances that expiry must leave; ``None``: the cluster default.
-        brake_timeout_ms: how long expiry is held back, milliseconds; ``None``: the default.
+        default_ttl_ms: lease TTL for registrations that do not specify one, or ``None``.
+        min_healthy_ppm: share of ready instances, in parts per million, that the brake protects from expiry; ``None``
+            for the cluster default.
+        brake_timeout_ms: how long the brake delays expiry; ``None`` for the default.
     """
 
     namespace: str
@@ -183,16 +181,16 @@ class KeyRecord(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Lease(msgspec.Struct, gc=False, array_like=True):
-    """A TTL with a holder. Deadlines are not here: they live in the leader's memory (``leases.py``).
+    """The replicated part of a lease. Its deadline exists only in the leader's memory (:mod:`discovery.lease.lessor`).
 
     Args:
-        id: 63-bit number, chosen at random by the proposer; outside it is 16 hex digits.
-        ttl_ms: time to live, milliseconds.
-        version: moves with every registration, change of TTL or ``ttl: null`` that touches the lease; an
-            eviction names (id, version) and is skipped when the version has moved.
+        id: random 63-bit number chosen by the proposer. The API shows it as 16 hex digits.
+        ttl_ms: time to live.
+        version: incremented by every registration, TTL change or ``ttl: null`` that affects the lease. An eviction
+            names (ID, version) and is skipped if the version has changed.
         remaining_ms: last checkpoint of the remaining TTL (leases of 60 s or more), or ``None``.
-        instances: attached instances as (namespace, service, id).
-        keys: attached public keys.
+        instances: attached instances as (namespace, service, ID).
+        keys: attached keys.
     """
 
     id: int
@@ -207,11 +205,11 @@ class Token(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """A bearer token, without its secret.
 
     Args:
-        name: a label; the token itself is ``NAME.SECRET``.
-        digest: SHA-256 of the secret, which has 256 random bits: no salt and no slow hash could add to that.
-        rules: what it may do, as :func:`discovery.core.acl.parse_rule` reads it.
-        created_ms: log time, Unix ms; 0 in a command.
-        expires_ms: Unix ms; 0: never.
+        name: a label. The token that clients send is ``NAME.SECRET``.
+        digest: SHA-256 of the secret. The secret has 256 random bits, so a salt or a slow hash would add nothing.
+        rules: its permissions, in the syntax of :func:`discovery.core.acl.parse_rule`.
+        created_ms: log time in Unix ms; 0 in a command.
+        expires_ms: Unix ms, or 0 if it never expires.
     """
 
     name: str
@@ -222,9 +220,9 @@ class Token(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Change(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """One change of one thing. ``record`` is the new record, ``None`` for a deletion.
+    """A change to one instance, service or key. ``record`` is the new record, or ``None`` for a deletion.
 
-    ``name`` is the instance id, the service name's empty string for service settings, or the key.
+    ``name`` is the instance ID or the key. It is empty for service settings.
     """
 
     kind: Literal["put", "delete"]
@@ -237,7 +235,7 @@ class Change(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Group(msgspec.Struct, frozen=True, gc=False):
-    """All changes of one revision, in order: what the feed carries (DESIGN: feed)."""
+    """All changes of one revision, in order. The feed and watches deliver changes in these units."""
 
     revision: int
     serial: int
@@ -259,11 +257,11 @@ EventKind = Literal[
 
 
 class Event(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What happened to an instance, for people and ``GET /api/v1/events``.
+    """A lifecycle event of an instance, as listed by ``GET /api/v1/events``.
 
     Args:
-        time_ms: log time, Unix milliseconds.
-        last_heartbeat_ms: Unix milliseconds of the last heartbeat the leader knew, or ``None``.
+        time_ms: log time in Unix ms.
+        last_heartbeat_ms: Unix ms of the last heartbeat known to the leader, or ``None``.
     """
 
     kind: EventKind
@@ -278,20 +276,20 @@ class Event(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 def lease_text(lease_id: int) -> str:
-    """A lease id as the API shows it: 16 hex digits."""
+    """Format a lease ID as the API shows it: 16 hex digits."""
     return f"{lease_id:016x}"
 
 
 def is_label(text: str) -> bool:
-    """Whether ``text`` is a lower-case RFC 1123 label."""
+    """Return whether ``text`` is a lower-case RFC 1123 label."""
     return LABEL.fullmatch(text) is not None
 
 
 def is_port_name(text: str) -> bool:
-    """Whether ``text`` is a lower-case RFC 6335 service name (at most 15 characters, one letter at least)."""
+    """Return whether ``text`` is a lower-case RFC 6335 service name (at most 15 characters, at least one letter)."""
     return len(text) <= limits.PORT_NAME_CHARS_MAX and PORT_NAME.fullmatch(text) is not None
 
 
 def is_instance_id(text: str) -> bool:
-    """Whether ``text`` may be an instance id: ``[A-Za-z0-9._:-]{1,128}``."""
+    """Return whether ``text`` is a valid instance ID: ``[A-Za-z0-9._:-]{1,128}``."""
     return INSTANCE_ID.fullmatch(text) is not None

@@ -1,13 +1,13 @@
-"""Who may do what: rights, what they are over, and rules as text. Pure.
+"""Access control: permissions, their targets, and the syntax of token rules. No I/O.
 
-There are three rights, each with those before it: to ``read``, to ``register`` (instances, leases, keys) and to
-``operate`` (settings of services, members, backups, tokens). A rule is a right, and where it holds:
+There are three permissions, and each includes the ones before it: ``read``, ``register`` (instances, leases, keys) and
+``operate`` (service settings, members, backups, tokens). A rule is a permission with an optional scope:
 
-- ``read``: everywhere;
-- ``register:default``, ``register:default/web``, ``register:*/web-*``: services of a namespace, by their names;
+- ``read``: everything;
+- ``register:default``, ``register:default/web``, ``register:*/web-*``: services, by namespace and name;
 - ``read:key:config/*``: keys.
 
-``*`` stands at the end of a name only, for whatever follows.
+``*`` is allowed only at the end of a name and matches any suffix.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ _KEY_PREFIX: Final = "key:"
 
 
 class AccessTarget(msgspec.Struct, frozen=True, gc=False):
-    """What a request is about: by default everything.
+    """The resources that a request accesses. The default is everything.
 
     Args:
-        service: ``None``: every service of the namespace.
-        prefix: every key that begins with ``key``.
+        service: ``None`` means every service in the namespace.
+        prefix: the target is every key that starts with ``key``.
     """
 
     namespace: str | None = None
@@ -55,64 +55,66 @@ EVERYTHING: Final = AccessTarget()
 
 
 class Rule(msgspec.Struct, frozen=True, gc=False):
-    """A right (as its :data:`LEVEL`) where it holds: everywhere, or for some services, or for some keys."""
+    """A permission (as its :data:`LEVEL`) and its scope: everything, some services or some keys."""
 
     level: int
     namespace: str | None = None
     service: str = "*"
     key: str | None = None
 
-    def covers(self, what: AccessTarget) -> bool:
-        """Whether all of ``what`` is where this holds."""
+    def covers(self, target: AccessTarget) -> bool:
+        """Return whether the scope includes all of ``target``."""
         if self.namespace is not None:
-            if what.namespace is None or not _matches(self.namespace, what.namespace):
+            if target.namespace is None or not _matches(self.namespace, target.namespace):
                 return False
-            return self.service == "*" if what.service is None else _matches(self.service, what.service)
+            return self.service == "*" if target.service is None else _matches(self.service, target.service)
         if self.key is not None:
-            return what.key is not None and _matches(self.key, what.key, what.prefix)
+            return target.key is not None and _matches(self.key, target.key, target.prefix)
         return True
 
     def covers_any_in(self, namespace: str) -> bool:
-        """Whether it holds for some service of the namespace."""
+        """Return whether the scope includes at least one service in the namespace."""
         return self.key is None and (self.namespace is None or _matches(self.namespace, namespace))
 
 
 def _matches(pattern: str, name: str, prefix: bool = False) -> bool:
-    """Whether ``pattern`` is of ``name``, or of all that begins with it."""
+    """Return whether ``pattern`` matches ``name`` or, with ``prefix``, every name that starts with it."""
     return name.startswith(pattern[:-1]) if pattern.endswith("*") else name == pattern and not prefix
 
 
 def parse_rule(text: str) -> Rule | None:
-    """The rule that a text is; ``None``: it is none."""
-    right, colon, where = text.partition(":")
-    level = LEVEL.get(right, 0)
-    if not level or (colon and not where):
+    """Parse a rule. Return ``None`` if the text is invalid."""
+    permission, colon, scope = text.partition(":")
+    level = LEVEL.get(permission, 0)
+    if not level or (colon and not scope):
         return None
     if not colon:
         return Rule(level)
-    if where.startswith(_KEY_PREFIX):
-        return Rule(level, key=where.removeprefix(_KEY_PREFIX)) if len(where) > len(_KEY_PREFIX) else None
-    namespace, slash, service = where.partition("/")
+    if scope.startswith(_KEY_PREFIX):
+        return Rule(level, key=scope.removeprefix(_KEY_PREFIX)) if len(scope) > len(_KEY_PREFIX) else None
+    namespace, slash, service = scope.partition("/")
     if not namespace or (slash and not service) or not all(map(_is_pattern, (namespace, service))):
         return None
     return Rule(level, namespace, service or "*")
 
 
 def _is_pattern(text: str) -> bool:
-    """Whether it could be of names of DNS labels (RFC 1123), or is empty."""
+    """Return whether ``text`` is empty or a pattern that could match DNS labels (RFC 1123)."""
     label = text.removesuffix("*")
-    return len(label) <= 63 and all(one.isascii() and (one.isdigit() or one.islower() or one == "-") for one in label)
+    return len(label) <= 63 and all(
+        char.isascii() and (char.isdigit() or char.islower() or char == "-") for char in label
+    )
 
 
 class Access:
-    """What somebody may do.
+    """The permissions of a client.
 
     Args:
-        rules: of which one must cover what is asked for.
-        who: his name, for the log; empty: nobody gave one.
+        rules: a request is allowed if one of these covers it.
+        name: the token's name, for logging; empty for an anonymous client.
 
     Attributes:
-        view: equal for those who may read the same; empty: everything.
+        view: cache key that is equal for clients with the same read access; empty if they can read everything.
     """
 
     __slots__ = ("_global_level", "_max_level", "name", "rules", "view")
@@ -120,40 +122,40 @@ class Access:
     def __init__(self, rules: Iterable[Rule], name: str = "") -> None:
         self.rules: Final = tuple(rules)
         self.name: Final = name
-        everywhere = (one.level for one in self.rules if one.namespace is None and one.key is None)
-        self._global_level: Final = max(everywhere, default=0)
-        self._max_level: Final = max((one.level for one in self.rules), default=0)
-        where = sorted({(one.namespace or "", one.service, one.key or "") for one in self.rules})
+        global_levels = (rule.level for rule in self.rules if rule.namespace is None and rule.key is None)
+        self._global_level: Final = max(global_levels, default=0)
+        self._max_level: Final = max((rule.level for rule in self.rules), default=0)
+        scopes = sorted({(rule.namespace or "", rule.service, rule.key or "") for rule in self.rules})
         self.view: Final = (
-            "" if self._global_level else hashlib.blake2b(repr(where).encode(), digest_size=8).hexdigest()
+            "" if self._global_level else hashlib.blake2b(repr(scopes).encode(), digest_size=8).hexdigest()
         )
 
-    def allows(self, right: Permission, what: AccessTarget = EVERYTHING) -> bool:
-        """Whether the right holds for all of ``what``."""
-        level = LEVEL[right]
+    def allows(self, permission: Permission, target: AccessTarget = EVERYTHING) -> bool:
+        """Return whether the client has the permission on all of ``target``."""
+        level = LEVEL[permission]
         if self._global_level >= level:
             return True
-        for one in self.rules:  # noqa: SIM110 -- every request passes here: a generator takes twice as long
-            if one.level >= level and one.covers(what):
+        for rule in self.rules:  # noqa: SIM110 -- hot path: a generator takes twice as long
+            if rule.level >= level and rule.covers(target):
                 return True
         return False
 
-    def allows_any(self, right: Permission) -> bool:
-        """Whether the right holds for anything."""
-        return self._max_level >= LEVEL[right]
+    def allows_any(self, permission: Permission) -> bool:
+        """Return whether the client has the permission on at least one resource."""
+        return self._max_level >= LEVEL[permission]
 
-    def allows_any_in(self, right: Permission, namespace: str) -> bool:
-        """Whether the right holds for some service of the namespace."""
-        level = LEVEL[right]
+    def allows_any_in(self, permission: Permission, namespace: str) -> bool:
+        """Return whether the client has the permission on at least one service in the namespace."""
+        level = LEVEL[permission]
         return self._global_level >= level or any(
-            one.level >= level and one.covers_any_in(namespace) for one in self.rules
+            rule.level >= level and rule.covers_any_in(namespace) for rule in self.rules
         )
 
 
 FULL: Final = Access([Rule(LEVEL["operate"])])
-"""Where nobody is asked who he is."""
+"""Unrestricted access, used where no authentication is required."""
 
 
-def global_access(right: str) -> Access:
-    """A right everywhere, or with ``none`` no right at all."""
-    return Access([Rule(LEVEL[right])] if right in LEVEL else [])
+def global_access(permission: str) -> Access:
+    """Return access with one permission on everything. ``none`` grants no permission."""
+    return Access([Rule(LEVEL[permission])] if permission in LEVEL else [])

@@ -1,9 +1,9 @@
-"""Feature levels: what all members of a cluster understand, so that versions can be mixed while they are exchanged.
+"""Feature levels, which let a cluster run mixed versions during an upgrade.
 
-A number. A version announces the highest level it knows; the level *in force* is replicated with the members
-(:mod:`discovery.raft.protocol.configuration`), begins at :data:`BASE` and is raised by the leader once every member announced
-more. It never falls. A new kind of command, log entry, peer message or snapshot section, and a new meaning of an old
-one, gets a level and is used from that level in force on (docs/decisions/011-feature-levels.md).
+Each node announces the highest level that it supports. The level *in force* is replicated with the membership
+(:mod:`discovery.raft.protocol.configuration`). It starts at :data:`BASE`, the leader raises it once every member has
+announced a higher one, and it never decreases. Every new or changed command, log entry, peer message or snapshot
+section gets a level and is used only when that level is in force (docs/decisions/011-feature-levels.md).
 """
 
 from __future__ import annotations
@@ -15,22 +15,22 @@ from typing import Final
 from discovery.errors import ConfigError
 
 BASE: Final = 1
-"""What a version knows that announces nothing; where every cluster begins."""
+"""The level of a version that announces none, and the initial level of every cluster."""
 MEMBERS: Final = 2
-"""Members change at run time: log entries and snapshots say who they are."""
+"""Membership can change at run time. Log entries and snapshots record the members."""
 BOUNDED: Final = 2
-"""One delete removes a bounded number of keys; results of repeated requests are kept for 750 s of log time, not 600."""
+"""One delete removes a bounded number of keys. Idempotency results are kept for 750 s of log time instead of 600."""
 NETWORKS: Final = 3
-"""Addresses of an instance name networks."""
+"""Instance addresses can be assigned to networks."""
 TOKENS: Final = 4
 """The state holds tokens."""
 CHECKS: Final = 5
-"""Instances have checks, and nodes say what came of them."""
+"""Instances can have active health checks, and nodes report the results."""
 EXACT: Final = 6
-"""A transaction's answer counts its rows, a key that is replaced counts once, and so does who comes back at a brake.
+"""Exact accounting: transaction results count each row, and a replaced key or returning instance counts only once.
 
-Commands of the catalogue can depend on what they were decided by. Results of requests that only read are not kept.
-A backup keeps its tokens from who restores it.
+Also: catalog commands can be guarded by a revision, read-only requests bypass the idempotency table, and a backup's
+tokens take precedence over those of the restoring cluster.
 """
 ATOMIC: Final = 7
 """One command can change keys, leases and instances together."""
@@ -43,35 +43,35 @@ RETENTION: Final = 7
 HANDOVER: Final = 7
 """A planned leadership transfer carries the remaining TTLs over."""
 LEVEL: Final = 7
-"""The highest that this version knows."""
+"""The highest level that this version supports."""
 
 _VARIABLE: Final = "DISCOVERY_TESTING_LEVEL"
 
 
 class UnsupportedFeatureLevel(ConfigError):
-    """The version is too old for what the cluster uses already."""
+    """The cluster uses a feature level that this version does not support."""
 
 
 def supported(env: Mapping[str, str] = os.environ) -> int:
-    """The level that this process knows; tests have it act like an older version by ``DISCOVERY_TESTING_LEVEL``."""
+    """Return the highest level that this process supports. Tests lower it with ``DISCOVERY_TESTING_LEVEL``."""
     text = env.get(_VARIABLE, "")
     return max(BASE, min(LEVEL, int(text))) if text.isdecimal() else LEVEL
 
 
 def check(in_force: int, known: int, where: str) -> None:
-    """Refuse to work on what this version does not understand.
+    """Verify that this version supports a feature level.
 
     Args:
-        in_force: the level of what is at ``where``.
-        known: the highest that this node knows.
-        where: for people: whose level it is.
+        in_force: the level that the data or the cluster uses.
+        known: the highest level that this node supports.
+        where: start of the error message, naming the source of ``in_force``.
 
     Raises:
-        Beyond: says both levels and the way out.
+        UnsupportedFeatureLevel: with both levels and the remedy.
     """
     if in_force > known:
         raise UnsupportedFeatureLevel(
-            f"{where} at feature level {in_force}, this version knows up to {known}: it was changed to an older "
-            f"version after the cluster had risen. Way out: install the version the other members run (`discovery "
-            f"members` says which), and start this node again; its data stays"
+            f"{where} at feature level {in_force}, but this version supports only up to {known}: the node was "
+            "downgraded after the cluster's level was raised. Install the version that the other members run (see "
+            "`discovery members`) and start this node again; its data is intact"
         )

@@ -1,8 +1,9 @@
-"""The rules that every registered thing must keep, in one place for the API, the store and the command line.
+"""Validation rules shared by the API, the store and the command line. No I/O.
 
-Pure functions from a value to the list of rules it breaks: an empty list means that the state may hold it. The
-API calls them to name the field of a bad request; ``apply`` calls them again, because the bytes of a log are not
-trusted. Their verdict depends on the value alone, never on the Python version, or two nodes would disagree.
+Each validator returns a list of errors, which is empty for a valid value. The API calls them to report invalid fields.
+``apply`` calls them again, because log entries are not trusted. The result must depend only on the value and never on
+the Python version, or two nodes could disagree. The rule texts are part of ``apply``'s results and must not change (see
+:mod:`discovery.core.failure_text`).
 """
 
 from __future__ import annotations
@@ -61,8 +62,8 @@ def _check_range(field: str, value: int | None, low: int, high: int) -> list[Fie
     return [_error(field, f"must be {low}..{high}", value)]
 
 
-def _check_count(field: str, items: tuple[Any, ...], most: int) -> list[FieldError]:
-    return [_error(field, f"must be at most {most} entries", len(items))] if len(items) > most else []
+def _check_count(field: str, items: tuple[Any, ...], limit: int) -> list[FieldError]:
+    return [_error(field, f"must be at most {limit} entries", len(items))] if len(items) > limit else []
 
 
 def _parse_ipv6(text: str) -> IPv6Address | None:
@@ -75,16 +76,19 @@ def _parse_ipv6(text: str) -> IPv6Address | None:
 
 
 def canonical_address(text: str) -> str:
-    """The canonical form of an address (RFC 5952 for IPv6), or ``text`` itself when it is no address.
+    """Return the canonical form of an address (RFC 5952 for IPv6), or ``text`` unchanged if it is not an address.
 
-    A client may write ``2001:DB8:0::1``; the state holds ``2001:db8::1`` only. :func:`address_rule` judges the result.
+    A client may send ``2001:DB8:0::1``, but only ``2001:db8::1`` is stored. :func:`address_rule` validates the result.
     """
     ip = None if _IPV4.fullmatch(text) else _parse_ipv6(text)
     return text if ip is None or ip.ipv4_mapped else ip.compressed
 
 
 def address_rule(text: str) -> str | None:
-    """The rule that an address breaks: a canonical IP literal, not unspecified, multicast, mapped or zoned."""
+    """Return the rule that an address violates, if any.
+
+    It must be canonical, unicast, specified, unmapped and unzoned.
+    """
     if _IPV4.fullmatch(text):
         if text == "0.0.0.0":  # noqa: S104 - compared, never bound
             return "must not be the unspecified address"
@@ -108,110 +112,112 @@ def _ipv6_rule(text: str) -> str | None:
 
 
 def addresses(addresses: tuple[str, ...]) -> list[FieldError]:
-    """Rules of an instance's addresses: at least one, canonical IP literals, none twice."""
+    """Validate an instance's addresses: at least one, all canonical IP literals, no duplicates."""
     if not addresses:
         return [_error("addresses", "must name at least one address")]
     return _addresses("addresses", addresses, limits.ADDRESSES_PER_INSTANCE_MAX)
 
 
 def networks(networks: tuple[str | None, ...]) -> list[FieldError]:
-    """Rules of the networks of an instance's addresses: labels; one at least, or none are kept at all."""
-    found = _check_count("addresses", networks, limits.ADDRESSES_PER_INSTANCE_MAX)
+    """Validate the networks of an instance's addresses. The list must be empty or contain at least one label."""
+    errors = _check_count("addresses", networks, limits.ADDRESSES_PER_INSTANCE_MAX)
     if networks and not any(networks):
-        found.append(_error("addresses", "must name a network, or have no list of them"))
+        errors.append(_error("addresses", "must name a network, or have no list of them"))
     for position, network in enumerate(networks):
         if network is not None:
-            found += label(network, f"addresses[{position}].network")
-    return found
+            errors += label(network, f"addresses[{position}].network")
+    return errors
 
 
-def _addresses(field: str, addresses: tuple[str, ...], most: int) -> list[FieldError]:
-    found = _check_count(field, addresses, most)
-    if found:
-        return found
+def _addresses(field: str, addresses: tuple[str, ...], limit: int) -> list[FieldError]:
+    errors = _check_count(field, addresses, limit)
+    if errors:
+        return errors
     for position, text in enumerate(addresses):
         if rule := address_rule(text):
-            found.append(_error(f"{field}[{position}]", rule, text))
+            errors.append(_error(f"{field}[{position}]", rule, text))
     if len(addresses) > 1 and len(set(addresses)) < len(addresses):
-        found.append(_error(field, "must not name an address twice"))
-    return found
+        errors.append(_error(field, "must not name an address twice"))
+    return errors
 
 
 def ports(ports: tuple[Port, ...], field: str = "ports") -> list[FieldError]:
-    """Rules of a list of ports: range, RFC 6335 names, each name once per protocol."""
-    found = _check_count(field, ports, limits.PORTS_PER_INSTANCE_MAX)
-    if found:
-        return found
+    """Validate a list of ports: range, RFC 6335 names, and unique names per protocol."""
+    errors = _check_count(field, ports, limits.PORTS_PER_INSTANCE_MAX)
+    if errors:
+        return errors
     seen = set()
     for position, port in enumerate(ports):
         if not 1 <= port.port <= PORT_MAX:
-            found.append(_error(f"{field}[{position}].port", f"must be 1..{PORT_MAX}", port.port))
+            errors.append(_error(f"{field}[{position}].port", f"must be 1..{PORT_MAX}", port.port))
         if port.name is None:
             continue
         if not is_port_name(port.name):
-            found.append(_error(f"{field}[{position}].name", PORT_NAME_RULE, port.name))
+            errors.append(_error(f"{field}[{position}].name", PORT_NAME_RULE, port.name))
         if (port.name, port.protocol) in seen:
-            found.append(_error(f"{field}[{position}].name", f"must be unique for {port.protocol}", port.name))
+            errors.append(_error(f"{field}[{position}].name", f"must be unique for {port.protocol}", port.name))
         seen.add((port.name, port.protocol))
-    return found
+    return errors
 
 
 def checks(checks: Checks) -> list[FieldError]:
-    """Rules of the checks of an instance, apart from its addresses."""
-    found = label(checks.node, "checks.node") + _check_count("checks", checks.items, limits.CHECKS_PER_INSTANCE_MAX)
+    """Validate an instance's checks, except for their address indexes."""
+    errors = label(checks.node, "checks.node") + _check_count("checks", checks.items, limits.CHECKS_PER_INSTANCE_MAX)
     if not checks.items:
-        found.append(_error("checks", "must name at least one check, or not be there"))
-    if not found:
-        found.extend(error for position, one in enumerate(checks.items) for error in _check(f"checks[{position}]", one))
-    return found
+        errors.append(_error("checks", "must name at least one check, or not be there"))
+    if not errors:
+        errors.extend(
+            error for position, check in enumerate(checks.items) for error in _check(f"checks[{position}]", check)
+        )
+    return errors
 
 
-def _check(field: str, one: Check) -> list[FieldError]:
-    found = _check_range(f"{field}.port", one.port, 1, PORT_MAX)
-    for name, kind, value in (("path", "http", one.path), ("service", "grpc", one.service)):
-        if value and one.type != kind:
-            found.append(_error(f"{field}.{name}", f"is only for type {kind}"))
-    if one.type == "http" and not _PATH.fullmatch(one.path):
-        found.append(_error(f"{field}.path", PATH_RULE, one.path))
-    if not _GRPC_SERVICE.fullmatch(one.service):
-        found.append(_error(f"{field}.service", GRPC_SERVICE_RULE, one.service))
-    for name, milliseconds, least, most in (
-        ("interval", one.interval_ms, limits.CHECK_INTERVAL_MS_MIN, limits.CHECK_INTERVAL_MS_MAX),
-        ("timeout", one.timeout_ms, limits.CHECK_TIMEOUT_MS_MIN, min(one.interval_ms, limits.CHECK_TIMEOUT_MS_MAX)),
+def _check(field: str, check: Check) -> list[FieldError]:
+    errors = _check_range(f"{field}.port", check.port, 1, PORT_MAX)
+    for name, kind, value in (("path", "http", check.path), ("service", "grpc", check.service)):
+        if value and check.type != kind:
+            errors.append(_error(f"{field}.{name}", f"is only for type {kind}"))
+    if check.type == "http" and not _PATH.fullmatch(check.path):
+        errors.append(_error(f"{field}.path", PATH_RULE, check.path))
+    if not _GRPC_SERVICE.fullmatch(check.service):
+        errors.append(_error(f"{field}.service", GRPC_SERVICE_RULE, check.service))
+    for name, milliseconds, minimum, maximum in (
+        ("interval", check.interval_ms, limits.CHECK_INTERVAL_MS_MIN, limits.CHECK_INTERVAL_MS_MAX),
+        ("timeout", check.timeout_ms, limits.CHECK_TIMEOUT_MS_MIN, min(check.interval_ms, limits.CHECK_TIMEOUT_MS_MAX)),
     ):
-        if not least <= milliseconds <= most:
-            rule = f"must be {least / 1000:g} s to {most / 1000:g} s"
-            found.append(_error(f"{field}.{name}", rule, milliseconds / 1000))
-    found += _check_range(f"{field}.success_threshold", one.successes, 1, limits.CHECK_THRESHOLD_MAX)
-    return found + _check_range(f"{field}.failure_threshold", one.failures, 1, limits.CHECK_THRESHOLD_MAX)
+        if not minimum <= milliseconds <= maximum:
+            rule = f"must be {minimum / 1000:g} s to {maximum / 1000:g} s"
+            errors.append(_error(f"{field}.{name}", rule, milliseconds / 1000))
+    errors += _check_range(f"{field}.success_threshold", check.successes, 1, limits.CHECK_THRESHOLD_MAX)
+    return errors + _check_range(f"{field}.failure_threshold", check.failures, 1, limits.CHECK_THRESHOLD_MAX)
 
 
 def tags(tags: tuple[str, ...]) -> list[FieldError]:
-    """Rules of an instance's tags: number and length."""
-    found = _check_count("tags", tags, limits.TAGS_PER_INSTANCE_MAX)
+    """Validate the number and length of an instance's tags."""
+    errors = _check_count("tags", tags, limits.TAGS_PER_INSTANCE_MAX)
     rule = f"must be 1..{limits.TAG_CHARS_MAX} characters"
-    if not found:
-        found.extend(
+    if not errors:
+        errors.extend(
             _error(f"tags[{position}]", rule, tag)
             for position, tag in enumerate(tags)
             if not 1 <= len(tag) <= limits.TAG_CHARS_MAX
         )
-    return found
+    return errors
 
 
 def meta(meta: tuple[tuple[str, str], ...]) -> list[FieldError]:
-    """Rules of an instance's meta data: number and lengths; pairs sorted by key, each key once."""
-    found = _check_count("meta", meta, limits.META_PAIRS_MAX)
-    if found:
-        return found
+    """Validate an instance's metadata: number and length of pairs, sorted by key, unique keys."""
+    errors = _check_count("meta", meta, limits.META_PAIRS_MAX)
+    if errors:
+        return errors
     last = ""
     for key, value in meta:
         if not 1 <= len(key) <= limits.META_KEY_CHARS_MAX:
-            found.append(_error("meta", f"keys must be 1..{limits.META_KEY_CHARS_MAX} characters", key))
+            errors.append(_error("meta", f"keys must be 1..{limits.META_KEY_CHARS_MAX} characters", key))
         elif key <= last:
-            found.append(_error("meta", "must be sorted by key, each key once", key))
+            errors.append(_error("meta", "must be sorted by key, each key once", key))
         if len(value) > limits.META_VALUE_CHARS_MAX:
-            found.append(
+            errors.append(
                 _error(
                     f"meta.{key[:_ERROR_VALUE_CHARS_MAX]}",
                     f"must be at most {limits.META_VALUE_CHARS_MAX} characters",
@@ -219,53 +225,53 @@ def meta(meta: tuple[tuple[str, str], ...]) -> list[FieldError]:
                 )
             )
         last = key
-    return found
+    return errors
 
 
 def names(namespace: str, service: str, instance_id: str | None = None) -> list[FieldError]:
-    """Rules of the names in a path: namespace and service are labels, an instance id has its own alphabet."""
+    """Validate a namespace, a service name and optionally an instance ID."""
     if is_label(namespace) and is_label(service) and (instance_id is None or is_instance_id(instance_id)):
         return []
-    found = label(namespace, "namespace") + label(service, "service")
+    errors = label(namespace, "namespace") + label(service, "service")
     if instance_id is not None and not is_instance_id(instance_id):
-        found.append(_error("id", INSTANCE_ID_RULE, instance_id))
-    return found
+        errors.append(_error("id", INSTANCE_ID_RULE, instance_id))
+    return errors
 
 
 def label(text: str, field: str) -> list[FieldError]:
-    """Rule of one label (a name, a hostname)."""
+    """Validate one DNS label."""
     return [] if is_label(text) else [_error(field, LABEL_RULE, text)]
 
 
 def instance(spec: Instance) -> list[FieldError]:
-    """Every rule that an instance breaks, field by field, in the words of the API (CONTRACT section 2)."""
+    """Validate a complete instance. Errors use the field names of the API."""
     lists = addresses(spec.addresses) + ports(spec.ports) + tags(spec.tags) + meta(spec.meta)
     return identity(spec) + lists + networks(spec.networks) + (checks(spec.checks) if spec.checks else [])
 
 
 def identity(spec: Instance) -> list[FieldError]:
-    """The rules of :func:`instance` for what is an instance's own: names and numbers, without the lists."""
-    found = names(spec.namespace, spec.service, spec.id)
+    """Validate an instance's names and scalar fields. :func:`instance` also validates its lists."""
+    errors = names(spec.namespace, spec.service, spec.id)
     if spec.hostname is not None:
-        found += label(spec.hostname, "hostname")
+        errors += label(spec.hostname, "hostname")
     if spec.networks and len(spec.networks) != len(spec.addresses):
-        found.append(_error("addresses", f"must be as many as their networks, {len(spec.networks)}"))
-    if spec.checks and any(not 0 <= one.place < len(spec.addresses) for one in spec.checks.items):
-        found.append(_error("checks", "must be of addresses that the instance has"))
+        errors.append(_error("addresses", f"must be as many as their networks, {len(spec.networks)}"))
+    if spec.checks and any(not 0 <= check.place < len(spec.addresses) for check in spec.checks.items):
+        errors.append(_error("checks", "must be of addresses that the instance has"))
     if not 0 <= spec.weight <= UINT16_MAX:
-        found += _check_range("weight", spec.weight, 0, UINT16_MAX)
+        errors += _check_range("weight", spec.weight, 0, UINT16_MAX)
     if not 0 <= spec.priority <= UINT16_MAX:
-        found += _check_range("priority", spec.priority, 0, UINT16_MAX)
+        errors += _check_range("priority", spec.priority, 0, UINT16_MAX)
     if spec.dns_ttl is not None:
-        found += _check_range("dns_ttl", spec.dns_ttl, 0, limits.DNS_TTL_S_MAX)
-    return found
+        errors += _check_range("dns_ttl", spec.dns_ttl, 0, limits.DNS_TTL_S_MAX)
+    return errors
 
 
 _IPV4_LIKE = re.compile(r"[0-9.]+")
 
 
 def host_name(text: str, field: str) -> list[FieldError]:
-    """Rules of a host name outside: lower-case labels (``_`` may begin one), at most 253 characters, no address."""
+    """Validate an external host name: lower-case labels (optional leading ``_``), at most 253 characters, not an IP."""
     labels = text.split(".")
     if len(text) > HOST_NAME_CHARS_MAX or not all(is_label(part.removeprefix("_")) for part in labels):
         return [_error(field, f"must be a host name of lower-case labels, at most {HOST_NAME_CHARS_MAX} long", text)]
@@ -275,51 +281,51 @@ def host_name(text: str, field: str) -> list[FieldError]:
 
 
 def _check_only_for_type(spec: Service, field: str, kind: str) -> list[FieldError]:
-    given = bool(getattr(spec, field))
-    return [_error(field, f"is only for type {kind}")] if given and spec.type != kind else []
+    is_set = bool(getattr(spec, field))
+    return [_error(field, f"is only for type {kind}")] if is_set and spec.type != kind else []
 
 
 def service(spec: Service) -> list[FieldError]:
-    """Every rule that service settings break. Loops of external names are a matter of the zone, not judged here."""
-    found = names(spec.namespace, spec.name)
+    """Validate service settings. CNAME loops between external names are handled by DNS, not here."""
+    errors = names(spec.namespace, spec.name)
     for field, kind in (("virtual_ips", "virtual"), ("ports", "virtual"), ("external_name", "external")):
-        found += _check_only_for_type(spec, field, kind)
+        errors += _check_only_for_type(spec, field, kind)
     if spec.type == "virtual" and not spec.virtual_ips:
-        found.append(_error("virtual_ips", "must name at least one address for type virtual"))
+        errors.append(_error("virtual_ips", "must name at least one address for type virtual"))
     if spec.type == "external" and not spec.external_name:
-        found.append(_error("external_name", "must be given for type external"))
+        errors.append(_error("external_name", "must be given for type external"))
     if spec.external_name is not None:
-        found += host_name(spec.external_name, "external_name")
-    found += _addresses("virtual_ips", spec.virtual_ips, limits.VIRTUAL_IPS_MAX)
-    found += ports(spec.ports)
-    found += _check_range("dns_ttl", spec.dns_ttl, 0, limits.DNS_TTL_S_MAX)
-    found += _check_range("min_healthy", spec.min_healthy_ppm, 0, 1_000_000)
+        errors += host_name(spec.external_name, "external_name")
+    errors += _addresses("virtual_ips", spec.virtual_ips, limits.VIRTUAL_IPS_MAX)
+    errors += ports(spec.ports)
+    errors += _check_range("dns_ttl", spec.dns_ttl, 0, limits.DNS_TTL_S_MAX)
+    errors += _check_range("min_healthy", spec.min_healthy_ppm, 0, 1_000_000)
     if spec.brake_timeout_ms is not None:
-        found += brake_timeout(spec.brake_timeout_ms)
-    return found if spec.default_ttl_ms is None else found + ttl(spec.default_ttl_ms, "default_ttl")
+        errors += brake_timeout(spec.brake_timeout_ms)
+    return errors if spec.default_ttl_ms is None else errors + ttl(spec.default_ttl_ms, "default_ttl")
 
 
 def ttl(ttl_ms: int, field: str = "ttl") -> list[FieldError]:
-    """Rule of a lease's time to live, milliseconds. The error shows the value in seconds, as the API speaks."""
+    """Validate a lease TTL in milliseconds. The error reports the value in seconds, the unit of the API."""
     if limits.LEASE_TTL_MS_MIN <= ttl_ms <= limits.LEASE_TTL_MS_MAX:
         return []
     return [_error(field, TTL_RULE, ttl_ms / 1000)]
 
 
 def stored_ttl(ttl_ms: int) -> list[FieldError]:
-    """Check a TTL like :func:`ttl`, but allow the longer lease of a Consul session (``levels.ATOMIC`` and later)."""
+    """Validate a TTL like :func:`ttl`, but allow the longer lease of a Consul session (from level ``ATOMIC``)."""
     return [] if limits.LEASE_TTL_MS_MAX < ttl_ms <= limits.SESSION_LEASE_MS_MAX else ttl(ttl_ms)
 
 
 def brake_timeout(timeout_ms: int) -> list[FieldError]:
-    """Rule of how long a brake holds, milliseconds."""
+    """Validate a brake timeout in milliseconds."""
     if limits.BRAKE_TIMEOUT_MS_MIN <= timeout_ms <= limits.BRAKE_TIMEOUT_MS_MAX:
         return []
     return [_error("brake_timeout", BRAKE_TIMEOUT_RULE, timeout_ms / 1000)]
 
 
 def lease_id(number: int, field: str = "lease") -> list[FieldError]:
-    """Rule of a lease id: a 63-bit number above 0."""
+    """Validate a lease ID: a positive 63-bit number."""
     return (
         []
         if 0 < number <= LEASE_ID_MAX
@@ -328,7 +334,7 @@ def lease_id(number: int, field: str = "lease") -> list[FieldError]:
 
 
 def key(text: str, *, prefix: bool = False) -> list[FieldError]:
-    """Rules of a public key: UTF-8, no NUL, no ``.`` or ``..`` segment, 1..512 bytes; a prefix may be empty."""
+    """Validate a key: 1..512 bytes of UTF-8, no NUL, no ``.`` or ``..`` segment. A prefix may be empty."""
     try:
         size = len(text.encode())
     except UnicodeEncodeError:
@@ -343,31 +349,33 @@ def key(text: str, *, prefix: bool = False) -> list[FieldError]:
 
 
 def value(data: bytes) -> list[FieldError]:
-    """Rule of a key's value: its size."""
-    most = limits.VALUE_BYTES_MAX
-    return [_error("value", f"must be at most {most} bytes", len(data))] if len(data) > most else []
+    """Validate the size of a key's value."""
+    limit = limits.VALUE_BYTES_MAX
+    return [_error("value", f"must be at most {limit} bytes", len(data))] if len(data) > limit else []
 
 
 def token(spec: Token) -> list[FieldError]:
-    """Rules of a token; what older versions judge by them too, so that a new form of rule takes a feature level."""
-    found = label(spec.name, "name") + _check_count("allow", spec.rules, limits.TOKEN_RULES_MAX)
+    """Validate a token. Older versions apply the same rules, so new rule syntax requires a feature level."""
+    errors = label(spec.name, "name") + _check_count("allow", spec.rules, limits.TOKEN_RULES_MAX)
     if not spec.rules:
-        found.append(_error("allow", "must hold at least one rule"))
-    if not found:
-        chars = limits.TOKEN_RULE_CHARS_MAX
-        found += [
-            _error("allow", acl.RULE_SYNTAX, one) for one in spec.rules if len(one) > chars or not acl.parse_rule(one)
+        errors.append(_error("allow", "must hold at least one rule"))
+    if not errors:
+        chars_max = limits.TOKEN_RULE_CHARS_MAX
+        errors += [
+            _error("allow", acl.RULE_SYNTAX, rule)
+            for rule in spec.rules
+            if len(rule) > chars_max or not acl.parse_rule(rule)
         ]
     if len(spec.digest) != 32:
-        found.append(_error("digest", "must be a SHA-256"))
-    return found + _check_range("ttl", spec.expires_ms, 0, 2**53)
+        errors.append(_error("digest", "must be a SHA-256"))
+    return errors + _check_range("ttl", spec.expires_ms, 0, 2**53)
 
 
 def revision(number: int | None, field: str = "if_revision") -> list[FieldError]:
-    """Rule of a condition on a revision; ``None`` is no condition."""
+    """Validate a revision precondition. ``None`` means no precondition."""
     return [] if number is None or number >= 0 else [_error(field, "must be 0 or more", number)]
 
 
 def summary(errors: Iterable[FieldError]) -> str:
-    """The errors as one sentence for people: ``ports[0].port must be 1..65535; id must be …``."""
+    """Join errors into one message: ``ports[0].port must be 1..65535; id must be …``."""
     return "; ".join(f"{error.field} {error.rule}" for error in errors)

@@ -1,7 +1,10 @@
-"""One DNS worker's connection to the node: what it was sent, what it has acknowledged. Owned by :mod:`discovery.feed.server`.
+"""The node's end of one DNS worker's feed connection. :mod:`discovery.feed.server` owns these connections.
 
-A link is *waiting* (the node holds less than the worker, or nothing yet), *copying* (a whole view is under way, changes
-queue behind it) or *following* (every group goes out as it is applied).
+After the Hello, a connection is in one of three phases:
+
+- *waiting*: the node has no state yet, or an older state than the worker;
+- *copying*: a full view is being sent, and changes are queued behind it;
+- *following*: each revision is sent as it is applied.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from typing import Final, Literal, Protocol, cast
 from discovery import limits
 from discovery.core import consul_names
 from discovery.errors import Compacted, Unavailable
-from discovery.feed import frames as feed
+from discovery.feed import frames
 from discovery.model import InstanceRecord, ServiceRecord
 from discovery.store import Store
 
@@ -29,75 +32,75 @@ _CREDENTIALS: Final = struct.Struct("3i")  # struct ucred: pid, uid, gid
 
 
 def kernel_pid(sock: socket.socket) -> int:
-    """Process id at the other end of a Unix socket, as the kernel knows it (SO_PEERCRED)."""
+    """Return the process ID of a Unix socket's peer (SO_PEERCRED)."""
     raw = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     pid: int = _CREDENTIALS.unpack(raw)[0]
     return pid
 
 
 def last_dns_revision(store: Store, nodes: bool) -> int:
-    """The last revision of which workers were, or would have been, sent something; ``nodes``: see :class:`ConnectionOwner`."""
+    """Return the last revision that changed the DNS view. For ``nodes``, see :class:`ConnectionOwner`."""
     for group in reversed(store.changes_since(store.floor)):
-        if feed.view_changes(group.changes, nodes):
+        if frames.view_changes(group.changes, nodes):
             return group.revision
     return store.floor
 
 
-def reject_update(link: WorkerConnection, update: feed.Update) -> None:
-    """Answer a dynamic update that nobody takes yet: SERVFAIL."""
-    link.send(feed.Updated(update.id, _SERVFAIL))
+def reject_update(connection: WorkerConnection, update: frames.Update) -> None:
+    """Respond to a dynamic update with SERVFAIL. This is the handler until the node installs its own."""
+    connection.send(frames.Updated(update.id, _SERVFAIL))
 
 
-def resolve_waiter(waiter: asyncio.Future[bool], seen: bool) -> None:
-    """Tell who waits for a revision whether it is served, unless he knows or has gone."""
+def resolve_waiter(waiter: asyncio.Future[bool], visible: bool) -> None:
+    """Complete a visibility waiter, unless it is already done or canceled."""
     if not waiter.done():
-        waiter.set_result(seen)
+        waiter.set_result(visible)
 
 
 class ConnectionOwner(Protocol):
-    """What a link tells the hub."""
+    """The interface through which a connection reports to its :class:`discovery.feed.server.FeedHub`."""
 
-    nodes: bool  # whether workers are told of nodes and queries of Consul's API
+    nodes: bool  # whether the view includes Consul nodes and prepared queries
 
-    def on_connect(self, link: WorkerConnection) -> None:
-        """A connection came; the hub may abort it."""
+    def on_connect(self, connection: WorkerConnection) -> None:
+        """Handle a new connection. The hub may abort it."""
 
-    def on_hello(self, link: WorkerConnection) -> None:
-        """The worker said who it is."""
+    def on_hello(self, connection: WorkerConnection) -> None:
+        """Handle the worker's Hello."""
 
     def update_serving(self) -> None:
-        """A worker said that it is on its port."""
+        """Handle a worker's report that it has bound the DNS port."""
 
-    def on_ack(self, link: WorkerConnection, first: bool) -> None:
-        """The worker serves ``link.acked``; ``first``: its first acknowledgement on this connection."""
+    def on_ack(self, connection: WorkerConnection, first: bool) -> None:
+        """Handle an acknowledgment of ``connection.acked``. ``first`` marks the first one on this connection."""
 
     @property
-    def on_update(self) -> Callable[[WorkerConnection, feed.Update], None]:
-        """Takes dynamic updates."""
+    def on_update(self) -> Callable[[WorkerConnection, frames.Update], None]:
+        """The handler for dynamic updates."""
 
-    def on_disconnect(self, link: WorkerConnection) -> None:
-        """The connection ended."""
+    def on_disconnect(self, connection: WorkerConnection) -> None:
+        """Handle the end of a connection."""
 
     def now(self) -> float:
-        """Monotonic seconds."""
+        """Return monotonic time in seconds."""
 
     def peer_pid(self, sock: socket.socket) -> int:
-        """Process id at the other end, 0 when nobody knows."""
+        """Return the peer's process ID, or 0 if it is unknown."""
 
 
 class WorkerConnection(asyncio.Protocol):
-    """A worker's connection.
+    """The connection of one DNS worker.
 
     Attributes:
-        worker, pid: who it is; -1 and 0 before its Hello.
-        revision: the last revision sent to it, or that it came with.
-        acked: the last revision that it serves, -1 while unknown.
-        samples: the numbers it sent last.
+        worker, pid: the worker's index and process ID; -1 and 0 until known.
+        revision: the last revision sent to the worker, or the one in its Hello.
+        acked: the last revision that the worker has acknowledged, or -1.
+        samples: the worker's latest metrics.
     """
 
     def __init__(self, owner: ConnectionOwner) -> None:
         self._owner = owner
-        self._splitter = feed.Splitter(limits.FEED_WORKER_FRAME_BYTES_MAX)
+        self._splitter = frames.Splitter(limits.FEED_WORKER_FRAME_BYTES_MAX)
         self._writable = asyncio.Event()
         self._writable.set()
         self._transport: asyncio.Transport | None = None
@@ -114,73 +117,77 @@ class WorkerConnection(asyncio.Protocol):
         self.history = ""
         self.revision = 0
         self._view_complete = (
-            True  # of what was sent, up to `revision`; false while a view is under way, or was broken off
+            True  # everything up to `revision` was sent; False during or after an interrupted full view
         )
         self.acked = -1
         self.bound = False
-        self.samples: tuple[feed.Sample, ...] = ()
+        self.samples: tuple[frames.Sample, ...] = ()
         self.connected_at = owner.now()
 
     # Transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Learn from the kernel who connected."""
-        stream = cast(asyncio.Transport, transport)  # uvloop's are no subclass
+        """Identify the worker process and register the connection."""
+        stream = cast(asyncio.Transport, transport)  # uvloop's transports are not subclasses
         self._transport = stream
         stream.set_write_buffer_limits(high=1024 * 1024)
         self.pid = self._owner.peer_pid(stream.get_extra_info("socket"))
         self._owner.on_connect(self)
 
     def data_received(self, data: bytes) -> None:
-        """Take frames of the worker; whatever is no frame ends the connection."""
+        """Handle frames from the worker. A protocol error closes the connection."""
         try:
             for body in self._splitter.push(data):
-                self._handle_frame(feed.decode_from_worker(body))
-        except feed.FeedError as error:
-            logger.warning("feed: worker %d (pid %d) is cut off: %s", self.worker, self.pid, error)
+                self._handle_frame(frames.decode_from_worker(body))
+        except frames.FeedError as error:
+            logger.warning(
+                "feed: protocol error, disconnecting DNS worker %d (pid %d): %s", self.worker, self.pid, error
+            )
             self.abort()
 
     def pause_writing(self) -> None:
-        """The socket is full."""
+        """Pause a full view while the socket buffer is full."""
         self._writable.clear()
 
     def resume_writing(self) -> None:
-        """The socket takes more."""
+        """Continue a full view after the socket buffer has drained."""
         self._writable.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The worker closed, died or was cut off."""
+        """Cancel any full view and unregister from the hub."""
         self._cancel_full_sync()
         self._transport = None
         self._owner.on_disconnect(self)
 
     def abort(self) -> None:
-        """Cut the connection."""
+        """Close the connection without flushing it."""
         if self._transport is not None:
             self._transport.abort()
 
     # From the worker
 
-    def _handle_frame(self, frame: feed.FromWorker) -> None:
-        if isinstance(frame, feed.Hello):
+    def _handle_frame(self, frame: frames.FromWorker) -> None:
+        if isinstance(frame, frames.Hello):
             self._handle_hello(frame)
         elif self.phase == "new":
-            raise feed.FeedError(f"{type(frame).__name__} before Hello")
-        elif isinstance(frame, feed.Ack):
+            raise frames.FeedError(f"{type(frame).__name__} before Hello")
+        elif isinstance(frame, frames.Ack):
             self._handle_ack(frame.revision)
-        elif isinstance(frame, feed.Stats):
+        elif isinstance(frame, frames.Stats):
             self.samples = frame.samples
-        elif isinstance(frame, feed.Update):
+        elif isinstance(frame, frames.Update):
             self._owner.on_update(self, frame)
         else:
             self.bound = True
             self._owner.update_serving()
 
-    def _handle_hello(self, hello: feed.Hello) -> None:
+    def _handle_hello(self, hello: frames.Hello) -> None:
         if self.phase != "new":
-            raise feed.FeedError("a second Hello")
-        if hello.protocol != feed.PROTOCOL:
-            raise feed.FeedError(f"it speaks version {hello.protocol} of the feed, this node {feed.PROTOCOL}")
+            raise frames.FeedError("duplicate Hello")
+        if hello.protocol != frames.PROTOCOL:
+            raise frames.FeedError(
+                f"the worker uses feed version {hello.protocol}, but this node uses {frames.PROTOCOL}"
+            )
         self.phase = "waiting"
         self.worker, self.pid = hello.worker, self.pid or hello.pid
         self.history, self.revision, self.bound = hello.history, hello.revision, hello.bound
@@ -188,7 +195,7 @@ class WorkerConnection(asyncio.Protocol):
 
     def _handle_ack(self, revision: int) -> None:
         if revision > self.revision:
-            raise feed.FeedError(f"revision {revision} is acknowledged, only {self.revision} was sent")
+            raise frames.FeedError(f"the worker acknowledged revision {revision}, but only {self.revision} was sent")
         first = self.acked < 0
         if revision > self.acked:
             self.acked, self._last_progress_at = revision, self._owner.now()
@@ -198,24 +205,23 @@ class WorkerConnection(asyncio.Protocol):
 
     # To the worker
 
-    def sync(self, store: Store, reached: int) -> None:
-        """Bring the worker in step with ``store``, by a resume when it can be.
+    def sync(self, store: Store, min_revision: int) -> None:
+        """Synchronize the worker with ``store``, by resuming if possible and with a full view otherwise.
 
         Args:
-            store: the state that the worker is to follow.
-            reached: the highest revision of this history that a worker on the port is known to have had: clients
-                must not see another that serves less.
+            min_revision: the highest revision of this history that any serving worker is known to have had. No worker
+                may serve an older one, or clients would see the state go backward.
         """
         self._cancel_full_sync()
-        same = self._view_complete and self.history == store.history
-        if not store.history or store.revision < max(reached, self.revision if same else 0):
+        can_resume = self._view_complete and self.history == store.history
+        if not store.history or store.revision < max(min_revision, self.revision if can_resume else 0):
             self.phase = "waiting"
             return
-        if not (same and self._resume(store)):
+        if not (can_resume and self._resume(store)):
             self._start_full_sync(store)
 
     def publish(self, revision: int, frame: bytes) -> None:
-        """Send the changes of a revision, or queue them behind the view that is under way."""
+        """Send the changes of a revision, or queue them behind the full view that is being sent."""
         if self.phase == "copying":
             self._backlog.append((revision, frame))
             self._backlog_bytes += len(frame)
@@ -223,52 +229,50 @@ class WorkerConnection(asyncio.Protocol):
             self._send(frame)
             self._expect_ack(revision, limits.VISIBLE_TIMEOUT_S)
         if self._queued_bytes() > limits.FEED_BACKLOG_BYTES_MAX:
-            logger.warning(
-                "feed: worker %d (pid %d) does not read, it is cut off and begins anew", self.worker, self.pid
-            )
+            logger.warning("feed: send backlog is full, disconnecting DNS worker %d (pid %d)", self.worker, self.pid)
             self.abort()
 
     def send_state(self, leader: bool, stale_ms: int, revision: int, counted: bool) -> None:
-        """Send the node's state; the revision, and that it counts, only when everything up to it was sent."""
+        """Send the node's state. ``revision`` and ``counted`` are included only once all earlier changes were sent."""
         if self.phase == "new" or not self._writable.is_set():
             return
         following = self.phase == "following"
         if following:
             self.revision = max(self.revision, revision)
-        self._send(feed.encode(feed.State(leader, stale_ms, revision if following else 0, counted and following)))
+        self._send(frames.encode(frames.State(leader, stale_ms, revision if following else 0, counted and following)))
 
-    def send(self, frame: feed.FromNode) -> None:
-        """Send a frame that stands for itself."""
-        self._send(feed.encode(frame))
+    def send(self, frame: frames.FromNode) -> None:
+        """Send a frame that needs no acknowledgment."""
+        self._send(frames.encode(frame))
 
     def is_overdue(self, now: float) -> bool:
-        """Whether an acknowledgement has not come in its time, nor any other for a while."""
+        """Return whether an acknowledgment has missed its deadline and the worker has made no recent progress."""
         deadline = self.next_deadline()
         return deadline is not None and deadline <= now
 
     def is_late(self, now: float) -> bool:
-        """Whether it has what it does not serve, and had the time for it that clients give a write to be visible."""
+        """Return whether the worker is not following, or has had a change for longer than the visibility timeout."""
         sent = self._unacked[0][2] if self._unacked else 0.0
         return self.phase != "following" or now - sent >= limits.VISIBLE_TIMEOUT_S
 
     def next_deadline(self) -> float | None:
-        """When the oldest acknowledgement that is due will be overdue; who is behind but comes on has more time."""
+        """Return when the oldest pending acknowledgment becomes overdue. Progress extends the deadline."""
         return max(self._unacked[0][1], self._last_progress_at + limits.VISIBLE_TIMEOUT_S) if self._unacked else None
 
     def extend_deadlines(self) -> None:
-        """The node itself stood still, and maybe the whole host: acknowledgements get their full time from now on."""
-        anew = self._owner.now() + limits.VISIBLE_TIMEOUT_S
-        self._unacked = deque((revision, max(deadline, anew), sent) for revision, deadline, sent in self._unacked)
+        """Restart the acknowledgment timeouts after the node itself, and perhaps the whole host, was stalled."""
+        earliest = self._owner.now() + limits.VISIBLE_TIMEOUT_S
+        self._unacked = deque((revision, max(deadline, earliest), sent) for revision, deadline, sent in self._unacked)
 
     def _resume(self, store: Store) -> bool:
         try:
             groups = store.changes_since(self.revision)
-            frames = [(group.revision, feed.changes_frame(group, self._owner.nodes)) for group in groups]
-        except (Compacted, Unavailable, feed.FeedError):  # the last: more in one revision than a frame holds
+            changes = [(group.revision, frames.changes_frame(group, self._owner.nodes)) for group in groups]
+        except (Compacted, Unavailable, frames.FeedError):  # FeedError: one revision does not fit in a frame
             return False
-        self._send(feed.encode(feed.Resume(store.history, self.revision)))
+        self._send(frames.encode(frames.Resume(store.history, self.revision)))
         self._expect_ack(self.revision, limits.FEED_SYNC_S_MAX)
-        for revision, frame in frames:
+        for revision, frame in changes:
             if frame is not None:
                 self._send(frame)
                 self._expect_ack(revision, limits.VISIBLE_TIMEOUT_S)
@@ -276,12 +280,12 @@ class WorkerConnection(asyncio.Protocol):
         return True
 
     def _start_full_sync(self, store: Store) -> None:
-        begin = feed.Begin(store.history, store.revision, store.serial)
+        begin = frames.Begin(store.history, store.revision, store.serial)
         instances, services = list(store.all_instances()), list(store.all_services())
         if self._owner.nodes:
-            keys = [one for prefix in consul_names.DNS_LOCATIONS for one in store.keys(prefix)]
-            found = (consul_names.dns_instance(key, record.value) for key, record in keys)
-            instances += [feed.key_record(one) for one in found if one is not None]
+            keys = [item for prefix in consul_names.DNS_LOCATIONS for item in store.keys(prefix)]
+            specs = (consul_names.dns_instance(key, record.value) for key, record in keys)
+            instances += [frames.key_record(spec) for spec in specs if spec is not None]
         if self.history != store.history:
             self.acked = -1
         self.phase, self.history, self.revision = "copying", store.history, store.revision
@@ -291,23 +295,23 @@ class WorkerConnection(asyncio.Protocol):
         self._sync_task.add_done_callback(self._on_full_sync_done)
 
     async def _send_full_view(
-        self, begin: feed.Begin, instances: Sequence[InstanceRecord], services: Sequence[ServiceRecord]
+        self, begin: frames.Begin, instances: Sequence[InstanceRecord], services: Sequence[ServiceRecord]
     ) -> None:
-        for frame in feed.full_view(begin, instances, services):
-            self._expect_view_ack()  # it has read what was before: it has its full time for the rest
+        for frame in frames.full_view(begin, instances, services):
+            self._expect_view_ack()  # the worker has read the previous frames, so restart its timeout
             self._send(frame)
             await self._writable.wait()
-            await asyncio.sleep(0)  # a large view is encoded between other work, frame by frame
+            await asyncio.sleep(0)  # let other work run between the frames of a large view
         for revision, frame in self._backlog:
             self._send(frame)
             self._expect_ack(revision, limits.VISIBLE_TIMEOUT_S)
         self._clear_backlog()
         self.phase, self._view_complete = "following", True
 
-    def _on_full_sync_done(self, copy: asyncio.Task[None]) -> None:
-        if not copy.cancelled() and (error := copy.exception()) is not None:
+    def _on_full_sync_done(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
             logger.error(
-                "feed: the view for worker %d could not be sent: a defect, report it",
+                "feed: internal error while sending the full view to DNS worker %d",
                 self.worker,
                 exc_info=error,
             )
@@ -324,12 +328,12 @@ class WorkerConnection(asyncio.Protocol):
         self._backlog_bytes = 0
 
     def _expect_view_ack(self) -> None:
-        """The acknowledgement of the view that is under way is due, and no other."""
+        """Replace all pending acknowledgments with that of the full view being sent."""
         self._unacked.clear()
         self._expect_ack(self.revision, limits.FEED_SYNC_S_MAX)
 
     def _expect_ack(self, revision: int, seconds: float) -> None:
-        """An acknowledgement of ``revision`` is due. Deadlines never fall: who is at a long task has time for it."""
+        """Expect an acknowledgment of ``revision``. Deadlines never decrease, so a long task keeps its time."""
         self.revision = max(self.revision, revision)
         now = self._owner.now()
         deadline = now + seconds
@@ -338,10 +342,10 @@ class WorkerConnection(asyncio.Protocol):
         self._unacked.append((revision, deadline, now))
 
     def _send(self, frame: bytes) -> None:
-        """Send at the end of this turn of the loop, with all else that comes in it.
+        """Buffer a frame until the end of this event loop iteration.
 
-        A pass of Raft applies what many clients asked for: a system call each, and a worker that wakes up for each,
-        would cost more than the changes themselves.
+        One Raft pass applies the writes of many clients. A system call and a worker wake-up for each write would cost
+        more than the changes themselves.
         """
         if self._transport is None or self._transport.is_closing():
             return
@@ -351,9 +355,9 @@ class WorkerConnection(asyncio.Protocol):
         self._unsent_bytes += len(frame)
 
     def _flush(self) -> None:
-        frames, self._unsent, self._unsent_bytes = self._unsent, [], 0
+        buffered, self._unsent, self._unsent_bytes = self._unsent, [], 0
         if self._transport is not None and not self._transport.is_closing():
-            self._transport.writelines(frames)
+            self._transport.writelines(buffered)
 
     def _queued_bytes(self) -> int:
         buffered = 0 if self._transport is None else self._transport.get_write_buffer_size()

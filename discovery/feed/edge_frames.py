@@ -1,14 +1,14 @@
-"""The feed as edges follow it over HTTP (``GET /api/v1/feed``): a whole state as a file, then frames. Pure.
+"""Wire format of the edge feed (``GET /api/v1/feed``): a full state, then incremental frames. No I/O.
 
-A whole state is the stream of a snapshot (:mod:`discovery.store.snapshot`) without what only nodes need, through gzip:
-so is the file in which an edge keeps its own. What comes after it are frames as DNS workers get them, a length and a
-msgpack array (:mod:`discovery.feed`):
+A full state is a gzip-compressed snapshot (:mod:`discovery.store.snapshot`) without the sections that only nodes need.
+An edge stores its state on disk in the same format. Frames are length-prefixed msgpack arrays, as in
+:mod:`discovery.feed.frames`:
 
-* :class:`Groups`: the next revisions, each whole, none left out;
-* :class:`State`: once a second, and first of all once everything up to now was sent;
-* :class:`End`: the last one, if the node has time to say why there is no more.
+* :class:`Groups`: the next revisions, complete and without gaps;
+* :class:`State`: sent when the edge has caught up, and then once a second;
+* :class:`End`: the last frame, if the node has time to give a reason.
 
-Unknown fields at the end of a frame are passed over, so that either side can be upgraded first.
+Unknown trailing fields are ignored, so either side can be upgraded first.
 """
 
 from __future__ import annotations
@@ -30,23 +30,23 @@ from discovery.store.snapshot.writer import NODE_ONLY, ChangeRow, change_rows
 CONTENT_TYPE: Final = "application/vnd.discovery.feed"
 STATE_TYPE: Final = "application/gzip"
 _GZIP: Final = 16 + zlib.MAX_WBITS
-_COMPRESSION_LEVEL: Final = 1  # a fifth of the bytes; more effort would save a tenth of these
+_COMPRESSION_LEVEL: Final = 1  # compresses to a fifth; higher levels save only another 10%
 _CHUNK_BYTES: Final = 256 * 1024
 
 
 class Groups(msgspec.Struct, frozen=True, array_like=True, tag="groups"):
-    """Changes of one revision or several, in order, and what belongs to them."""
+    """The changes of one or more revisions, in order, with their side data."""
 
     rows: tuple[ChangeRow, ...]
     side_data: SideData = SideData()
 
 
 class State(msgspec.Struct, frozen=True, array_like=True, tag="state"):
-    """What the node knows about itself and the cluster.
+    """The node's view of itself and the cluster.
 
     Args:
-        stale_ms: how old its state may be, milliseconds.
-        tokens: every token, when they may be others than were told before.
+        stale_ms: how far the node's state may be out of date.
+        tokens: all tokens, if they may have changed since the previous frame.
     """
 
     leader: str | None
@@ -58,7 +58,7 @@ class State(msgspec.Struct, frozen=True, array_like=True, tag="state"):
 
 
 class End(msgspec.Struct, frozen=True, array_like=True, tag="end"):
-    """Why there is no more: one of the reasons of a watch, and a sentence."""
+    """The end of the feed, with a watch termination reason and a message."""
 
     reason: str
     detail: str
@@ -69,20 +69,20 @@ _decoder: Final[msgspec.msgpack.Decoder[Frame]] = msgspec.msgpack.Decoder(Frame)
 
 
 def groups_frame(store: Store, groups: Sequence[Group]) -> bytes:
-    """The encoded :class:`Groups`."""
+    """Encode a :class:`Groups` frame."""
     return frames.encode(Groups(tuple(change_rows(groups)), store.beside(groups)))
 
 
 def decode(body: bytes) -> Frame:
-    """The frame that a node sent. Raises :class:`discovery.feed.frames.FeedError`."""
+    """Decode a frame from a node. Raises :class:`discovery.feed.frames.FeedError`."""
     try:
         return _decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, OverflowError) as error:
-        raise frames.FeedError(f"not a frame of a node: {error}") from error
+        raise frames.FeedError(f"cannot decode frame from node: {error}") from error
 
 
 def pack(snapshot: Snapshot) -> Iterator[bytes]:
-    """A whole state as a file, piece by piece; in any thread."""
+    """Yield a compressed full state in chunks. Safe to run in any thread."""
     packer = zlib.compressobj(_COMPRESSION_LEVEL, wbits=_GZIP)
     pending = b""
     for chunk in snapshot.chunks(without=NODE_ONLY):
@@ -93,21 +93,21 @@ def pack(snapshot: Snapshot) -> Iterator[bytes]:
     yield pending + packer.flush()
 
 
-def unpack(pieces: Iterable[bytes]) -> Store:
-    """The state in such a file; takes a while, in any thread.
+def unpack(chunks: Iterable[bytes]) -> Store:
+    """Load the output of :func:`pack`. This is slow, and safe to run in any thread.
 
     Raises:
-        CorruptData: the file is damaged, incomplete, or of another version.
+        CorruptData: the data is corrupt, truncated or in an unsupported format.
     """
-    return Store.load(_decompress(pieces))
+    return Store.load(_decompress(chunks))
 
 
-def _decompress(pieces: Iterable[bytes]) -> Iterator[bytes]:
+def _decompress(chunks: Iterable[bytes]) -> Iterator[bytes]:
     unpacker = zlib.decompressobj(wbits=_GZIP)
     try:
-        for piece in pieces:
-            yield unpacker.decompress(piece)
+        for chunk in chunks:
+            yield unpacker.decompress(chunk)
     except zlib.error as error:
-        raise CorruptData(f"the state is damaged: {error}") from error
+        raise CorruptData(f"the state is corrupt: {error}") from error
     if not unpacker.eof:
-        raise CorruptData("the state is incomplete: the file ends before its end")
+        raise CorruptData("the state is incomplete: the file is truncated")

@@ -1,32 +1,31 @@
-"""The feed's frames: how a node tells its DNS workers what the registry holds, over a Unix socket.
+"""Wire format of the feed, which carries the registry from a node to its DNS workers over a Unix socket. No I/O.
 
-A frame is a length (unsigned 32 bit, big-endian, without itself) and a msgpack array ``[tag, …fields]``. Pure: bytes
-in, frames out; the node's side of the socket is :mod:`discovery.feed.server`, the worker's ``dns/server/feed_client.py``.
+A frame is a big-endian 32-bit body length followed by a msgpack array ``[tag, …fields]``. The node's side is
+:mod:`discovery.feed.server`, and the worker's side is ``dns/server/feed_client.py``.
 
-The conversation::
+Message flow::
 
     worker                                   node
     Hello(worker, pid, history, revision)  →
-                                           ←  Begin, Items…, End     the whole view; the worker swaps it at End
+                                           ←  Begin, Items…, End     a full view; the worker switches to it at End
                                               or Resume              same history: the changes after `revision` follow
-                                           ←  Changes                one a revision, in order, each as it is applied
-    Ack(revision)                          →                         after End, after Resume and after every Changes
-                                           ←  State                  on every change of it, and once a second
-    Bound()                                →                         once, when the worker has joined its port
+                                           ←  Changes                one per revision, in order, as it is applied
+    Ack(revision)                          →                         after End, Resume and every Changes
+                                           ←  State                  on every change, and once a second
+    Bound()                                →                         once, when the worker has bound the DNS port
     Stats(samples)                         →                         once a second
-    Update(id, message, mac, key)          →                         a dynamic update, for the registry
-                                           ←  Updated(id, rcode)     once that is decided
+    Update(id, message, mac, key)          →                         a dynamic update
+                                           ←  Updated(id, rcode)     its result
 
-Rules. A worker never takes a revision below its own within one history: a node that is behind a worker (it was
-restarted and still replays its log) sends only ``State`` until it has caught up. Revisions that touch no instance and
-no service are not sent; ``State.revision`` says how far the registry has come with all that matters already sent, so
-that a worker's own revision follows (it need not acknowledge that). Another ``Begin`` may come at any time, for
-instance after the node installed a snapshot: until its ``End`` the worker goes on answering from what it has.
+Within one history, a worker never goes back to an older revision. A node that is behind a worker (because it is
+replaying its log after a restart) sends only ``State`` until it has caught up. Revisions that change no instance or
+service are not sent. Instead, ``State.revision`` advances the worker's revision, without an acknowledgment. A new
+``Begin`` may arrive at any time, for example after the node installs a snapshot. The worker keeps serving its old view
+until the matching ``End``.
 
-Joining the port: from a worker's first ``Ack`` on no write is acknowledged without it, and the node answers that Ack
-with a ``State`` that says so (``counted``), once everybody on the port has a view. A worker that joins its port only
-once it is in step waits for that frame: everything that the node acknowledged without waiting for it stands before it
-in the stream.
+Binding the DNS port: after a worker's first ``Ack``, the node waits for that worker before acknowledging any write. The
+node confirms this with ``State.counted`` once every worker on the port has a view. A worker that starts unbound waits
+for that frame before it binds, because every write acknowledged without it comes earlier in the stream.
 """
 
 from __future__ import annotations
@@ -49,21 +48,21 @@ _Record = TypeVar("_Record", InstanceRecord, ServiceRecord)
 
 
 class FeedError(Exception):
-    """The other side broke the protocol: a frame too long, or bytes that are no frame. The connection must end."""
+    """The peer sent an oversized or undecodable frame, or broke the protocol. The connection must be closed."""
 
 
 # Worker to node
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
-    """Who connects and what he has.
+    """The worker's first frame: its identity and the view that it already has.
 
     Args:
-        worker: index of the worker, from 0.
-        pid: process id; the node trusts the kernel's word (SO_PEERCRED) where both have one.
-        history: of the view that the worker serves, ``""`` before its first sync.
-        revision: of that view.
-        bound: whether the worker is on its port (it then counts for ``X-Registry-Visible``).
+        worker: zero-based index of the worker.
+        pid: process ID. The node prefers the one reported by the kernel (SO_PEERCRED).
+        history: history of the worker's view, or ``""`` before its first sync.
+        revision: revision of that view.
+        bound: whether the worker has bound the DNS port. If so, it counts for ``X-Registry-Visible``.
     """
 
     worker: int
@@ -75,17 +74,17 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag="ack"):
-    """Every answer from now on includes ``revision``."""
+    """Acknowledgment that all further DNS responses reflect ``revision``."""
 
     revision: int
 
 
 class Bound(msgspec.Struct, frozen=True, array_like=True, tag="bound"):
-    """The worker has joined its port."""
+    """Notice that the worker has bound the DNS port."""
 
 
 class Sample(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """One number of one worker since its start: metric name without prefix, labels as sorted pairs, value."""
+    """One metric sample: name without prefix, sorted label pairs, and the value since the worker started."""
 
     name: str
     labels: tuple[tuple[str, str], ...]
@@ -93,19 +92,19 @@ class Sample(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Stats(msgspec.Struct, frozen=True, array_like=True, tag="stats"):
-    """The worker's counters and gauges, absolute values; the node shows them under ``/metrics``."""
+    """The absolute values of the worker's counters and gauges, which the node exports at ``/metrics``."""
 
     samples: tuple[Sample, ...]
 
 
 class Update(msgspec.Struct, frozen=True, array_like=True, tag="update"):
-    """A dynamic update (RFC 2136) whose signature holds; the node answers with :class:`Updated`.
+    """A dynamic update (RFC 2136) with a verified signature. The node responds with :class:`Updated`.
 
     Args:
-        id: of the worker's choice.
-        message: without the signature.
-        mac: of the signature: it makes a message one, however often it comes.
-        key: name of the key that signed it.
+        id: request ID chosen by the worker.
+        message: the DNS message without its TSIG record.
+        mac: the TSIG MAC, which identifies retransmissions of the same message.
+        key: name of the signing key.
     """
 
     id: int
@@ -121,7 +120,7 @@ FromWorker = Hello | Ack | Bound | Stats | Update
 
 
 class Begin(msgspec.Struct, frozen=True, array_like=True, tag="begin"):
-    """A whole view follows; it takes the place of the present one at :class:`End`."""
+    """Start of a full view, which replaces the current one at :class:`End`."""
 
     history: str
     revision: int
@@ -129,20 +128,20 @@ class Begin(msgspec.Struct, frozen=True, array_like=True, tag="begin"):
 
 
 class Items(msgspec.Struct, frozen=True, array_like=True, tag="items"):
-    """Part of a whole view: instances of every status, and service settings, in no particular order."""
+    """Part of a full view: instances of every status and service settings, in no particular order."""
 
     instances: tuple[InstanceRecord, ...] = ()
     services: tuple[ServiceRecord, ...] = ()
 
 
 class End(msgspec.Struct, frozen=True, array_like=True, tag="end"):
-    """The view begun last is complete: swap, then acknowledge its revision."""
+    """End of a full view. The worker switches to it and acknowledges its revision."""
 
     revision: int
 
 
 class Resume(msgspec.Struct, frozen=True, array_like=True, tag="resume"):
-    """The worker's view is good as it is; the changes after it follow."""
+    """Notice that the worker's view is still valid. The changes after its revision follow."""
 
     history: str
     revision: int
@@ -155,7 +154,7 @@ class PutInstance(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="p
 
 
 class DropInstance(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="di"):
-    """An instance went."""
+    """An instance was removed."""
 
     namespace: str
     service: str
@@ -163,13 +162,13 @@ class DropInstance(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="
 
 
 class PutService(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="ps"):
-    """A service's settings were put."""
+    """A service's settings were created or changed."""
 
     record: ServiceRecord
 
 
 class DropService(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="ds"):
-    """A service's settings went (its instances may remain)."""
+    """A service's settings were removed. Its instances may remain."""
 
     namespace: str
     service: str
@@ -179,10 +178,10 @@ ViewChange = PutInstance | DropInstance | PutService | DropService
 
 
 class Changes(msgspec.Struct, frozen=True, array_like=True, tag="changes"):
-    """All changes of one revision, to be applied together and then acknowledged.
+    """All changes of one revision. The worker applies them together and then acknowledges them.
 
     Args:
-        serial: the zone's SOA serial after them (a replicated counter, DESIGN section 7).
+        serial: the zone's SOA serial after the changes. It is a replicated counter.
     """
 
     revision: int
@@ -191,15 +190,15 @@ class Changes(msgspec.Struct, frozen=True, array_like=True, tag="changes"):
 
 
 class State(msgspec.Struct, frozen=True, array_like=True, tag="state"):
-    """What the node knows about itself.
+    """The node's leadership and freshness.
 
     Args:
         leader: whether a leader is known.
-        stale_ms: milliseconds without a leader, 0 while one is known. Between two frames, and after the
-            connection ended, the worker goes on counting by its own clock.
-        revision: the registry's; everything up to it that matters to DNS was sent before. 0 while the node is behind
-            the worker: the worker keeps its own.
-        counted: no write is acknowledged without this worker any more, and all that was before has been sent.
+        stale_ms: time without a leader, or 0. The worker extrapolates it with its own clock between frames and after a
+            disconnect.
+        revision: the registry's revision; all DNS changes up to it have been sent. It is 0 while the node is behind the
+            worker, which then keeps its own revision.
+        counted: the node now waits for this worker before acknowledging writes, and all earlier writes have been sent.
     """
 
     leader: bool
@@ -209,7 +208,7 @@ class State(msgspec.Struct, frozen=True, array_like=True, tag="state"):
 
 
 class Updated(msgspec.Struct, frozen=True, array_like=True, tag="updated"):
-    """What became of an :class:`Update`: a response code of DNS."""
+    """The DNS response code for an :class:`Update`."""
 
     id: int
     rcode: int
@@ -223,7 +222,7 @@ _from_node: Final[msgspec.msgpack.Decoder[FromNode]] = msgspec.msgpack.Decoder(F
 
 
 def encode(frame: msgspec.Struct) -> bytes:
-    """The frame with its length in front. Raises :class:`FeedError` above ``limits.FEED_FRAME_BYTES_MAX``."""
+    """Encode a frame with its length prefix. Raises :class:`FeedError` above ``limits.FEED_FRAME_BYTES_MAX``."""
     body = _encoder.encode(frame)
     if len(body) > limits.FEED_FRAME_BYTES_MAX:
         raise FeedError(f"a frame of {len(body)} bytes is above the limit of {limits.FEED_FRAME_BYTES_MAX}")
@@ -231,26 +230,26 @@ def encode(frame: msgspec.Struct) -> bytes:
 
 
 def decode_from_worker(body: bytes) -> FromWorker:
-    """The frame that a worker sent. Raises :class:`FeedError`."""
+    """Decode a frame from a worker. Raises :class:`FeedError`."""
     try:
         return _from_worker.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, OverflowError) as error:
-        raise FeedError(f"not a frame of a worker: {error}") from error
+        raise FeedError(f"cannot decode frame from worker: {error}") from error
 
 
 def decode_from_node(body: bytes) -> FromNode:
-    """The frame that the node sent. Raises :class:`FeedError`."""
+    """Decode a frame from the node. Raises :class:`FeedError`."""
     try:
         return _from_node.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, OverflowError) as error:
-        raise FeedError(f"not a frame of a node: {error}") from error
+        raise FeedError(f"cannot decode frame from node: {error}") from error
 
 
 class Splitter:
-    """Cuts a byte stream into frame bodies, holding at most one incomplete frame.
+    """Splitter of a byte stream into frame bodies. It buffers at most one incomplete frame.
 
     Args:
-        frame_bytes_max: longest body accepted; a node takes only small frames from its workers.
+        frame_bytes_max: largest accepted body. A node accepts only small frames from its workers.
     """
 
     __slots__ = ("_buffer", "_frame_bytes_max")
@@ -260,7 +259,7 @@ class Splitter:
         self._frame_bytes_max = frame_bytes_max
 
     def push(self, data: bytes) -> list[bytes]:
-        """Take bytes, return the bodies that are complete now. Raises :class:`FeedError` (length above the limit)."""
+        """Consume bytes and return the completed bodies. Raises :class:`FeedError` for an oversized frame."""
         self._buffer += data
         bodies: list[bytes] = []
         start = 0
@@ -278,18 +277,18 @@ class Splitter:
 
 
 def view_changes(changes: Iterable[Change], nodes: bool = False) -> tuple[ViewChange, ...]:
-    """The part of a group that a DNS view holds.
+    """Return the changes that affect a DNS view.
 
     Args:
-        nodes: whether names in Consul's form are served, so that it holds nodes and queries of its API; no other key.
+        nodes: whether DNS serves Consul names. If so, the view includes the keys of Consul nodes and prepared queries.
     """
     return tuple(view for change in changes if (view := _view_change(change, nodes)) is not None)
 
 
 def _view_change(change: Change, nodes: bool) -> ViewChange | None:
     if change.resource == "key":
-        place = consul_names.dns_location(change.name) if nodes else None
-        return _key_change(change, place) if place is not None else None
+        location = consul_names.dns_location(change.name) if nodes else None
+        return _key_change(change, location) if location is not None else None
     if isinstance(change.record, InstanceRecord):
         return PutInstance(change.record)
     if isinstance(change.record, ServiceRecord):
@@ -301,25 +300,25 @@ def _view_change(change: Change, nodes: bool) -> ViewChange | None:
     return None
 
 
-def _key_change(change: Change, place: tuple[str, str]) -> ViewChange:
-    found = change.record
-    shown = consul_names.dns_instance(change.name, found.value) if isinstance(found, KeyRecord) else None
-    return DropInstance(*place, change.name) if shown is None else PutInstance(key_record(shown))
+def _key_change(change: Change, location: tuple[str, str]) -> ViewChange:
+    record = change.record
+    spec = consul_names.dns_instance(change.name, record.value) if isinstance(record, KeyRecord) else None
+    return DropInstance(*location, change.name) if spec is None else PutInstance(key_record(spec))
 
 
-def key_record(shown: Instance) -> InstanceRecord:
-    """What a key of Consul's API is among instances."""
-    return InstanceRecord(shown, 0, 1, 1, 1)
+def key_record(spec: Instance) -> InstanceRecord:
+    """Wrap the DNS form of a Consul node or prepared query in an instance record."""
+    return InstanceRecord(spec, 0, 1, 1, 1)
 
 
 def changes_frame(group: Group, nodes: bool = False) -> bytes | None:
-    """The encoded :class:`Changes` of a group, ``None`` when it touches nothing that DNS shows."""
+    """Encode the :class:`Changes` frame of a group. Return ``None`` if the group does not affect DNS."""
     changes = view_changes(group.changes, nodes)
     return encode(Changes(group.revision, group.serial, changes)) if changes else None
 
 
 def full_view(begin: Begin, instances: Sequence[InstanceRecord], services: Sequence[ServiceRecord]) -> Iterator[bytes]:
-    """Begin, Items…, End as encoded frames, made one by one so that the caller can pause between them."""
+    """Yield encoded Begin, Items… and End frames lazily, so that the caller can pause between them."""
     yield encode(begin)
     for part in _batches(services):
         yield encode(Items(services=part))
@@ -329,7 +328,7 @@ def full_view(begin: Begin, instances: Sequence[InstanceRecord], services: Seque
 
 
 def _item_frames(batch: tuple[InstanceRecord, ...]) -> Iterator[bytes]:
-    """Usually one frame; several when instances with all the meta data that is allowed come together."""
+    """Yield a batch as one frame, or as several if very large instances make it exceed the frame limit."""
     try:
         yield encode(Items(instances=batch))
     except FeedError:

@@ -1,9 +1,8 @@
-"""The node's side of the feed: a Unix socket that DNS workers connect to, and who of them serves which revision.
+"""The node's side of the feed: a Unix socket server that tracks which revision each DNS worker serves.
 
-Guarantee 3 (registered means resolvable) is kept here: :meth:`FeedHub.visible` waits until every worker on the port serves
-a revision. A worker counts from the moment it may be on the port: when the supervisor lists it at the node's start,
-when it says so in its Hello, or with its first acknowledgement. One that counts and does not follow is killed; the
-supervisor puts another in its place.
+:meth:`FeedHub.visible` waits until every worker on the DNS port serves a revision (docs/guarantees.md, guarantee 3). A
+worker counts as on the port from the moment it might be: when the supervisor lists it at node startup, when its Hello
+says so, or with its first acknowledgment. A counted worker that falls behind is killed, and the supervisor replaces it.
 """
 
 from __future__ import annotations
@@ -34,20 +33,20 @@ STALL_S: Final = 0.2
 
 
 def kill_worker(pid: int) -> None:
-    """End a worker process at once; one that is gone already is fine."""
+    """Kill a worker process with SIGKILL. A process that has already exited is ignored."""
     if pid > 1 and pid != os.getpid():
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
 
 
 class FeedHub:
-    """All links to DNS workers.
+    """The feed server, which owns all connections to DNS workers.
 
     Args:
-        kill: ends a worker that does not follow, by its process id (SIGKILL).
+        kill: kills a lagging worker, given its process ID.
         clock: monotonic seconds.
-        peer_pid: who is at the other end of a connection.
-        nodes: whether DNS serves names in Consul's form, so that nodes and queries of its API are in the view.
+        peer_pid: returns the process ID of a connection's peer.
+        nodes: whether DNS serves Consul names, so that the view includes Consul nodes and prepared queries.
     """
 
     def __init__(
@@ -70,7 +69,7 @@ class FeedHub:
         self._dns_revision = 0
         self._initial_views: dict[
             int, tuple[str, int]
-        ] = {}  # by process on the port: history and revision that it came with
+        ] = {}  # by PID: history and revision in the Hello of a worker that was already bound
         self._state = (False, 0)
         self._server: asyncio.Server | None = None
         self._path = ""
@@ -83,10 +82,10 @@ class FeedHub:
         self.killed = 0
         self.children: Sequence[tuple[str, int, float]] = ()
 
-    # Life
+    # Lifecycle
 
     async def start(self, path: str) -> None:
-        """Listen on the Unix socket ``path``; what an earlier process left there is removed. Raises OSError."""
+        """Listen on the Unix socket ``path``, replacing a stale socket file. Raises OSError."""
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path)
         self._server = await asyncio.get_running_loop().create_unix_server(lambda: WorkerConnection(self), path)
@@ -94,13 +93,13 @@ class FeedHub:
         self._path = path
 
     async def stop(self) -> None:
-        """Close the socket and all links; workers go on answering from what they have."""
+        """Close the socket and all connections. Workers keep serving their current views."""
         if self._server is not None:
             self._server.close()
         if self._timer is not None:
             self._timer.cancel()
-        for link in list(self._connections):
-            link.abort()
+        for connection in list(self._connections):
+            connection.abort()
         for _, _, waiter in self._waiters:
             waiter.cancel()
         self._waiters.clear()
@@ -112,51 +111,53 @@ class FeedHub:
     # From the node
 
     def set_store(self, store: Store) -> None:
-        """Follow this store from now on: at the start, once the cluster is founded, after a snapshot was installed."""
+        """Feed workers from this store. Called at startup, after bootstrap, and after installing a snapshot."""
         self._store = store
         self._dns_revision = last_dns_revision(store, self.nodes)
-        for link in self._connections:
-            self._sync(link)
+        for connection in self._connections:
+            self._sync(connection)
         self._wake_waiters()
 
     def publish(self, group: Group) -> None:
-        """A revision was applied: send its changes to all workers. Costs nothing without workers."""
+        """Send the changes of a newly applied revision to all workers."""
         store = self._store
         if store is None:
             return
         try:
             frame = frames.changes_frame(group, self.nodes)
         except frames.FeedError:
-            self.set_store(store)  # too much for one frame: everybody reads the whole anew
+            self.set_store(store)  # too large for one frame: send every worker a full view
             return
         if frame is None:
             return
         self._dns_revision = group.revision
-        for link in self._connections:
-            if link.phase == "waiting":
-                self._sync(link)
+        for connection in self._connections:
+            if connection.phase == "waiting":
+                self._sync(connection)
             else:
-                link.publish(group.revision, frame)
-        if self._timer is None or self._timer_at > self._clock() + limits.VISIBLE_TIMEOUT_S:  # else it is seen in time
+                connection.publish(group.revision, frame)
+        # otherwise the pending check comes early enough
+        if self._timer is None or self._timer_at > self._clock() + limits.VISIBLE_TIMEOUT_S:
             self._schedule_check()
 
     def publish_state(self, leader: bool, stale_ms: int) -> None:
-        """Tell the workers how fresh the node is: on every change, and once a second."""
+        """Send the node's freshness to the workers. Called on every change and once a second."""
         self._state = (leader, stale_ms)
-        for link in self._connections:
-            if link.phase == "waiting":
-                self._sync(link)
-            self._send_state(link)
+        for connection in self._connections:
+            if connection.phase == "waiting":
+                self._sync(connection)
+            self._send_state(connection)
         self._schedule_check()
 
     def on_serving(self, callback: Callable[[list[int]], None]) -> None:
-        """Call with the process ids of the workers that have joined their port, whenever these change."""
+        """Set a callback that receives the PIDs of the workers bound to the DNS port whenever they change."""
         self._on_serving = callback
 
     def set_workers(self, workers: Iterable[tuple[int, int]]) -> None:
-        """The supervisor's list of (index, pid). The first one may name workers that are on the port already.
+        """Record the supervisor's list of workers as (index, pid).
 
-        Later ones name replacements, which join the port only once they are in step: those count when they say so.
+        Workers in the first list may already be on the port, so they count at once. Later lists add replacements, which
+        bind only after they are in sync and count from their first acknowledgment.
         """
         listed = {pid: index for index, pid in workers}
         if self._supervised is None:
@@ -171,9 +172,9 @@ class FeedHub:
     # Visibility
 
     async def visible(self, revision: int, timeout_s: float = limits.VISIBLE_TIMEOUT_S) -> bool:
-        """Wait until every worker on the port serves ``revision``; False when one did not within ``timeout_s``.
+        """Wait until every worker on the port serves ``revision``. Return False after ``timeout_s``.
 
-        A revision of which nothing was sent (it touched only keys) is as visible as the last before it that was.
+        A revision that does not affect DNS is visible as soon as the last revision that does.
         """
         target = revision if self._store is None else min(revision, self._dns_revision)
         if self._min_acked_revision() >= target:
@@ -188,140 +189,152 @@ class FeedHub:
             timer.cancel()
 
     def lagging_workers(self) -> list[str]:
-        """Which workers on the port do not serve what they had the time for, for people. Empty: none."""
-        named = self._supervised or {}
-        links = self._by_pid()
-        found = []
+        """Return a message for each worker that is starting, disconnected or late in serving the current revision."""
+        indexes = self._supervised or {}
+        connections = self._by_pid()
+        messages = []
         for pid in self._on_port:
-            link = links.get(pid)
-            index = named.get(pid, -1) if link is None else link.worker
-            if link is None:
-                found.append(f"DNS worker {index} (pid {pid}) is not connected")
-            elif (served := self._served_revision(link)) < 0:
-                found.append(f"DNS worker {index} (pid {pid}) has no view yet")
-            elif served < self._dns_revision and link.is_late(self._clock()):
-                found.append(f"DNS worker {index} (pid {pid}) serves revision {served} of {self._dns_revision}")
-        missing = len(named) - len(self._on_port)
+            connection = connections.get(pid)
+            index = indexes.get(pid, -1) if connection is None else connection.worker
+            if connection is None:
+                messages.append(f"DNS worker {index} (pid {pid}) is not connected")
+            elif (served := self._served_revision(connection)) < 0:
+                messages.append(f"DNS worker {index} (pid {pid}) has no view yet")
+            elif served < self._dns_revision and connection.is_late(self._clock()):
+                messages.append(f"DNS worker {index} (pid {pid}) serves revision {served} of {self._dns_revision}")
+        missing = len(indexes) - len(self._on_port)
         if missing > 0:
-            found.append(f"{missing} DNS worker(s) are starting")
-        return found
+            messages.append(f"{missing} DNS worker(s) are starting")
+        return messages
 
     def workers(self) -> list[tuple[int, int | None, bool]]:
-        """Each DNS worker: its index, the revision that it serves (``None``: no view yet), whether it is in step.
+        """Return each worker's index, the revision that it serves (``None`` without a view) and whether it is in sync.
 
-        In step is who answers, and serves the last revision that touched a name.
+        A worker is in sync if it is on the port and serves the last revision that affected DNS.
         """
-        named, links = self._supervised or {}, self._by_pid()
-        found = []
-        for pid in {**named, **self._on_port}:
-            link = links.get(pid)
-            served = -1 if link is None else self._served_revision(link)
-            index = named.get(pid, -1) if link is None else link.worker
-            found.append(
+        indexes, connections = self._supervised or {}, self._by_pid()
+        workers = []
+        for pid in {**indexes, **self._on_port}:
+            connection = connections.get(pid)
+            served = -1 if connection is None else self._served_revision(connection)
+            index = indexes.get(pid, -1) if connection is None else connection.worker
+            workers.append(
                 (index, served if served >= 0 else None, pid in self._on_port and served >= max(self._dns_revision, 0))
             )
-        return sorted(found, key=lambda one: one[0])
+        return sorted(workers, key=lambda worker: worker[0])
 
-    def _served_revision(self, link: WorkerConnection) -> int:
-        """The last revision that a worker serves, -1 while unknown. Who has more than we do answers from that."""
-        history, revision = self._initial_views.get(link.pid, ("", 0))
-        is_ahead = link.phase == "waiting" and self._store is not None and "" != history == self._store.history
-        return revision if is_ahead else link.acked
+    def _served_revision(self, connection: WorkerConnection) -> int:
+        """Return the revision that a worker serves, or -1. A worker that is ahead of this node serves its own view."""
+        history, revision = self._initial_views.get(connection.pid, ("", 0))
+        is_ahead = connection.phase == "waiting" and self._store is not None and "" != history == self._store.history
+        return revision if is_ahead else connection.acked
 
     def stats(self) -> dict[int, tuple[frames.Sample, ...]]:
-        """What each worker said last about itself, by worker index."""
-        return {link.worker: link.samples for link in self._connections if link.worker >= 0}
+        """Return the latest metrics of each worker, by worker index."""
+        return {connection.worker: connection.samples for connection in self._connections if connection.worker >= 0}
 
-    # From links
+    # Callbacks from connections
 
     def now(self) -> float:
-        """Monotonic seconds."""
+        """Return monotonic time in seconds."""
         return self._clock()
 
     def peer_pid(self, sock: socket.socket) -> int:
-        """Process id at the other end of a connection."""
+        """Return the process ID of a connection's peer."""
         return self._peer_pid(sock)
 
-    def on_connect(self, link: WorkerConnection) -> None:
-        """A connection came; it has to say Hello in time."""
+    def on_connect(self, connection: WorkerConnection) -> None:
+        """Accept a connection and start its Hello timeout."""
         if len(self._connections) >= limits.FEED_CONNECTIONS_MAX:
-            logger.warning("feed: more than %d connections, the newest is refused", limits.FEED_CONNECTIONS_MAX)
-            link.abort()
+            logger.warning(
+                "feed: connection limit of %d reached, rejecting a new connection", limits.FEED_CONNECTIONS_MAX
+            )
+            connection.abort()
             return
-        self._connections[link] = None
+        self._connections[connection] = None
         self._schedule_check()
 
-    def on_hello(self, link: WorkerConnection) -> None:
-        """A worker said Hello: bring it in step."""
-        for other in [
-            one for one in self._connections if one is not link and one.pid == link.pid and one.phase != "new"
+    def on_hello(self, connection: WorkerConnection) -> None:
+        """Close older connections of the same process and synchronize the worker."""
+        for duplicate in [
+            old
+            for old in self._connections
+            if old is not connection and old.pid == connection.pid and old.phase != "new"
         ]:
-            other.abort()
-        if link.bound:
-            self._initial_views[link.pid] = (link.history, link.revision)
-            self._on_port.setdefault(link.pid, self._clock())
+            duplicate.abort()
+        if connection.bound:
+            self._initial_views[connection.pid] = (connection.history, connection.revision)
+            self._on_port.setdefault(connection.pid, self._clock())
             self.update_serving()
         if self._store is not None:
-            self._sync(link)
-        self._send_state(link)
+            self._sync(connection)
+        self._send_state(connection)
         self._schedule_check()
 
-    def on_ack(self, link: WorkerConnection, first: bool) -> None:
-        """A worker serves more than before. From its first word on it counts."""
+    def on_ack(self, connection: WorkerConnection, first: bool) -> None:
+        """Wake visibility waiters. A worker counts as on the port from its first acknowledgment."""
         if first:
-            self._on_port.setdefault(link.pid, self._clock())
-            for waiting in [one for one in self._connections if one is link or not one.bound]:
-                self._send_state(waiting)
+            self._on_port.setdefault(connection.pid, self._clock())
+            for unbound in [other for other in self._connections if other is connection or not other.bound]:
+                self._send_state(unbound)
         if self._waiters:
             self._wake_waiters()
 
     def update_serving(self) -> None:
-        """A worker said that it is on its port, or one that was has gone."""
-        serving = sorted(link.pid for link in self._connections if link.bound and link.phase != "new")
+        """Report the set of bound workers if it has changed."""
+        serving = sorted(
+            connection.pid for connection in self._connections if connection.bound and connection.phase != "new"
+        )
         if serving != self._serving:
             self._serving = serving
             self._on_serving(serving)
 
-    def on_disconnect(self, link: WorkerConnection) -> None:
-        """A connection ended. A worker that the supervisor lists is still on the port."""
-        self._connections.pop(link, None)
+    def on_disconnect(self, connection: WorkerConnection) -> None:
+        """Remove a connection. A worker that the supervisor still lists continues to count as on the port."""
+        self._connections.pop(connection, None)
         self.update_serving()
-        if self._supervised is None or link.pid not in self._supervised:
-            self._forget_if_idle(link.pid)
-        elif link.pid in self._on_port:
-            self._on_port[link.pid] = self._clock()
+        if self._supervised is None or connection.pid not in self._supervised:
+            self._forget_if_idle(connection.pid)
+        elif connection.pid in self._on_port:
+            self._on_port[connection.pid] = self._clock()
             self._schedule_check()
         self._wake_waiters()
 
-    def _sync(self, link: WorkerConnection) -> None:
+    def _sync(self, connection: WorkerConnection) -> None:
         store = self._store
-        if store is None or link.phase == "new":
+        if store is None or connection.phase == "new":
             return
-        link.sync(
-            store, max((revision for own, revision in self._initial_views.values() if own == store.history), default=0)
+        connection.sync(
+            store,
+            max(
+                (revision for history, revision in self._initial_views.values() if history == store.history), default=0
+            ),
         )
 
-    def _send_state(self, link: WorkerConnection) -> None:
+    def _send_state(self, connection: WorkerConnection) -> None:
         revision = self._store.revision if self._store is not None else 0
-        counted = link.pid in self._on_port and (link.bound or self._all_have_view())
-        link.send_state(*self._state, revision, counted)
+        counted = connection.pid in self._on_port and (connection.bound or self._all_have_view())
+        connection.send_state(*self._state, revision, counted)
 
     def _all_have_view(self) -> bool:
-        """Whether everybody on the port has a view: who joins makes nobody's questions go to one without."""
-        links = self._by_pid()
-        return all(pid in links and links[pid].acked >= 0 for pid in self._on_port)
+        """Return whether every worker on the port has a view.
 
-    # Who counts
+        Binding another socket redistributes queries, which must not reach a worker without a view.
+        """
+        connections = self._by_pid()
+        return all(pid in connections and connections[pid].acked >= 0 for pid in self._on_port)
+
+    # Workers on the DNS port
 
     def _by_pid(self) -> dict[int, WorkerConnection]:
-        return {link.pid: link for link in self._connections if link.phase != "new"}
+        return {connection.pid: connection for connection in self._connections if connection.phase != "new"}
 
     def _min_acked_revision(self) -> int:
-        """The lowest revision that a worker on the port serves; with none on the port there is nobody to wait for."""
+        """Return the lowest revision acknowledged by a worker on the port, or ``sys.maxsize`` if there is none."""
         if not self._on_port:
             return sys.maxsize
-        links = self._by_pid()
-        return min(links[pid].acked if pid in links else -1 for pid in self._on_port)
+        connections = self._by_pid()
+        return min(connections[pid].acked if pid in connections else -1 for pid in self._on_port)
 
     def _wake_waiters(self) -> None:
         reached = self._min_acked_revision()
@@ -329,19 +342,19 @@ class FeedHub:
             resolve_waiter(heapq.heappop(self._waiters)[2], True)
 
     def _forget_if_idle(self, pid: int) -> None:
-        if not any(link.pid == pid and link.acked >= 0 for link in self._connections):
+        if not any(connection.pid == pid and connection.acked >= 0 for connection in self._connections):
             self._forget(pid)
 
     def _forget(self, pid: int) -> None:
-        """Clients see nothing of this worker any more: nobody waits for it, nor for what it had."""
+        """Stop waiting for a worker that no longer serves clients, and for the revision that it had."""
         self._on_port.pop(pid, None)
         self._initial_views.pop(pid, None)
         self._suspects.discard(pid)
 
-    # Who does not follow
+    # Lagging workers
 
     def _schedule_check(self) -> None:
-        """Have somebody look when the first deadline comes."""
+        """Schedule a check for the earliest deadline."""
         first = self._first_deadline()
         if first is None or (self._timer is not None and self._timer_at <= first):
             return
@@ -355,19 +368,30 @@ class FeedHub:
         self._timer = asyncio.get_running_loop().call_later(delay, self._check_deadlines)
 
     def _first_deadline(self) -> float | None:
-        deadlines = [deadline for link in self._connections if (deadline := link.next_deadline()) is not None]
-        deadlines += [link.connected_at + limits.FEED_HELLO_S_MAX for link in self._connections if link.phase == "new"]
-        links = self._by_pid()
-        deadlines += [since + limits.WORKER_CONNECT_S_MAX for pid, since in self._on_port.items() if pid not in links]
+        deadlines = [
+            deadline for connection in self._connections if (deadline := connection.next_deadline()) is not None
+        ]
+        deadlines += [
+            connection.connected_at + limits.FEED_HELLO_S_MAX
+            for connection in self._connections
+            if connection.phase == "new"
+        ]
+        connections = self._by_pid()
+        deadlines += [
+            since + limits.WORKER_CONNECT_S_MAX for pid, since in self._on_port.items() if pid not in connections
+        ]
         return min(deadlines, default=None)
 
     def _check_deadlines(self) -> None:
-        """A deadline came. Nobody is judged by one look: after our own stall his answer may lie unread."""
+        """Kill workers that are overdue in two consecutive checks.
+
+        One check is not enough: after this process stalls, an acknowledgment may still be unread in the socket.
+        """
         self._timer = None
         now = self._clock()
         if now - self._timer_at > STALL_S:
-            for link in self._connections:
-                link.extend_deadlines()
+            for connection in self._connections:
+                connection.extend_deadlines()
         overdue = self._overdue_pids(now)
         for pid in overdue & self._suspects:
             self._kill_lagging(pid)
@@ -378,32 +402,34 @@ class FeedHub:
             self._schedule_check()
 
     def _overdue_pids(self, now: float) -> set[int]:
-        for link in [
-            one for one in self._connections if one.phase == "new" and one.connected_at + limits.FEED_HELLO_S_MAX <= now
+        for connection in [
+            pending
+            for pending in self._connections
+            if pending.phase == "new" and pending.connected_at + limits.FEED_HELLO_S_MAX <= now
         ]:
-            logger.warning("feed: process %d connected and said nothing, it is cut off", link.pid)
-            link.abort()
-            self._connections.pop(link, None)
-        links = self._by_pid()
-        found = {pid for pid, link in links.items() if link.is_overdue(now)}
+            logger.warning("feed: timed out waiting for Hello, disconnecting process %d", connection.pid)
+            connection.abort()
+            self._connections.pop(connection, None)
+        connections = self._by_pid()
+        overdue = {pid for pid, connection in connections.items() if connection.is_overdue(now)}
         for pid, since in self._on_port.items():
-            if pid not in links and since + limits.WORKER_CONNECT_S_MAX <= now:
-                found.add(pid)
-        return found
+            if pid not in connections and since + limits.WORKER_CONNECT_S_MAX <= now:
+                overdue.add(pid)
+        return overdue
 
     def _kill_lagging(self, pid: int) -> None:
-        link = self._by_pid().get(pid)
+        connection = self._by_pid().get(pid)
         logger.error(
-            "DNS worker %d (pid %d) does not follow (it serves revision %s of %d): it is killed and will be replaced",
-            (self._supervised or {}).get(pid, -1) if link is None else link.worker,
+            "killing lagging DNS worker %d (pid %d), which serves revision %s of %d; it will be replaced",
+            (self._supervised or {}).get(pid, -1) if connection is None else connection.worker,
             pid,
-            "unknown" if link is None else link.acked,
+            "unknown" if connection is None else connection.acked,
             self._dns_revision,
         )
         self.killed += 1
         self._forget(pid)
-        if link is not None:
-            link.abort()
-            self._connections.pop(link, None)
+        if connection is not None:
+            connection.abort()
+            self._connections.pop(connection, None)
         self._kill(pid)
         self._wake_waiters()

@@ -1,7 +1,7 @@
-"""One piece of work for many: when enough have come, or when the time between two is over.
+"""Batching by count or time.
 
-What a heartbeat costs beyond its own HTTP request is a message between nodes; under load that one serves many. Who
-comes after a pause, or one after the other, is served at once.
+Each heartbeat needs a message between nodes. Under load, one message serves many heartbeats. A request that arrives
+after an idle period, or from a single sequential client, is not delayed.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from typing import Final
 
 
 class Batcher:
-    """Those who come join; the work is done for all of them. Made in the running loop.
+    """A trigger that calls ``flush`` once for many pending items. Create it in the running event loop.
 
     Args:
-        work: done in a turn of the loop of its own, after whatever came in the same one.
-        between_s: from one time to the next, seconds, unless enough wait before.
-        enough: do not wait any longer once so many have joined.
+        flush: called in a later loop iteration, after all items of the current one were added.
+        interval_s: minimum time between flushes, unless the threshold is reached.
+        threshold: number of pending items that triggers an immediate flush.
     """
 
     def __init__(self, flush: Callable[[], None], interval_s: float, threshold: int) -> None:
@@ -30,7 +30,7 @@ class Batcher:
         self._handle: asyncio.Handle | None = None
 
     def add(self, count: int = 1) -> None:
-        """So many more."""
+        """Count ``count`` more pending items and schedule a flush."""
         loop = self._loop
         before, self._count = self._count, self._count + count
         if before < self._threshold <= self._count:
@@ -41,7 +41,7 @@ class Batcher:
             self._handle = loop.call_later(max(0.0, self._next_flush_at - loop.time()), self._run)
 
     def reset(self) -> None:
-        """The work is done for all who came, now, by whomever; without any this says nothing."""
+        """Mark all pending items as flushed and cancel the scheduled flush. Does nothing if none are pending."""
         if self._handle is None:
             return
         self._handle.cancel()

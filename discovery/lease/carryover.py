@@ -71,11 +71,16 @@ class Carryover:
     """The sending and the receiving side of one node."""
 
     def __init__(
-        self, raft: Consensus, lead: Leadership, tasks: BackgroundTasks, store: Callable[[], Store], evictions: Evictor
+        self,
+        raft: Consensus,
+        leadership: Leadership,
+        tasks: BackgroundTasks,
+        store: Callable[[], Store],
+        evictions: Evictor,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._raft = raft
-        self._leadership = lead
+        self._leadership = leadership
         self._tasks = tasks
         self._store = store
         self._evictions = evictions
@@ -127,7 +132,9 @@ class Carryover:
             if leader is None or self._store() is not transfer.store:
                 raise NotApplied("this node lost contact with the new leader")
             while leases := list(itertools.islice(remaining, BATCH)):
-                batch = _Batch(transfer.term, transfer.history, [one for one in leases if one[0] not in self._changed])
+                batch = _Batch(
+                    transfer.term, transfer.history, [lease for lease in leases if lease[0] not in self._changed]
+                )
                 await self._raft.request(leader, KIND, msgspec.msgpack.encode(batch), STEP_TIMEOUT_S)
                 await asyncio.sleep(0)  # a request to this node itself does not yield
         except RegistryError as error:

@@ -1,8 +1,8 @@
-"""Remaining TTLs of long leases in the log, so that frequent elections cannot keep the dead alive.
+"""Checkpoints of the remaining TTLs of long leases, so that frequent elections cannot prevent their expiry.
 
-Only leases of 60 s or more that were silent for a while are logged, in batches, at most one batch a second. A
-checkpoint errs late only: before a heartbeat for a checkpointed lease is acknowledged, the log says again that the
-lease has its full TTL (:meth:`Checkpointer.clear`; etcd's ``Lessor.Renew`` does the same).
+Only leases of 60 s or more that have not been renewed for a while are logged, in at most one batch a second. A
+checkpoint can only delay expiry, never cause it early: before a heartbeat for a checkpointed lease is acknowledged, the
+full TTL is written back to the log (:meth:`Checkpointer.clear`). etcd's ``Lessor.Renew`` does the same.
 """
 
 from __future__ import annotations
@@ -22,33 +22,33 @@ logger: Final = logging.getLogger(__name__)
 PERIOD_S: Final = 1.0
 BATCH: Final = 2_000
 SLICE: Final = 1_000
-"""Leases looked at between two turns of the loop, about a millisecond."""
+"""Leases examined per event loop iteration, which takes about a millisecond."""
 
 
 class Checkpointer:
-    """The loop of one node; it runs from :meth:`promote` to :meth:`demote`."""
+    """The leader's checkpoint loop. It runs from :meth:`promote` to :meth:`demote`."""
 
-    def __init__(self, raft: Consensus, lead: Leadership, tasks: BackgroundTasks) -> None:
+    def __init__(self, raft: Consensus, leadership: Leadership, tasks: BackgroundTasks) -> None:
         self._raft = raft
-        self._leadership = lead
+        self._leadership = leadership
         self._tasks = tasks
         self._task: asyncio.Task[None] | None = None
         self._pending: dict[int, None] = {}
         self._clear_task: asyncio.Task[None] | None = None
 
     def promote(self, term: int) -> None:
-        """Begin: the node leads, the clocks run."""
+        """Start the loop after this node has become leader."""
         self.demote()
         self._task = self._tasks.spawn("checkpoints", self._run(term))
 
     def demote(self) -> None:
-        """End: the node leads no longer."""
+        """Stop the loop after losing leadership."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
 
     async def clear(self, ids: Iterable[int]) -> None:
-        """Return once the log says that these leases have their full TTL. Raises NotApplied: it may not say so."""
+        """Write the full TTL of these leases to the log. Raises NotApplied if the write may have failed."""
         self._pending.update(dict.fromkeys(ids))
         if self._clear_task is None:
             self._clear_task = asyncio.get_running_loop().create_task(self._clear())
@@ -57,8 +57,8 @@ class Checkpointer:
 
     async def _clear(self) -> None:
         pending, self._pending, self._clear_task = self._pending, {}, None
-        if not self._leadership.ready:  # its clocks are gone, and the next leader's know nothing of the heartbeats
-            raise NotApplied("the leadership ended before the log said that the leases have their full TTL")
+        if not self._leadership.ready:  # the clocks are gone, and the next leader has not seen these heartbeats
+            raise NotApplied("leadership was lost before the lease checkpoints were cleared")
         lessor = self._leadership.lessor
         full = []
         for id in pending:
@@ -77,19 +77,19 @@ class Checkpointer:
             await self._checkpoint_due(term)
 
     async def _checkpoint_due(self, term: int) -> None:
-        """Look at all that is due, in slices, until a batch of the log is full.
+        """Examine due leases in slices until one batch has been checkpointed.
 
-        What a slice finds is proposed before anything else runs: a clearance must not come before its checkpoint.
+        Each slice is proposed before any other task runs, so that clearing a checkpoint cannot precede it in the log.
         """
-        lessor, room = self._leadership.lessor, BATCH
-        while room > 0:
-            silent = lessor.take_checkpoints(self._leadership.now(), room, SLICE)
-            room -= len(silent)
-            if silent:
+        lessor, budget = self._leadership.lessor, BATCH
+        while budget > 0:
+            idle = lessor.take_checkpoints(self._leadership.now(), budget, SLICE)
+            budget -= len(idle)
+            if idle:
                 try:
-                    await self._propose(term, silent)
+                    await self._propose(term, idle)
                 except NotApplied as error:
-                    logger.info("a checkpoint of %d lease(s) was not applied: %s", len(silent), error.detail)
+                    logger.info("checkpoint of %d lease(s) was not applied: %s", len(idle), error.detail)
             if not lessor.has_due_checkpoints(self._leadership.now()):
                 return
             await asyncio.sleep(0)
@@ -106,6 +106,6 @@ class Checkpointer:
 
 
 def _retrieve_exception(task: asyncio.Task[None]) -> None:
-    """Those who waited may have gone; their error is nobody's then."""
+    """Mark a task's exception as retrieved, because all its waiters may have been canceled."""
     if not task.cancelled():
         task.exception()

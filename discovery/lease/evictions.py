@@ -1,9 +1,9 @@
-"""Removal of what stopped heartbeating: the leader's loop (DESIGN guarantees 4 and 5).
+"""The leader's eviction loop, which removes expired leases (docs/guarantees.md, guarantees 4 and 5).
 
-Leases that are due -> a leadership round begun afterwards -> whoever was renewed meanwhile is dropped -> the others are
-held and one command, bound to the term, removes them all. While the outcome of that command is open their heartbeats
-wait for it (:meth:`Evictor.outcome`); whatever the command skipped lives on. What it held back (a service's brake) is
-parked until there is room again, its time is over, or its holder renews it after all.
+1. Take the leases that are due, then confirm leadership with a new round.
+2. Drop those that were renewed in the meantime. Mark the rest as *held* and propose one command, bound to the term.
+3. Heartbeats for held leases wait for that command's outcome (:meth:`Evictor.outcome`). Skipped leases stay alive.
+4. Park leases that a brake held back, until the service can lose them, the brake times out, or they are renewed.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ WAIT_S_MAX: Final = 1.0
 RETRY_S: Final = 0.05
 BACKPRESSURE_S_MAX: Final = 1.0
 OUTCOME_S_MAX: Final = 86_400.0
-"""An eviction stays open until it is applied or the leadership ends: only then its heartbeats can be answered."""
+"""Effectively no timeout: heartbeats for a held lease must wait until the eviction is applied or leadership ends."""
 
 
 class BrakeTimers:
-    """When leases that are held back must go; pure, times are lease time in seconds."""
+    """The brake timeouts of parked leases. No I/O; times are lease time in seconds."""
 
     def __init__(self) -> None:
         self._deadlines: list[tuple[float, int]] = []
@@ -40,7 +40,7 @@ class BrakeTimers:
         self._overdue: set[int] = set()
 
     def park(self, lessor: Lessor, braked: Iterable[tuple[int, int]], now: float) -> list[int]:
-        """Leave (lease, ms that are left) be; those are returned that were renewed meanwhile."""
+        """Park leases given as (ID, remaining brake time in ms). Return those that were renewed in the meantime."""
         renewed = []
         for id, left_ms in braked:
             if lessor.park(id, now):
@@ -51,61 +51,61 @@ class BrakeTimers:
         return renewed
 
     def release_due(self, lessor: Lessor, free: Iterable[int], now: float) -> None:
-        """Let go again of those whose time is over, and of those in ``free``: their service can do without them."""
-        # Of one that is held an eviction is under way already: until its outcome is known no heartbeat may be answered.
+        """Make leases due again if their brake has timed out, or if they are in ``free`` (no longer needed)."""
+        # A held lease already has an eviction in flight. Its heartbeats must keep waiting for that outcome.
         lessor.release([id for id in free if id in lessor.braked and id not in lessor.held], now)
         while self._deadlines and self._deadlines[0][0] <= now:
             end, id = heapq.heappop(self._deadlines)
             if self._deadline_by_lease.get(id) != end:
-                continue  # it lived in between
+                continue  # renewed since this deadline was set
             del self._deadline_by_lease[id]
             if id in lessor.braked:
                 self._overdue.add(id)
                 if id not in lessor.held:
                     lessor.release((id,), now)
 
-    def overdue(self, dead: Iterable[ExpiredLease]) -> tuple[int, ...]:
-        """Those of ``dead`` that were held back for as long as the brake holds."""
-        return tuple(due.id for due in dead if due.id in self._overdue)
+    def overdue(self, expired: Iterable[ExpiredLease]) -> tuple[int, ...]:
+        """Return the IDs in ``expired`` whose brake has timed out."""
+        return tuple(due.id for due in expired if due.id in self._overdue)
 
     def renewed(self, lessor: Lessor, ids: Iterable[int], now: float) -> None:
-        """They live: their clocks run again."""
+        """Restart the clocks of braked leases that were renewed."""
         for id in ids:
             self._overdue.discard(id)
             self._deadline_by_lease.pop(id, None)
             lessor.braked.discard(id)
-        # One whose eviction is proposed again is left to the outcome of that.
+        # If another eviction is already in flight for a lease, its outcome decides.
         lessor.release([id for id in ids if id not in lessor.held], now)
 
     def next_deadline(self) -> float:
-        """Lease time at which :meth:`release_due` has work, ``inf`` when there is nothing to wait for."""
+        """Return the lease time of the earliest brake timeout, or ``inf``."""
         return self._deadlines[0][0] if self._deadlines else float("inf")
 
     def clear(self) -> None:
-        """The leadership ended."""
+        """Drop all timers after losing leadership."""
         self._deadlines.clear()
         self._deadline_by_lease.clear()
         self._overdue.clear()
 
 
 class Evictor:
-    """The loop of one node; it runs from :meth:`promote` to :meth:`demote`.
+    """The leader's eviction loop. It runs from :meth:`promote` to :meth:`demote`.
 
     Args:
-        wall_ms: Unix time in milliseconds, for the last heartbeats that events tell.
-        store: the state, for the leases that are held back.
+        wall_ms: returns Unix time in ms, for the last-heartbeat time in events.
+        store: returns the current state, which records the braked leases.
     """
 
     def __init__(
         self,
         raft: Consensus,
-        lead: Leadership,
+        leadership: Leadership,
         tasks: BackgroundTasks,
         wall_ms: Callable[[], int],
         store: Callable[[], Store],
     ) -> None:
         self._raft = raft
-        self._leadership = lead
+        self._leadership = leadership
         self._tasks = tasks
         self._wall_ms = wall_ms
         self._running: dict[asyncio.Task[None], None] = {}
@@ -117,13 +117,13 @@ class Evictor:
         self.evicted = 0
 
     def promote(self, term: int) -> None:
-        """Begin: the node leads, the clocks run."""
+        """Start the loop after this node has become leader."""
         self.demote()
         self._leadership.lessor.braked.update(self._store().braked_leases())
         self._spawn("evictions", self._run(term))
 
     def demote(self) -> None:
-        """End: what was decided is dropped, and who waits for an outcome will not get one here."""
+        """Stop the loop, and resolve all pending outcomes as unknown."""
         for task in list(self._running):
             task.cancel()
         self._running.clear()
@@ -135,7 +135,11 @@ class Evictor:
         self._unbraked.clear()
 
     def outcome(self, id: int) -> asyncio.Future[bool] | None:
-        """For a held lease: True once its eviction was applied, skipped, or surely was not; False: nobody knows."""
+        """Return the pending eviction of a held lease.
+
+        The future yields True once the eviction was applied, skipped or definitely not applied, and False if its
+        outcome is unknown.
+        """
         return self._outcomes.get(id)
 
     def wake(self) -> None:
@@ -143,13 +147,13 @@ class Evictor:
         self._wakeup.set()
 
     def unbrake(self, ids: Iterable[int]) -> None:
-        """Leases that are held back were renewed; the log is told, which nobody has to wait for."""
+        """Release braked leases that were renewed. The log is updated in the background."""
         self._brakes.renewed(self._leadership.lessor, ids, self._leadership.now())
         self._unbraked.update(dict.fromkeys(ids))
         self._wakeup.set()
 
-    def _spawn(self, what: str, work: Coroutine[Any, Any, None]) -> None:
-        task = self._tasks.spawn(what, work)
+    def _spawn(self, name: str, work: Coroutine[Any, Any, None]) -> None:
+        task = self._tasks.spawn(name, work)
         self._running[task] = None
         task.add_done_callback(lambda done: self._running.pop(done, None))
 
@@ -171,16 +175,16 @@ class Evictor:
                     await self._wakeup.wait()
 
     async def _wait_for_capacity(self) -> None:
-        """Wait while very many are open: applied in one go they would hold up the heartbeats of all the others.
+        """Wait while too many evictions are in flight, because applying them all at once would delay heartbeats.
 
-        Not for ever: one whose outcome nobody knows stays open until the leadership ends.
+        The wait is bounded, since an eviction with an unknown outcome stays in flight until leadership ends.
         """
         if len(self._outcomes) >= limits.EVICTIONS_OPEN_MAX:
-            open_ones = set(self._outcomes.values())
-            await asyncio.wait(open_ones, timeout=BACKPRESSURE_S_MAX, return_when=asyncio.FIRST_COMPLETED)
+            pending = set(self._outcomes.values())
+            await asyncio.wait(pending, timeout=BACKPRESSURE_S_MAX, return_when=asyncio.FIRST_COMPLETED)
 
     def _process_brakes(self, term: int, now: float) -> None:
-        """Let go of what may go or must; tell the log of what lives again."""
+        """Release parked leases that may or must expire, and propose Unbrake for renewed ones."""
         lessor = self._leadership.lessor
         if lessor.braked:
             self._brakes.release_due(lessor, self._store().unbraked_leases(), now)
@@ -194,7 +198,7 @@ class Evictor:
         try:
             await self._raft.propose(encode(Unbrake(term, ids)), limits.WRITE_TIMEOUT_S, term)
         except RegistryError as error:
-            logger.info("%d lease(s) live again, which the log was not told: %s", len(ids), error.detail)
+            logger.info("failed to record the renewal of %d braked lease(s), retrying: %s", len(ids), error.detail)
             await asyncio.sleep(RETRY_S)
             self._unbraked.update(dict.fromkeys(ids))
 
@@ -209,66 +213,68 @@ class Evictor:
             lessor.release([due.id for due in candidates], now)
             await asyncio.sleep(RETRY_S)
             return
-        dead = lessor.still_due(candidates, now)
-        lessor.hold(due.id for due in dead)
-        for chunk in self._chunks(dead):
+        expired = lessor.still_due(candidates, now)
+        lessor.hold(due.id for due in expired)
+        for chunk in self._chunks(expired):
             outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
             self._outcomes.update(dict.fromkeys((due.id for due in chunk), outcome))
             self._spawn("eviction", self._evict(term, chunk, now, outcome))
 
-    def _chunks(self, dead: Sequence[ExpiredLease]) -> Iterator[list[ExpiredLease]]:
-        """Cut into commands: of so many leases, and of so many things that go with them unless one alone has more."""
-        most, weight_of = limits.EVICTIONS_PER_COMMAND_MAX, self._store().lease_weight
+    def _chunks(self, expired: Sequence[ExpiredLease]) -> Iterator[list[ExpiredLease]]:
+        """Split leases into commands, bounded by their total number of attachments. One large lease may exceed that."""
+        limit, weight_of = limits.EVICTIONS_PER_COMMAND_MAX, self._store().lease_weight
         chunk: list[ExpiredLease] = []
         weight = 0
-        for due in dead:
-            own = max(1, weight_of(due.id))
-            if chunk and weight + own > most:
+        for due in expired:
+            lease_weight = max(1, weight_of(due.id))
+            if chunk and weight + lease_weight > limit:
                 yield chunk
                 chunk, weight = [], 0
             chunk.append(due)
-            weight += own
+            weight += lease_weight
         if chunk:
             yield chunk
 
-    async def _evict(self, term: int, dead: Sequence[ExpiredLease], now: float, outcome: asyncio.Future[bool]) -> None:
-        known = await self._propose(term, dead, now)
-        if known is None:
-            return  # the leadership ends, and with it all that waits
-        if known.deleted:
-            logger.info("%d lease(s) expired", known.deleted)
-            self.evicted += known.deleted
-        if known.braked:
+    async def _evict(
+        self, term: int, expired: Sequence[ExpiredLease], now: float, outcome: asyncio.Future[bool]
+    ) -> None:
+        result = await self._propose(term, expired, now)
+        if result is None:
+            return  # outcome unknown: `demote` resolves the waiters when leadership ends
+        if result.deleted:
+            logger.info("%d lease(s) expired", result.deleted)
+            self.evicted += result.deleted
+        if result.braked:
             logger.warning(
-                "%d lease(s) expired and are held back by their service's brake (discovery services)", len(known.braked)
+                "%d lease(s) expired but are held back by the brake (see `discovery services`)", len(result.braked)
             )
-            self.unbrake(self._brakes.park(self._leadership.lessor, known.braked, self._leadership.now()))
-        for due in dead:
+            self.unbrake(self._brakes.park(self._leadership.lessor, result.braked, self._leadership.now()))
+        for due in expired:
             if self._outcomes.get(due.id) is outcome:
                 del self._outcomes[due.id]
-        # Not those that this command parked. One that an earlier one did is to go now, or to be proposed again.
-        parked = {id for id, _ in known.braked} & self._leadership.lessor.braked
-        self._leadership.lessor.release([due.id for due in dead if due.id not in parked], self._leadership.now())
+        # Release all leases except those that this command parked. One parked by an earlier command is due again.
+        parked = {id for id, _ in result.braked} & self._leadership.lessor.braked
+        self._leadership.lessor.release([due.id for due in expired if due.id not in parked], self._leadership.now())
         self._wakeup.set()
         if not outcome.done():
             outcome.set_result(True)
 
-    async def _propose(self, term: int, dead: Sequence[ExpiredLease], now: float) -> Written | None:
-        """What the command came to, nothing also when it surely was not applied; ``None`` when nobody knows."""
+    async def _propose(self, term: int, expired: Sequence[ExpiredLease], now: float) -> Written | None:
+        """Propose an eviction. Return an empty result if it was not applied, and ``None`` if the outcome is unknown."""
         wall_ms = self._wall_ms()
-        pairs = tuple((due.id, due.version, _to_unix_ms(due.last_heartbeat, now, wall_ms)) for due in dead)
+        pairs = tuple((due.id, due.version, _to_unix_ms(due.last_heartbeat, now, wall_ms)) for due in expired)
         try:
             result = await self._raft.propose(
-                encode(Evict(term, pairs, self._brakes.overdue(dead))), OUTCOME_S_MAX, term
+                encode(Evict(term, pairs, self._brakes.overdue(expired))), OUTCOME_S_MAX, term
             )
         except NotApplied as error:
-            logger.info("an eviction of %d lease(s) was not applied: %s", len(dead), error.detail)
+            logger.info("eviction of %d lease(s) was not applied: %s", len(expired), error.detail)
             await asyncio.sleep(RETRY_S)
             return Written(0, False)
         except RegistryError as error:
             logger.warning(
-                "what became of an eviction of %d lease(s) is unknown, the next leader decides anew: %s",
-                len(dead),
+                "eviction of %d lease(s) has an unknown outcome; the next leader will decide again: %s",
+                len(expired),
                 error.detail,
             )
             return None
@@ -278,6 +284,6 @@ class Evictor:
         return result
 
 
-def _to_unix_ms(heard: float | None, now: float, wall_ms: int) -> int | None:
-    """Unix milliseconds of a lease time."""
-    return None if heard is None else wall_ms - round((now - heard) * 1000)
+def _to_unix_ms(lease_time: float | None, now: float, wall_ms: int) -> int | None:
+    """Convert a lease time to Unix ms."""
+    return None if lease_time is None else wall_ms - round((now - lease_time) * 1000)

@@ -1,8 +1,10 @@
-"""Heartbeats on any node: the leader notes them, a follower forwards them in batches; none enters the log.
+"""Heartbeat handling. The leader renews leases in memory, and followers forward heartbeats to it in batches.
 
-A heartbeat is answered, its "no such instance" too, only after a leadership round that began after it was noted
-(DESIGN guarantee 5): whoever is elected later starts its clocks later. One round serves all that came before it.
-Answers are numbers, one a heartbeat: the TTL in milliseconds, 0 for a permanent instance, or a constant below.
+Heartbeats never enter the log. Every response, including "no such instance", waits for a leadership round that starts
+after the renewal (docs/guarantees.md, guarantee 5). Any later leader therefore starts its clocks after the heartbeat.
+One round serves all heartbeats received before it.
+
+The result of a heartbeat is a number: the TTL in milliseconds, ``PERMANENT``, ``MISSING`` or ``CONFLICT``.
 """
 
 from __future__ import annotations
@@ -31,14 +33,14 @@ PERMANENT: Final = 0
 MISSING: Final = -1
 CONFLICT: Final = -2
 
-BATCH_S: Final = 0.01  # from one message to the leader to the next, unless enough heartbeats wait for it
-ROUND_S: Final = 0.01  # the same of the leader's rounds
+BATCH_S: Final = 0.01  # interval between forwarded batches, unless BATCH_THRESHOLD is reached
+ROUND_S: Final = 0.01  # the same for leadership rounds
 RETRY_S: Final = 0.05
 BATCH_THRESHOLD: Final = 32
 KIND: Final = "heartbeat"
 
 Beat = tuple[str, str, str, int]
-"""Namespace, service, instance id, lease that the caller holds (0: any). Empty names: the lease itself."""
+"""Namespace, service, instance ID and the client's lease (0 for any). With empty names, it renews the lease itself."""
 Records = Sequence[InstanceRecord | None]
 
 _HOLDER: Final = itemgetter(3)
@@ -48,13 +50,13 @@ _results: Final[msgspec.msgpack.Decoder[list[int]]] = msgspec.msgpack.Decoder(li
 
 
 class HeartbeatResult(msgspec.Struct, frozen=True):
-    """What became of a request's heartbeats.
+    """The result of one request's heartbeats.
 
     Args:
-        renewed: how many were, permanent instances included.
-        missing: namespace, service and id of those that are not registered (any more): register again.
-        conflict: those that another lease holds now.
-        ttls: one an item in their order, milliseconds; ``None`` for a permanent one and those not renewed.
+        renewed: number of successful heartbeats, including those for permanent instances.
+        missing: (namespace, service, ID) of instances that are not registered and must register again.
+        conflict: instances that are now held by another lease.
+        ttls: the TTL in ms for each item, in order; ``None`` if it is permanent or was not renewed.
     """
 
     renewed: int
@@ -63,18 +65,23 @@ class HeartbeatResult(msgspec.Struct, frozen=True):
     ttls: list[int | None]
 
 
-def summary(items: Sequence[Beat], answers: Sequence[int]) -> HeartbeatResult:
-    """Answers for the one who asked."""
-    if answers and min(answers) > 0:  # as nearly always
-        return HeartbeatResult(len(answers), [], [], list(answers))
-    missing = [item[:3] for item, answer in zip(items, answers, strict=True) if answer == MISSING]
-    conflict = [item[:3] for item, answer in zip(items, answers, strict=True) if answer == CONFLICT]
-    ttls = [answer if answer > 0 else None for answer in answers]
-    return HeartbeatResult(len(answers) - len(missing) - len(conflict), missing, conflict, ttls)
+def summary(items: Sequence[Beat], results: Sequence[int]) -> HeartbeatResult:
+    """Summarize the per-heartbeat results of a request."""
+    if results and min(results) > 0:  # the common case
+        return HeartbeatResult(len(results), [], [], list(results))
+    missing = [item[:3] for item, result in zip(items, results, strict=True) if result == MISSING]
+    conflict = [item[:3] for item, result in zip(items, results, strict=True) if result == CONFLICT]
+    ttls = [result if result > 0 else None for result in results]
+    return HeartbeatResult(len(results) - len(missing) - len(conflict), missing, conflict, ttls)
 
 
 class _Renewal(msgspec.Struct):
-    """What the leader of ``term`` noted: answers, and those that must wait, the held ones with place and lease."""
+    """Renewals made by the leader of ``term`` but not yet acknowledged.
+
+    Args:
+        held: (index in ``results``, lease, heartbeat) of leases with an eviction in flight.
+        checkpointed: leases whose checkpoint must be cleared first.
+    """
 
     term: int
     results: list[int]
@@ -83,26 +90,26 @@ class _Renewal(msgspec.Struct):
 
 
 class _Batch(msgspec.Struct):
-    """Heartbeats that a follower gathers for one message: (where, how many, whose)."""
+    """Heartbeats that a follower forwards in one message. ``requests`` holds (offset, count, future) per request."""
 
     items: list[Beat] = []
     requests: list[tuple[int, int, asyncio.Future[list[int]]]] = []
 
 
 class HeartbeatService:
-    """Takes heartbeats of this node's callers and, while it leads, of the other nodes."""
+    """Handler for the heartbeats of this node's clients and, on the leader, for those forwarded by followers."""
 
     def __init__(
         self,
         raft: Consensus,
-        lead: Leadership,
+        leadership: Leadership,
         store: Callable[[], Store],
         evictions: Evictor,
         checkpoints: Checkpointer,
     ) -> None:
-        self._loop = asyncio.get_running_loop()  # once: to ask for it is a system call
+        self._loop = asyncio.get_running_loop()  # cached, because looking it up makes a system call
         self._raft = raft
-        self._leadership = lead
+        self._leadership = leadership
         self._store = store
         self._evictions = evictions
         self._checkpoints = checkpoints
@@ -116,14 +123,14 @@ class HeartbeatService:
         raft.before_round(self.flush)
 
     async def beat(self, items: Sequence[Beat], records: Records | None = None) -> list[int]:
-        """Renew; one answer an item.
+        """Renew leases and return one result per item.
 
         Args:
-            records: those of the items, from who has just looked them up in the state.
+            records: the items' instance records, if the caller has just looked them up.
 
         Raises:
-            NotApplied: no leader, or it could not confirm that it leads: nothing is acknowledged.
-            Overloaded: too many wait already.
+            NotApplied: there is no leader, or it could not confirm its leadership. Nothing was acknowledged.
+            Overloaded: too many heartbeats are already waiting.
         """
         if not items:
             return []
@@ -157,12 +164,12 @@ class HeartbeatService:
                 break
             try:
                 return await self._attempt(items)
-            except NotApplied as again:
-                error = again
+            except NotApplied as retry_error:
+                error = retry_error
         raise error
 
     def close(self) -> None:
-        """Drop what waits."""
+        """Cancel all pending batches and rounds."""
         self._round_batcher.reset()
         self._forward_batcher.reset()
         for task in list(self._tasks):
@@ -171,77 +178,79 @@ class HeartbeatService:
     # At the leader
 
     def _renew(self, items: Sequence[Beat], records: Records | None = None) -> _Renewal:
-        """Renew in the clocks, now; what is told to the callers comes later."""
+        """Renew the lease clocks now. The results are acknowledged later, by :meth:`_confirm_renewal`."""
         lessor, now = self._leadership.lessor, self._leadership.now()
         if records is None:
             records = self._store().records(items)
         if (ttls := _renew_fast(lessor, now, items, records)) is not None:
             return _Renewal(self._leadership.term, ttls)
-        answers: list[int] = []
-        noted = _Renewal(self._leadership.term, answers)
+        results: list[int] = []
+        renewal = _Renewal(self._leadership.term, results)
         for item, record in zip(items, records, strict=True):
             lease = holder = item[3]
             if record is not None:
                 lease = record.lease
                 if holder and holder != lease:
                     # A restore may bring back the caller's predecessor. MISSING makes the caller register again.
-                    answers.append(MISSING if self._store().is_restored_lease(lease) else CONFLICT)
+                    results.append(MISSING if self._store().is_restored_lease(lease) else CONFLICT)
                     continue
                 if not lease:
-                    answers.append(PERMANENT)
+                    results.append(PERMANENT)
                     continue
             elif item[0]:
-                answers.append(MISSING)
+                results.append(MISSING)
                 continue
             ttl_ms = lessor.renew(lease, now)
-            self._track_pending(noted, lease, item)
-            answers.append(MISSING if ttl_ms is None else ttl_ms)
-        return noted
+            self._track_pending(renewal, lease, item)
+            results.append(MISSING if ttl_ms is None else ttl_ms)
+        return renewal
 
-    def _track_pending(self, noted: _Renewal, lease: int, item: Beat) -> None:
-        """What is still open about the lease of the next answer."""
+    def _track_pending(self, renewal: _Renewal, lease: int, item: Beat) -> None:
+        """Record a pending eviction or checkpoint for the lease of the next result, and release its brake."""
         lessor = self._leadership.lessor
         if lease in lessor.held:
-            noted.held.append((len(noted.results), lease, item))
+            renewal.held.append((len(renewal.results), lease, item))
         if lease in lessor.checkpointed:
-            noted.checkpointed.append(lease)
+            renewal.checkpointed.append(lease)
         if lease in lessor.braked:
             self._evictions.unbrake([lease])
 
-    async def _confirm_renewal(self, noted: _Renewal, count: int = 1) -> list[int]:
-        """The answers, once they are true: after a round, and after what is open about their leases.
+    async def _confirm_renewal(self, renewal: _Renewal, count: int = 1) -> list[int]:
+        """Return the results after a leadership round and after pending evictions and checkpoints are resolved.
 
-        All in one term: who lost his leadership and has it again has new clocks, that may go on from a checkpoint.
+        All of this must happen in one term. A re-elected leader has new clocks, which may start from a checkpoint.
 
         Args:
-            count: for how many the round is; a follower's batch has waited already, and counts as one.
+            count: weight toward the round's batch threshold. A forwarded batch has already waited and counts as one.
         """
-        self._check_term(noted, await self._join_round(count))
-        if noted.held:
-            await self._await_evictions(noted)
-        if noted.checkpointed:
-            await self._checkpoints.clear(noted.checkpointed)
-            self._check_term(noted, self._leadership.term)
-        return noted.results
+        self._check_term(renewal, await self._join_round(count))
+        if renewal.held:
+            await self._await_evictions(renewal)
+        if renewal.checkpointed:
+            await self._checkpoints.clear(renewal.checkpointed)
+            self._check_term(renewal, self._leadership.term)
+        return renewal.results
 
-    def _check_term(self, noted: _Renewal, term: int) -> None:
-        if term != noted.term:
-            raise NotApplied("the leadership changed meanwhile")
+    def _check_term(self, renewal: _Renewal, term: int) -> None:
+        if term != renewal.term:
+            raise NotApplied("leadership changed before the heartbeat was confirmed")
 
-    async def _await_evictions(self, noted: _Renewal) -> None:
-        """Wait for what is decided about the held ones. Those whose lease is gone then are judged anew."""
-        for outcome in dict.fromkeys(self._evictions.outcome(lease) for _, lease, _ in noted.held):
+    async def _await_evictions(self, renewal: _Renewal) -> None:
+        """Wait for the evictions of held leases, then evaluate the heartbeats of evicted leases again."""
+        for outcome in dict.fromkeys(self._evictions.outcome(lease) for _, lease, _ in renewal.held):
             if outcome is not None and not await asyncio.shield(outcome):
-                raise NotApplied("the leadership ended while the lease's eviction was open")
+                raise NotApplied("leadership was lost while an eviction of the lease was pending")
         if not self._leadership.ready:
-            raise NotApplied("the leadership ended while the lease's eviction was open")
-        gone = [(place, item) for place, lease, item in noted.held if self._leadership.lessor.version(lease) is None]
-        answers = await self._confirm_renewal(self._renew([item for _, item in gone])) if gone else []
-        for (place, _), answer in zip(gone, answers, strict=True):
-            noted.results[place] = answer
+            raise NotApplied("leadership was lost while an eviction of the lease was pending")
+        evicted = [
+            (index, item) for index, lease, item in renewal.held if self._leadership.lessor.version(lease) is None
+        ]
+        results = await self._confirm_renewal(self._renew([item for _, item in evicted])) if evicted else []
+        for (index, _), result in zip(evicted, results, strict=True):
+            renewal.results[index] = result
 
     def _join_round(self, count: int) -> Awaitable[int]:
-        """The term of a leadership round that begins after this call; all calls until it begins share it."""
+        """Wait for the next leadership round and return its term. All calls before the round starts share it."""
         waiter: asyncio.Future[int] = self._loop.create_future()
         self._unconfirmed.append(waiter)
         self._round_batcher.add(count)
@@ -253,10 +262,10 @@ class HeartbeatService:
         term = 0
         try:
             term = await self._raft.confirm()
-        except Exception as refusal:
-            error = refusal  # for everybody who waits
+        except Exception as failure:
+            error = failure  # raised in every waiter
         except asyncio.CancelledError:
-            error = NotApplied("this node is ending")
+            error = NotApplied("this node is shutting down")
         for waiter in waiters:
             if waiter.done():
                 continue
@@ -266,37 +275,37 @@ class HeartbeatService:
                 waiter.set_exception(error)
 
     def _handle_forwarded(self, peer: str, payload: bytes) -> Awaitable[bytes]:
-        """A follower's batch: noted here and now, at its place in the stream."""
+        """Renew a follower's batch synchronously, so that it keeps its order in the peer's message stream."""
         if not self._leadership.ready:
-            raise NotApplied(f"{self._leadership.node} does not lead")
+            raise NotApplied(f"{self._leadership.node} is not the leader")
         try:
             items = _beats.decode(payload)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise InvalidInput(f"not a batch of heartbeats: {error}") from error
+            raise InvalidInput(f"cannot decode forwarded heartbeats: {error}") from error
         return self._encode_response(self._renew(items))
 
-    async def _encode_response(self, noted: _Renewal) -> bytes:
-        return _encoder.encode(await self._confirm_renewal(noted))
+    async def _encode_response(self, renewal: _Renewal) -> bytes:
+        return _encoder.encode(await self._confirm_renewal(renewal))
 
     # At a follower
 
     async def _forward(self, items: Sequence[Beat]) -> list[int]:
         if self._waiting + len(items) > limits.HEARTBEATS_WAITING_MAX:
-            raise Overloaded("too many heartbeats wait for the leader")
+            raise Overloaded("too many heartbeats are waiting for the leader")
         if len(self._batch.items) + len(items) > limits.HEARTBEATS_PER_REQUEST_MAX:
             self.flush()
-        answer: asyncio.Future[list[int]] = self._loop.create_future()
-        self._batch.requests.append((len(self._batch.items), len(items), answer))
+        future: asyncio.Future[list[int]] = self._loop.create_future()
+        self._batch.requests.append((len(self._batch.items), len(items), future))
         self._batch.items.extend(items)
         self._forward_batcher.add(len(items))
         self._waiting += len(items)
         try:
-            return await answer
+            return await future
         finally:
             self._waiting -= len(items)
 
     def flush(self) -> None:
-        """Send what was gathered, now; also called before this node answers a leader's round."""
+        """Forward the pending batch now. Also called before this node responds to a leadership round."""
         if not self._batch.items:
             return
         self._forward_batcher.reset()
@@ -305,23 +314,23 @@ class HeartbeatService:
         if leader is None or leader == self._leadership.node:
             _fail(batch, NotApplied("no leader is known"))
             return
-        answer = self._raft.request(leader, KIND, _encoder.encode(batch.items), limits.HEARTBEAT_TIMEOUT_S)
-        self._spawn(self._distribute(batch, answer))
+        response = self._raft.request(leader, KIND, _encoder.encode(batch.items), limits.HEARTBEAT_TIMEOUT_S)
+        self._spawn(self._distribute(batch, response))
 
-    async def _distribute(self, batch: _Batch, answer: asyncio.Future[bytes]) -> None:
+    async def _distribute(self, batch: _Batch, response: asyncio.Future[bytes]) -> None:
         try:
-            answers = _results.decode(await answer)
-            if len(answers) != len(batch.items):
-                raise NotApplied("the leader's answer does not fit the batch")
+            results = _results.decode(await response)
+            if len(results) != len(batch.items):
+                raise NotApplied("the leader returned the wrong number of heartbeat results")
         except RegistryError as error:
-            _fail(batch, NotApplied(f"the leader did not take the heartbeats: {error.detail}"))
+            _fail(batch, NotApplied(f"failed to forward heartbeats to the leader: {error.detail}"))
             return
         except msgspec.MsgspecError as error:
-            _fail(batch, NotApplied(f"the leader's answer is damaged: {error}"))
+            _fail(batch, NotApplied(f"cannot decode the leader's heartbeat response: {error}"))
             return
-        for start, count, owner in batch.requests:
-            if not owner.done():
-                owner.set_result(answers[start : start + count])
+        for start, count, future in batch.requests:
+            if not future.done():
+                future.set_result(results[start : start + count])
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = self._loop.create_task(work)
@@ -330,7 +339,10 @@ class HeartbeatService:
 
 
 def _renew_fast(lessor: Lessor, now: float, items: Sequence[Beat], records: Records) -> list[int] | None:
-    """The TTLs of a batch in which each instance has a lease, that nobody names or all rightly: as nearly always."""
+    """Renew a batch in the common case and return the TTLs, or return ``None`` to use the slow path.
+
+    Every instance must have a lease, and either no item or every item must name that lease.
+    """
     leases = [record.lease for record in records if record is not None]
     if len(leases) != len(items) or (any(map(_HOLDER, items)) and list(map(_HOLDER, items)) != leases):
         return None
@@ -338,6 +350,6 @@ def _renew_fast(lessor: Lessor, now: float, items: Sequence[Beat], records: Reco
 
 
 def _fail(batch: _Batch, error: NotApplied) -> None:
-    for _, _, owner in batch.requests:
-        if not owner.done():
-            owner.set_exception(NotApplied(error.detail))
+    for _, _, future in batch.requests:
+        if not future.done():
+            future.set_exception(NotApplied(error.detail))

@@ -1,4 +1,4 @@
-"""What the registry's rooms ask of Raft (:class:`discovery.raft.node.Raft`), and what they share about leadership."""
+"""The interface that leases and the registry need from Raft, and their shared leadership state."""
 
 from __future__ import annotations
 
@@ -20,50 +20,69 @@ TICK_S: Final = 0.05
 
 
 class Consensus(Protocol):
-    """The facade of Raft, as the registry sees it."""
+    """The part of :class:`discovery.raft.node.Raft` that the registry uses."""
 
     async def propose(self, command: bytes, timeout_s: float, term: int | None = None) -> Any:
-        """Replicate a command; raises NotApplied or OutcomeUnknown."""
+        """Replicate a command and return its result. Raises NotApplied or OutcomeUnknown."""
 
     async def confirm(self) -> int:
-        """A leadership round that begins after this call; raises NotApplied."""
+        """Confirm leadership with a round that starts after this call, and return the term. Raises NotApplied."""
 
     async def read_barrier(self, timeout_s: float) -> None:
-        """Wait until local state holds all that was acknowledged; raises Unavailable."""
+        """Wait until the local state includes every acknowledged write. Raises Unavailable."""
 
     def request(self, peer: str, kind: str, payload: bytes, timeout_s: float) -> asyncio.Future[bytes]:
-        """Ask a member; the question is in its stream when this returns."""
+        """Send a request to a member. It is queued in the peer's stream before this returns."""
 
     def on_request(self, kind: str, handler: Callable[[str, bytes], bytes | Awaitable[bytes]]) -> None:
-        """Answer such questions; what the handler does before it returns keeps its place in the stream."""
+        """Set the handler for a request kind. Its synchronous part runs in stream order."""
 
     def before_round(self, callback: Callable[[], None]) -> None:
-        """Run ``callback`` before each answer to a leader's round."""
+        """Run ``callback`` before each response to a leadership round."""
 
     def on_transfer(self, before: Callable[[], Awaitable[None]], after: Callable[[], Awaitable[None]]) -> None:
         """Set the hooks that are awaited before and after each attempt to transfer leadership."""
 
     def status(self) -> RaftStatus:
-        """The cluster as this node sees it."""
+        """Return the cluster status as this node sees it."""
 
     @property
     def admin(self) -> Admin:
-        """Members added and removed, leadership handed over."""
+        """Membership changes and leadership transfers."""
 
 
 def require_feature_level(command: Command, raft: Consensus) -> Command:
-    """The command, if all members understand it; raises Conflict, so that it does not come into the log."""
-    if (needed := level_of(command)) > feature_levels.BASE and needed > (level := raft.status().level):
-        raise Conflict(f"this needs feature level {needed}, the cluster is at {level} until all members know it")
+    """Return the command if the cluster's feature level allows it.
+
+    Otherwise raise Conflict, keeping it out of the log.
+    """
+    needed = level_of(command)
+    if needed > feature_levels.BASE and needed > (status := raft.status()).level:
+        raise Conflict(
+            f"this request needs feature level {needed}, but the cluster is at level {status.level}: "
+            f"{_level_blocker(status, needed)}; nothing was written"
+        )
     return command
 
 
+def _level_blocker(status: RaftStatus, needed: int) -> str:
+    """Explain why the feature level has not reached ``needed``, and what to do about it."""
+    outdated = [member.id for member in status.members if member.level is not None and member.level < needed]
+    if outdated:
+        return f"upgrade {', '.join(outdated)} to a version that supports it"
+    unreachable = [member.id for member in status.members if member.id != status.node and not member.alive]
+    if not unreachable:
+        return "the level rises once a leader has heard from every member, so retry in a few seconds"
+    cause = "the cluster has not formed" if status.leader is None else "the level cannot rise"
+    return f"{cause} because {status.node} cannot reach {', '.join(unreachable)} (check the peer addresses and ports)"
+
+
 class Leadership:
-    """Who leads, as Raft told last, and the lease clocks of the time in which it is this node.
+    """The current leader as last reported by Raft, and the lease clocks while this node leads.
 
     Attributes:
-        ready: this node leads and has applied the no-op of its term; only then the lessor has clocks.
-        lessor: the clocks.
+        ready: this node is the leader and has applied the no-op of its term. Only then does the lessor have clocks.
+        lessor: the lease clocks.
     """
 
     def __init__(self, node: str, clock: Callable[[], float]) -> None:
@@ -89,18 +108,18 @@ class Leadership:
         return self._clock() - self._term_started
 
     def now(self) -> float:
-        """Lease time in seconds."""
+        """Return lease time in seconds."""
         return self._lease_clock.now(self._clock())
 
     @property
     def stalls(self) -> int:
-        """How often the process was found to have stood still while it led."""
+        """The number of process stalls detected while this node was the leader."""
         return self._stalls + self._lease_clock.stalls
 
     def start_ticking(self) -> None:
-        """Look at the clock from now on, often enough that only a real stall is a gap; ends with the leadership.
+        """Sample the clock regularly until leadership ends, so that only a real stall shows up as a gap.
 
-        Lease time begins anew: it means nothing from one leadership to the next.
+        This resets lease time, which is not comparable between terms.
         """
         if self._tick_timer is None:
             self._stalls = self.stalls
@@ -112,37 +131,37 @@ class Leadership:
         self._tick_timer = asyncio.get_running_loop().call_later(TICK_S, self._tick) if self.ready else None
 
     def stop(self) -> None:
-        """Do not look any more."""
+        """Stop sampling the clock."""
         if self._tick_timer is not None:
             self._tick_timer.cancel()
             self._tick_timer = None
 
 
-def log_task_failure(what: str, error: BaseException) -> None:
-    """A background task died, where nobody ends the process for that."""
-    logger.critical("%s died: a defect, report it", what, exc_info=error)
+def log_task_failure(name: str, error: BaseException) -> None:
+    """Log a failed background task. This is the default when no handler that exits the process is given."""
+    logger.critical("internal error in background task %s", name, exc_info=error)
 
 
 class BackgroundTasks:
-    """Background tasks that must not die in silence.
+    """A set of background tasks whose failure is fatal.
 
     Args:
-        fatal: is told what died of which error; it ends the process.
+        fatal: called with the task's name and exception. It is expected to exit the process.
     """
 
     def __init__(self, fatal: Callable[[str, BaseException], object]) -> None:
         self._fatal = fatal
         self._tasks: dict[asyncio.Task[None], None] = {}
 
-    def spawn(self, what: str, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run ``work``; an exception in it is fatal."""
-        task = asyncio.get_running_loop().create_task(work, name=what)
+    def spawn(self, name: str, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run ``work`` as a task. An exception in it is fatal."""
+        task = asyncio.get_running_loop().create_task(work, name=name)
         self._tasks[task] = None
         task.add_done_callback(self._done)
         return task
 
     def cancel(self) -> None:
-        """Cancel all."""
+        """Cancel all tasks."""
         for task in list(self._tasks):
             task.cancel()
 

@@ -1,20 +1,21 @@
-"""Lease clocks of the leader: who is due, in lease time that is handed in. Pure.
+"""The leader's lease clocks, which decide when leases expire. No I/O; the caller passes in the time.
 
-The replicated state knows leases and their TTLs; *when* one ends is known only here, in the memory of the present
-leader (DESIGN guarantees 4 and 5). The rules:
+The replicated state holds leases and their TTLs. Deadlines exist only here, in the current leader's memory
+(docs/guarantees.md, guarantees 4 and 5). The rules:
 
-1. A lease is never due before its TTL has passed since it was last started or renewed, and at most two slots of
-   20 ms later: a deadline is rounded up to the next slot, plus one.
-2. ``promote`` gives every lease its full TTL: who is elected starts its clocks after every acknowledged heartbeat.
-   A lease of 60 s or more goes on from its checkpoint instead, which errs late only, because a heartbeat is not
-   acknowledged before a checkpoint older than it is cleared (``checkpointed``). After a planned transfer, ``shorten``
-   takes over what the previous leader had left (:mod:`discovery.lease.carryover`).
-3. ``demote`` drops all clocks; nothing is due on a node that does not lead.
-4. A lease whose eviction is decided is *held*: heartbeats are still noted, but not acknowledged before the outcome
-   is known. Who took leases by :meth:`Lessor.due` ends each by ``forget``, ``release`` or ``demote``.
-5. Time in which the process did not run (a pause, swapping) is not lease time: :class:`LeaseClock`.
+1. A lease is never due before its TTL has passed since it was last started or renewed. It is due at most two slots of
+   20 ms later, because a deadline is rounded up to the next slot, plus one.
+2. ``promote`` gives every lease its full TTL, so a new leader's clocks start after every acknowledged heartbeat.
+   A lease of 60 s or more continues from its checkpoint instead. That cannot make it expire early, because a heartbeat
+   is acknowledged only after older checkpoints are cleared (``checkpointed``). After a planned leadership transfer,
+   ``shorten`` applies the previous leader's remaining times (:mod:`discovery.lease.carryover`).
+3. ``demote`` drops all clocks. Nothing expires on a node that is not the leader.
+4. A lease with an eviction in flight is *held*: heartbeats renew it, but are not acknowledged until the outcome is
+   known. Every lease taken with :meth:`Lessor.due` must be passed to ``forget`` or ``release``, unless ``demote`` runs.
+5. Time during which the process did not run (a pause, swapping) does not count: see :class:`LeaseClock`.
 
-The structure is a lazy timing wheel: a heartbeat only stores a float; the lease is moved when its old slot comes up.
+The data structure is a lazy timing wheel. A heartbeat only stores a float, and the lease is moved when its old slot
+comes up.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ SLOTS_PER_S: Final = 50
 SLOT_S: Final = 1 / SLOTS_PER_S
 STALL_S: Final = 0.2
 WORK_PER_CALL_MAX: Final = 5_000
-SLOT_LEASES: Final = 1_000  # moved in about a millisecond
+SLOT_LEASES: Final = 1_000  # moving this many takes about a millisecond
 CHECKPOINT_AFTER_S_MAX: Final = 300.0
 CHECKPOINT_STEP_S: Final = 15.0
 CARRYOVER_GRACE_S: Final = 0.25  # for heartbeats that a leadership transfer delayed
@@ -40,11 +41,11 @@ _NO_SLOT: Final = 0
 
 
 class LeaseClock:
-    """Lease time from monotonic time: gaps in which nobody looked at the clock are not counted.
+    """Lease time: monotonic time minus the periods in which the process was stalled.
 
-    The owner must look (call :meth:`now`) several times within ``stall_s``, by a timer when nothing else does. A
-    longer gap means that the process was stopped or starved; it could not take heartbeats then, so that time counts
-    against nobody. Leases may thereby live longer, never shorter.
+    The owner must call :meth:`now` several times per ``stall_s``, using a timer if necessary. A longer gap means that
+    the process was stopped or starved and could not receive heartbeats, so the gap is not counted. This can extend a
+    lease but never shorten it.
     """
 
     __slots__ = ("_last", "_lost", "_stall_s", "stalls")
@@ -56,7 +57,7 @@ class LeaseClock:
         self.stalls = 0
 
     def now(self, monotonic: float) -> float:
-        """Lease time in seconds at ``monotonic`` (seconds; a value that fell is no progress)."""
+        """Return the lease time for a monotonic time, both in seconds. Lease time never goes backward."""
         gap = monotonic - self._last
         if gap > self._stall_s:
             self._lost += gap
@@ -68,10 +69,10 @@ class LeaseClock:
 
 
 class ExpiredLease(msgspec.Struct, frozen=True, gc=False):
-    """A lease whose time is over.
+    """A lease whose deadline has passed.
 
     Args:
-        last_heartbeat: lease time in seconds of the last sign of life that this leader saw, ``None`` if none.
+        last_heartbeat: lease time of the last renewal that this leader saw, or ``None``.
     """
 
     id: int
@@ -80,19 +81,21 @@ class ExpiredLease(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Clock(msgspec.Struct, gc=False):
+    """The deadline of one lease and its slots in the expiry and checkpoint wheels."""
+
     version: int
     ttl_ms: int
     renewed: float
     slot: int = _NO_SLOT
     checkpoint_slot: int = _NO_SLOT
-    inherited: bool = False  # not renewed since the promotion; times cannot tell, as lease time may stand still
+    inherited: bool = False  # not renewed since promotion; a flag is needed because lease time may stand still
 
     def deadline(self) -> float:
         return self.renewed + self.ttl_ms / 1000
 
 
 class LeaseTerms(Protocol):
-    """What of a lease the clocks need."""
+    """The fields of a lease that its clock needs."""
 
     @property
     def ttl_ms(self) -> int:
@@ -100,15 +103,15 @@ class LeaseTerms(Protocol):
 
     @property
     def version(self) -> int:
-        """Moves when the lease begins anew."""
+        """A counter that is incremented whenever the lease restarts."""
 
     @property
     def remaining_ms(self) -> int | None:
-        """Of a long lease: what a checkpoint left of its TTL."""
+        """The remaining TTL at the last checkpoint, for long leases."""
 
 
 class Lessor:
-    """The clocks of all leases while this node leads. ``now`` is lease time in seconds everywhere."""
+    """The clocks of all leases while this node is the leader. ``now`` is always lease time in seconds."""
 
     def __init__(self) -> None:
         self._clocks: dict[int, _Clock] = {}
@@ -119,38 +122,41 @@ class Lessor:
         self.held: set[int] = set()
         self.checkpointed: set[int] = set()
         self.braked: set[int] = set()
-        """Leases that have expired and are held back: off the wheel until :meth:`release`. Who renews one says so."""
+        """Expired leases held back by a brake.
+
+        They are off the wheel until :meth:`release`; a renewal must unbrake them.
+        """
 
     def __len__(self) -> int:
         return len(self._clocks)
 
     def promote(self, now: float, leases: Mapping[int, LeaseTerms]) -> None:
-        """Start the clocks of all leases, by id: this node leads and has applied the no-op of its term.
+        """Start the clocks of all leases, after this node has become leader and applied the no-op of its term.
 
-        All at once, or a heartbeat in between would find no lease: 50 ms for 100,000.
+        This must not yield, or a heartbeat could find its lease missing. It takes 50 ms for 100,000 leases.
         """
         self.demote()
         self.active = True
         self._promoted = now
-        # Leases of one TTL share everything but their id, and mostly stand side by side.
-        alike: dict[tuple[int, int | None], tuple[float, int, int, list[int]]] = {}
+        # Leases with the same TTL share everything but their ID, and are usually adjacent.
+        by_ttl: dict[tuple[int, int | None], tuple[float, int, int, list[int]]] = {}
         clocks = self._clocks
         last_ttl_ms, last_remaining_ms = 0, None
         for id, lease in leases.items():
             ttl_ms, remaining_ms = lease.ttl_ms, lease.remaining_ms
             if ttl_ms != last_ttl_ms or remaining_ms != last_remaining_ms:
-                shared = alike.get((ttl_ms, remaining_ms))
+                shared = by_ttl.get((ttl_ms, remaining_ms))
                 if shared is None:
                     left_s = _initial_remaining_s(lease)
                     renewed = now + left_s - ttl_ms / 1000
                     long = ttl_ms >= limits.LEASE_CHECKPOINT_TTL_MS_MIN
                     check = _checkpoint_slot(renewed, ttl_ms, now) if long else _NO_SLOT
-                    shared = alike[ttl_ms, remaining_ms] = (renewed, _slot(now + left_s), check, [])
+                    shared = by_ttl[ttl_ms, remaining_ms] = (renewed, _slot(now + left_s), check, [])
                 renewed, slot, check, ids = shared
                 last_ttl_ms, last_remaining_ms = ttl_ms, remaining_ms
             clocks[id] = _Clock(lease.version, ttl_ms, renewed, slot, check, True)
             ids.append(id)
-        for (_, remaining_ms), (_, slot, check, ids) in alike.items():
+        for (_, remaining_ms), (_, slot, check, ids) in by_ttl.items():
             self._spread(ids, slot, now)
             if check != _NO_SLOT:
                 self._checkpoint_wheel.add(check, ids)
@@ -158,16 +164,16 @@ class Lessor:
                     self.checkpointed.update(ids)
 
     def _spread(self, ids: list[int], last: int, now: float) -> None:
-        """Many of one deadline wait in the slots before it: the living are out of the way when the dead are due."""
-        slots = max(1, (last - _slot_now(now)) // 2)  # by half its TTL, who lives has mostly said so
+        """Spread leases with the same deadline over earlier slots, so that renewed ones are moved before the deadline."""
+        slots = max(1, (last - _slot_now(now)) // 2)  # most live clients renew within half of the TTL
         for number, start in enumerate(range(0, len(ids), SLOT_LEASES)):
-            slot, some = last - number % slots, ids[start : start + SLOT_LEASES]
-            self._wheel.add(slot, some)
-            for id in some:
+            slot, batch = last - number % slots, ids[start : start + SLOT_LEASES]
+            self._wheel.add(slot, batch)
+            for id in batch:
                 self._clocks[id].slot = slot
 
     def demote(self) -> None:
-        """Drop all clocks: this node does not lead (any more)."""
+        """Drop all clocks, because this node is not the leader."""
         self.active = False
         self._clocks = {}
         self.held.clear()
@@ -193,7 +199,7 @@ class Lessor:
                 self._schedule(id, clock, now)
 
     def start(self, id: int, version: int, ttl_ms: int, now: float) -> None:
-        """A lease was granted, or started afresh by a registration: its full TTL begins (ignored while not leading)."""
+        """Start the full TTL of a lease that was granted or restarted by a registration. Ignored unless leading."""
         if not self.active:
             return
         clock = self._clocks.get(id)
@@ -201,7 +207,7 @@ class Lessor:
             clock = self._clocks[id] = _Clock(version, ttl_ms, now)
         else:
             clock.version, clock.ttl_ms, clock.renewed, clock.inherited = version, ttl_ms, now, False
-        # The version moved: a checkpoint of the old one is void, and one under way will be skipped.
+        # The version changed, so an existing checkpoint is obsolete and one in flight will be skipped.
         self.checkpointed.discard(id)
         self.braked.discard(id)
         if id not in self.held:
@@ -211,7 +217,7 @@ class Lessor:
             self._schedule_checkpoint(id, clock, now)
 
     def forget(self, id: int) -> None:
-        """A lease is gone."""
+        """Drop the clock of a lease that was removed."""
         clock = self._clocks.pop(id, None)
         if clock is None:
             return
@@ -222,14 +228,14 @@ class Lessor:
         self.braked.discard(id)
 
     def heartbeat(self, id: int, now: float) -> bool:
-        """Note a heartbeat; False when there is no such lease. As :meth:`renew`."""
+        """Renew a lease like :meth:`renew`, and return whether it exists."""
         return self.renew(id, now) is not None
 
     def renew(self, id: int, now: float) -> int | None:
-        """Note a heartbeat; the TTL in milliseconds, ``None`` when there is no such lease.
+        """Renew a lease and return its TTL in milliseconds, or ``None`` if it does not exist.
 
-        It may be acknowledged only after a leadership round begun afterwards; and, when the id stands in ``held`` or
-        ``checkpointed``, only after the outcome of the eviction, or after the checkpoint was cleared in the log.
+        The heartbeat may be acknowledged only after a later leadership round. If the ID is in ``held`` or
+        ``checkpointed``, it must also wait for the eviction's outcome or for the checkpoint to be cleared in the log.
         """
         clock = self._clocks.get(id)
         if clock is None:
@@ -238,7 +244,10 @@ class Lessor:
         return clock.ttl_ms
 
     def renew_all(self, ids: Sequence[int], now: float) -> list[int] | None:
-        """:meth:`renew` of many; ``None`` when one is missing, held, checkpointed or braked (some may be renewed)."""
+        """Renew many leases.
+
+        Return ``None``, possibly after renewing some, if one is missing, held, checkpointed or braked.
+        """
         for unsettled in (self.held, self.checkpointed, self.braked):
             if unsettled and not unsettled.isdisjoint(ids):
                 return None
@@ -253,11 +262,11 @@ class Lessor:
         return ttls
 
     def remaining_ms(self, id: int, now: float) -> int | None:
-        """Milliseconds until the TTL has passed, 0 when it has; ``None`` when there is no such lease here."""
+        """Return the milliseconds until a lease expires (at least 0), or ``None`` if it has no clock here."""
         return self.remaining((id,), now)[id]
 
     def remaining(self, ids: Iterable[int], now: float) -> dict[int, int | None]:
-        """:meth:`remaining_ms` of many: a list of instances asks for each lease."""
+        """Return :meth:`remaining_ms` for many leases, as needed for an instance listing."""
         clocks = self._clocks
         return {
             id: max(0, round((clock.renewed - now) * 1000) + clock.ttl_ms) if (clock := clocks.get(id)) else None
@@ -265,30 +274,30 @@ class Lessor:
         }
 
     def version(self, id: int) -> int | None:
-        """The version of a lease that has a clock here."""
+        """Return the version of a lease, or ``None`` if it has no clock here."""
         clock = self._clocks.get(id)
         return None if clock is None else clock.version
 
     def ttl_ms(self, id: int) -> int | None:
-        """The TTL of a lease that has a clock here, milliseconds."""
+        """Return the TTL of a lease, or ``None`` if it has no clock here."""
         clock = self._clocks.get(id)
         return None if clock is None else clock.ttl_ms
 
     def last_heartbeat(self, id: int) -> float | None:
-        """Lease time of the last registration or heartbeat since this node was elected, ``None`` when none came."""
+        """Return the lease time of the last registration or heartbeat since promotion, or ``None``."""
         clock = self._clocks.get(id)
         return None if clock is None or clock.renewed <= self._promoted else clock.renewed
 
     def due(self, now: float, work_max: int = WORK_PER_CALL_MAX) -> list[ExpiredLease]:
-        """Take the leases whose time is over.
+        """Remove the expired leases from the wheel and return them.
 
-        A call does at most ``work_max`` moves; when more is left :meth:`next_due` names a time that has come already,
-        and the caller calls again after it let others run.
+        One call examines at most ``work_max`` leases. If more remain, :meth:`next_due` returns a time in the past, and
+        the caller should call again after yielding.
         """
         if not self.active:
             return []
         slot_now = _slot_now(now)
-        found: list[ExpiredLease] = []
+        expired: list[ExpiredLease] = []
         moved: dict[int, list[int]] = {}
         while work_max > 0 and (ids := self._wheel.take(slot_now, work_max)):
             work_max -= len(ids)
@@ -297,38 +306,38 @@ class Lessor:
                 slot = _slot(clock.deadline())
                 if slot <= slot_now:
                     clock.slot = _NO_SLOT
-                    found.append(ExpiredLease(id, clock.version, self.last_heartbeat(id)))
+                    expired.append(ExpiredLease(id, clock.version, self.last_heartbeat(id)))
                 else:
                     clock.slot = slot
                     moved.setdefault(slot, []).append(id)
         for slot, batch in moved.items():
             self._wheel.add(slot, batch)
-        return found
+        return expired
 
     def next_due(self) -> float | None:
-        """Lease time at which :meth:`due` has work, ``None`` when there is nothing to wait for."""
+        """Return the lease time at which :meth:`due` next has work, or ``None`` if the wheel is empty."""
         slot = self._wheel.first()
         return None if slot is None else slot / SLOTS_PER_S
 
     def still_due(self, candidates: Sequence[ExpiredLease], now: float) -> list[ExpiredLease]:
-        """Of leases taken by :meth:`due` those that nobody renewed meanwhile; the others go back on the wheel."""
-        still: list[ExpiredLease] = []
+        """Return the candidates from :meth:`due` that were not renewed since. Put the others back on the wheel."""
+        expired: list[ExpiredLease] = []
         for due in candidates:
             clock = self._clocks.get(due.id)
             if clock is None:
                 continue
             if clock.version == due.version and clock.slot == _NO_SLOT and clock.deadline() <= now:
-                still.append(due)
+                expired.append(due)
             else:
                 self._schedule(due.id, clock, now)
-        return still
+        return expired
 
     def hold(self, ids: Iterable[int]) -> None:
-        """An eviction of these leases, taken by :meth:`due`, is about to be proposed."""
+        """Mark leases from :meth:`due` as held, because their eviction is about to be proposed."""
         self.held.update(id for id in ids if id in self._clocks)
 
     def release(self, ids: Iterable[int], now: float) -> None:
-        """The eviction did not take place: back on the wheel, with whatever heartbeats came meanwhile."""
+        """Put leases that were not evicted back on the wheel, honoring any heartbeats received in the meantime."""
         for id in ids:
             self.held.discard(id)
             clock = self._clocks.get(id)
@@ -336,7 +345,7 @@ class Lessor:
                 self._schedule(id, clock, now)
 
     def park(self, id: int, now: float) -> bool:
-        """The eviction was held back: off the wheel; False when the lease was renewed or started anew meanwhile."""
+        """Keep a braked lease off the wheel. Return False if it was renewed or restarted in the meantime."""
         clock = self._clocks.get(id)
         if clock is None or clock.slot != _NO_SLOT or clock.deadline() > now:
             self.release((id,), now)
@@ -346,41 +355,41 @@ class Lessor:
         return True
 
     def take_checkpoints(self, now: float, count: int, work_max: int = WORK_PER_CALL_MAX) -> list[tuple[int, int, int]]:
-        """At most ``count`` long leases that were silent for a while, as (id, version, remaining ms), to be logged.
+        """Return up to ``count`` long leases that were not renewed for a while, as (ID, version, remaining ms).
 
-        They count as ``checkpointed`` from now on. A holder that renews every third of its TTL is never among them.
-        A call looks at no more than ``work_max`` leases; :meth:`has_due_checkpoints` says whether some are left.
+        They are added to ``checkpointed``. A lease renewed every third of its TTL is never returned. One call examines
+        at most ``work_max`` leases; :meth:`has_due_checkpoints` reports whether more remain.
         """
-        found: list[tuple[int, int, int]] = []
-        while self.active and (most := min(count - len(found), work_max)) > 0:
-            ids = self._checkpoint_wheel.take(math.floor(now), most)
+        checkpoints: list[tuple[int, int, int]] = []
+        while self.active and (limit := min(count - len(checkpoints), work_max)) > 0:
+            ids = self._checkpoint_wheel.take(math.floor(now), limit)
             if not ids:
                 break
             work_max -= len(ids)
             for id in ids:
                 clock = self._clocks[id]
                 clock.checkpoint_slot = _NO_SLOT
-                silent_s = now - clock.renewed
-                if silent_s >= _checkpoint_after_s(clock.ttl_ms) and id not in self.held:
-                    left_ms = max(1, math.ceil(clock.ttl_ms - silent_s * 1000))
-                    found.append((id, clock.version, left_ms))
+                idle_s = now - clock.renewed
+                if idle_s >= _checkpoint_after_s(clock.ttl_ms) and id not in self.held:
+                    left_ms = max(1, math.ceil(clock.ttl_ms - idle_s * 1000))
+                    checkpoints.append((id, clock.version, left_ms))
                     self.checkpointed.add(id)
                 self._schedule_checkpoint(id, clock, now)
-        return found
+        return checkpoints
 
     def has_due_checkpoints(self, now: float) -> bool:
-        """Whether long leases wait to be looked at."""
+        """Return whether :meth:`take_checkpoints` has leases to examine."""
         first = self._checkpoint_wheel.first()
         return first is not None and first <= math.floor(now)
 
     def mark_checkpoint_cleared(self, id: int, version: int) -> None:
-        """The log says again that this lease has its full TTL (unless its version moved since)."""
+        """Record that the log has the lease's full TTL again, unless its version has changed since."""
         clock = self._clocks.get(id)
         if clock is not None and clock.version == version:
             self.checkpointed.discard(id)
 
     def _schedule(self, id: int, clock: _Clock, now: float) -> None:
-        """Put a lease where its deadline is, unless it waits in an earlier slot anyway (which moves it in time)."""
+        """Put a lease in the slot of its deadline. A lease in an earlier slot stays there and is moved later."""
         slot = max(_slot(clock.deadline()), _slot_now(now) + 1)
         if clock.slot != _NO_SLOT:
             if clock.slot <= slot:
@@ -399,12 +408,12 @@ class Lessor:
 
 
 def _slot_now(now: float) -> int:
-    """The slot that ``now`` lies in; within a thousandth of a slot of the next one it is the next (float rounding)."""
+    """Return the slot that contains ``now``, with a tolerance of a thousandth of a slot for float rounding."""
     return math.floor(now * SLOTS_PER_S + 0.001)
 
 
 def _slot(deadline: float) -> int:
-    """The first slot that may act on a deadline: the next one, plus one."""
+    """Return the first slot in which a deadline may take effect: the next one, plus one."""
     return math.ceil(deadline * SLOTS_PER_S) + 1
 
 
@@ -414,7 +423,7 @@ def _checkpoint_slot(renewed: float, ttl_ms: int, now: float) -> int:
 
 
 def _initial_remaining_s(lease: LeaseTerms) -> float:
-    """What a newly elected leader grants: the full TTL, or a long lease's checkpoint."""
+    """Return the time that a new leader grants: the full TTL, or the checkpoint of a long lease."""
     left_ms = lease.ttl_ms
     if lease.remaining_ms is not None and lease.ttl_ms >= limits.LEASE_CHECKPOINT_TTL_MS_MIN:
         left_ms = min(left_ms, lease.remaining_ms)
@@ -422,5 +431,5 @@ def _initial_remaining_s(lease: LeaseTerms) -> float:
 
 
 def _checkpoint_after_s(ttl_ms: int) -> float:
-    """How long a long lease may be silent before it is checkpointed."""
+    """Return how long a long lease may go without renewal before it is checkpointed."""
     return min(ttl_ms / 2000, CHECKPOINT_AFTER_S_MAX)

@@ -1,4 +1,4 @@
-"""Numbered slots in which ids wait for their time: the structure under the lease clocks. Pure."""
+"""The timing wheel behind the lease clocks. No I/O."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 
 class TimingWheel:
-    """Ids in numbered slots; the caller remembers the slot of an id. O(1), or O(log slots) amortised."""
+    """IDs in numbered slots. The caller tracks each ID's slot. Operations are O(1) or amortized O(log slots)."""
 
     __slots__ = ("_order", "_slots")
 
@@ -16,19 +16,19 @@ class TimingWheel:
         self._order: list[int] = []
 
     def add(self, slot: int, ids: Iterable[int]) -> None:
-        """Put ids in a slot; each must be in none."""
+        """Add IDs to a slot. They must not be in any slot yet."""
         present = self._slots.get(slot)
         if present is not None:
             present.update(ids)
             return
         self._slots[slot] = set(ids)
         heapq.heappush(self._order, slot)
-        # Slots that became empty leave their number behind in the heap: not more of them than of full ones.
+        # Emptied slots stay in the heap. Rebuild it when they outnumber the occupied ones.
         if len(self._order) > 2 * len(self._slots) + 1024:
             self._order = sorted(self._slots)
 
     def remove(self, slot: int, id: int) -> None:
-        """Take an id out of its slot; no error when it is not there."""
+        """Remove an ID from a slot, if it is there."""
         present = self._slots.get(slot)
         if present is not None:
             present.discard(id)
@@ -36,13 +36,13 @@ class TimingWheel:
                 del self._slots[slot]
 
     def first(self) -> int | None:
-        """The lowest slot that holds anything."""
+        """Return the lowest occupied slot, or ``None``."""
         while self._order and self._order[0] not in self._slots:
             heapq.heappop(self._order)
         return self._order[0] if self._order else None
 
     def take(self, slot: int, count: int) -> list[int]:
-        """At most ``count`` ids of one slot, the lowest one up to ``slot``; they are out of the wheel then."""
+        """Remove and return up to ``count`` IDs from the lowest occupied slot, if that is at most ``slot``."""
         first = self.first()
         if first is None or first > slot:
             return []

@@ -1,6 +1,6 @@
-"""What hinders the nodes' disks, told by each to the others: who finds no majority can say which ones to look after.
+"""Share disk errors between nodes, so that a quorum error can name the affected nodes.
 
-A node tells nothing while nothing hinders it. What it told counts until it says that it is over, or says nothing more.
+A healthy node sends nothing. A report stays valid until the node clears it or stops repeating it.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ _REPORT_TIMEOUT_S: Final = 1.0
 
 
 class DiskHealth:
-    """Of one node and, as far as they told, of its peers.
+    """The disk errors of this node and those reported by its peers.
 
     Args:
-        raft: to tell the others and to hear from them.
+        raft: carries the reports.
         clock: monotonic seconds.
     """
 
@@ -37,13 +37,13 @@ class DiskHealth:
         raft.on_request(_KIND, self._on_report)
 
     def broadcast(self) -> None:
-        """Tell all others what hinders this node, or once that nothing does any more. Call it each second."""
+        """Send this node's disk error to all peers, or one empty report after it clears. Call this once a second."""
         status = self._raft.status()
-        mine = status.disk.problem
-        if not mine and not self._reporting:
+        problem = status.disk.problem
+        if not problem and not self._reporting:
             return
-        self._reporting = bool(mine)
-        payload = mine[: limits.TROUBLE_CHARS_MAX].encode()
+        self._reporting = bool(problem)
+        payload = problem[: limits.TROUBLE_CHARS_MAX].encode()
         for member in status.members:
             if member.id != status.node:
                 self._raft.request(member.id, _KIND, payload, _REPORT_TIMEOUT_S).add_done_callback(_retrieve_exception)
@@ -56,35 +56,37 @@ class DiskHealth:
         return b""
 
     def annotate_status(self, status: RaftStatus) -> RaftStatus:
-        """The status with what hinders each member, as far as it is known here."""
-        known = self._errors_by_node(status)
-        if not known:
+        """Return the status with each member's known disk error filled in."""
+        errors = self._errors_by_node(status)
+        if not errors:
             return status
-        members = [msgspec.structs.replace(one, problem=known.get(one.id, "")) for one in status.members]
+        members = [msgspec.structs.replace(member, problem=errors.get(member.id, "")) for member in status.members]
         return msgspec.structs.replace(status, members=tuple(members))
 
     @contextmanager
     def annotate_errors(self) -> Iterator[None]:
-        """Let a failure for want of a majority say whose disks hinder it."""
+        """Append the known disk errors to a quorum error raised in the block."""
         try:
             yield
         except (NotApplied, OutcomeUnknown) as error:
-            known = {} if isinstance(error, Overloaded) else self._errors_by_node(self._raft.status())
-            if others := [f"{node}: {text}" for node, text in sorted(known.items()) if text not in error.detail]:
-                error.detail += " (the disks of these nodes hinder it: " + "; ".join(others) + ")"
+            errors = {} if isinstance(error, Overloaded) else self._errors_by_node(self._raft.status())
+            if others := [f"{node}: {text}" for node, text in sorted(errors.items()) if text not in error.detail]:
+                error.detail += " (nodes with disk errors: " + "; ".join(others) + ")"
                 error.args = (error.detail,)
             raise
 
     def _errors_by_node(self, status: RaftStatus) -> dict[str, str]:
         now = self._clock()
-        self._reports = {node: told for node, told in self._reports.items() if now - told[0] < limits.TROUBLE_S_MAX}
-        known = {node: text for node, (_, text) in self._reports.items()}
+        self._reports = {
+            node: report for node, report in self._reports.items() if now - report[0] < limits.TROUBLE_S_MAX
+        }
+        errors = {node: text for node, (_, text) in self._reports.items()}
         if status.disk.problem:
-            known[status.node] = status.disk.problem
-        return known
+            errors[status.node] = status.disk.problem
+        return errors
 
 
 def _retrieve_exception(done: asyncio.Future[bytes]) -> None:
-    """A node that cannot be told now is told again; one of an earlier version does not understand."""
+    """Ignore a failed report. It is repeated a second later, and older versions do not support it."""
     if not done.cancelled():
         done.exception()

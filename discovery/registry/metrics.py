@@ -1,7 +1,7 @@
-"""What ``/metrics`` shows: ``discovery_*``, Prometheus naming, every label bounded.
+"""The Prometheus metrics at ``/metrics``, all named ``discovery_*``.
 
-Numbers are read when they are asked for, from objects that keep them anyway; the hot path only adds to a dictionary.
-A label is never a name that a client can choose: routes are those of the table, methods a closed list.
+Values are read at scrape time from the objects that already hold them; the hot path only updates a dictionary. Label
+values are bounded and never chosen by a client: routes come from the route table and methods from a fixed list.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _METHODS: Final = frozenset({"GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS"})
 
 
 class HttpServerStats(Protocol):
-    """Who knows about connections: the HTTP server."""
+    """Connection statistics of the HTTP server."""
 
     connection_count: int
     refused: int
@@ -42,11 +42,11 @@ class ReadCounts(NamedTuple):
 
 
 class WatchStats(Protocol):
-    """Who follows changes: blocking queries and watches."""
+    """Statistics of blocking queries, watches and reads."""
 
     @property
     def waiting_count(self) -> int:
-        """Requests that wait for changes, watches among them."""
+        """The number of requests waiting for changes, including watches."""
 
     @property
     def reads(self) -> ReadCounts:
@@ -54,7 +54,7 @@ class WatchStats(Protocol):
 
     @property
     def watch_count(self) -> int:
-        """Watches."""
+        """The number of open watches."""
 
     @property
     def watches_ended(self) -> Mapping[str, int]:
@@ -62,7 +62,7 @@ class WatchStats(Protocol):
 
 
 class XdsStats(Protocol):
-    """Who tells Envoys: the server of xDS."""
+    """Statistics of the xDS server."""
 
     refused: int
 
@@ -80,7 +80,7 @@ class XdsStats(Protocol):
 
     @property
     def rejections(self) -> Mapping[str, int]:
-        """How many of them a client refused, by type."""
+        """How many responses clients rejected, by type."""
 
     @property
     def stream_count(self) -> int:
@@ -88,34 +88,34 @@ class XdsStats(Protocol):
 
 
 class WorkerStats(Protocol):
-    """Who knows about DNS workers: the hub."""
+    """Statistics of the DNS workers, provided by the feed hub."""
 
     killed: int
     children: Sequence[tuple[str, int, float]]
 
     def workers(self) -> Sequence[tuple[int, int | None, bool]]:
-        """Each worker: its index, the revision that it serves, whether it is in step."""
+        """Return each worker's index, the revision that it serves, and whether it is in sync."""
 
     def stats(self) -> Mapping[int, Iterable[Sample]]:
-        """What each worker said last about itself, by worker index."""
+        """Return the latest metrics of each worker, by worker index."""
 
 
 class EvictionStats(Protocol):
-    """Who evicts."""
+    """Statistics of the eviction loop."""
 
     evicted: int
 
 
 class LeadershipStats(Protocol):
-    """Who keeps the lease clocks."""
+    """Statistics of the lease clock."""
 
     @property
     def stalls(self) -> int:
-        """How often the process was found to have stood still while it led."""
+        """The number of process stalls detected while this node was the leader."""
 
 
 class NodeStats(Protocol):
-    """Who knows about everything else: the registry."""
+    """The registry or edge replica, as the source of all other statistics."""
 
     node_id: str
     store: Store
@@ -127,21 +127,21 @@ class NodeStats(Protocol):
 
     @property
     def evictions(self) -> EvictionStats:
-        """What this node evicted as leader."""
+        """Evictions made by this node as leader."""
 
     @property
     def lead(self) -> LeadershipStats:
         """The lease clocks of this node as leader."""
 
     def staleness_ms(self) -> int:
-        """Milliseconds since this node last heard from a leader."""
+        """Return the milliseconds since this node's last contact with a leader."""
 
     def status(self) -> RaftStatus:
-        """The cluster as this node sees it."""
+        """Return the cluster status as this node sees it."""
 
 
 class HttpCounters:
-    """Requests by route, method and status, and how long each route took."""
+    """Request counts by route, method and status, and a duration histogram per route."""
 
     __slots__ = ("buckets", "requests", "seconds")
 
@@ -151,13 +151,13 @@ class HttpCounters:
         self.seconds: Final[dict[str, float]] = {}
 
     def count(self, route: str, method: str, status: int, seconds: float) -> None:
-        """Count one answered request.
+        """Count one completed request.
 
         Args:
-            route: name of a route of the table.
-            method: as it came; unknown ones are counted as ``other``.
-            status: HTTP status of the answer.
-            seconds: how long the answer took.
+            route: name of a route in the route table.
+            method: the request method. Unknown methods are counted as ``other``.
+            status: HTTP status of the response.
+            seconds: time taken to respond.
         """
         key = (route, method if method in _METHODS else "other", status)
         self.requests[key] = self.requests.get(key, 0) + 1
@@ -169,40 +169,41 @@ class HttpCounters:
 
 
 class Exposition:
-    """The text of ``/metrics``."""
+    """Renderer of the ``/metrics`` response."""
 
     def __init__(
         self,
         node: NodeStats,
         http: HttpCounters,
         connections: HttpServerStats,
-        following: WatchStats,
+        watches: WatchStats,
         streams: XdsStats | None = None,
     ) -> None:
         self._prometheus: Final = CollectorRegistry(auto_describe=False)
         self._prometheus.register(_NodeCollector(node, connections))
         self._prometheus.register(_WorkerCollector(node))
-        self._prometheus.register(_HttpCollector(http, connections, following))
+        self._prometheus.register(_HttpCollector(http, connections, watches))
         if streams is not None:
             self._prometheus.register(_StreamCollector(streams))
         ProcessCollector(registry=self._prometheus)
         PlatformCollector(registry=self._prometheus)
 
     def text(self) -> bytes:
-        """The exposition format, version 0.0.4."""
+        """Render all metrics in the Prometheus text format, version 0.0.4."""
         return generate_latest(self._prometheus)
 
 
 class _HttpCollector(Collector):
-    def __init__(self, http: HttpCounters, connections: HttpServerStats, following: WatchStats) -> None:
+    """Collector of HTTP request, connection and watch metrics."""
+
+    def __init__(self, http: HttpCounters, connections: HttpServerStats, watches: WatchStats) -> None:
         self._http: Final = http
-        self._watch_stats: Final = following
+        self._watch_stats: Final = watches
         self._connections: Final = connections
 
     def collect(self) -> Iterator[Metric]:
-        """Requests, durations, connections."""
         requests = CounterMetricFamily(
-            "discovery_http_requests", "HTTP requests answered.", labels=("route", "method", "status")
+            "discovery_http_requests", "Completed HTTP requests.", labels=("route", "method", "status")
         )
         for (route, method, status), count in self._http.requests.items():
             requests.add_metric((route, method, str(status)), count)
@@ -210,28 +211,30 @@ class _HttpCollector(Collector):
         yield self._durations()
         yield _gauge("discovery_http_connections", "Open HTTP connections.", self._connections.connection_count)
         refused = self._connections.refused
-        yield _counter("discovery_http_connections_refused", "HTTP connections closed as slow or too many.", refused)
+        yield _counter(
+            "discovery_http_connections_refused", "HTTP connections closed as too slow or over a limit.", refused
+        )
         yield from self._reads_and_watches()
 
     def _reads_and_watches(self) -> Iterator[Metric]:
-        following = self._watch_stats
-        text = "Requests that wait for changes, watches among them."
-        yield _gauge("discovery_http_followers", text, following.waiting_count)
-        reads = following.reads
-        yield _gauge("discovery_http_reads_queued", "Reads that wait for their turn.", reads.queued)
+        watches = self._watch_stats
+        text = "Open blocking queries and watches."
+        yield _gauge("discovery_http_followers", text, watches.waiting_count)
+        reads = watches.reads
+        yield _gauge("discovery_http_reads_queued", "Reads waiting in the queue.", reads.queued)
         yield CounterMetricFamily("discovery_http_reads_shared", "Reads that shared a response.", reads.shared)
         yield CounterMetricFamily("discovery_http_reads_rejected", "Reads rejected under load.", reads.rejected)
-        yield _gauge("discovery_http_watches", "Watches that are being sent changes.", following.watch_count)
+        yield _gauge("discovery_http_watches", "Open watches.", watches.watch_count)
         ended = CounterMetricFamily(
             "discovery_http_watches_ended", "Watches that ended, by reason.", labels=("reason",)
         )
-        for reason, count in following.watches_ended.items():
+        for reason, count in watches.watches_ended.items():
             ended.add_metric((reason,), count)
         yield ended
 
     def _durations(self) -> Metric:
         family = HistogramMetricFamily(
-            "discovery_http_request_duration_seconds", "Time from a parsed head to the answer.", labels=("route",)
+            "discovery_http_request_duration_seconds", "Time from parsed headers to the response.", labels=("route",)
         )
         for route, counts in self._http.buckets.items():
             total = 0
@@ -244,32 +247,30 @@ class _HttpCollector(Collector):
 
 
 class _StreamCollector(Collector):
-    """Streams of xDS."""
+    """Collector of xDS metrics."""
 
     def __init__(self, streams: XdsStats) -> None:
         self._streams: Final = streams
 
     def collect(self) -> Iterator[Metric]:
-        """Connections, streams, responses and what became of them."""
         streams = self._streams
-        yield _gauge("discovery_xds_connections", "Open connections of Envoys.", streams.connection_count)
-        yield _gauge("discovery_xds_streams", "Open streams to Envoys.", streams.stream_count)
-        yield _counter("discovery_xds_refused", "Connections and streams that were too many.", streams.refused)
+        yield _gauge("discovery_xds_connections", "Open xDS connections.", streams.connection_count)
+        yield _gauge("discovery_xds_streams", "Open xDS streams.", streams.stream_count)
+        yield _counter("discovery_xds_refused", "Connections and streams rejected at a limit.", streams.refused)
         yield _counters("discovery_xds_streams_ended", "Streams that ended, by reason.", "reason", streams.ends)
         yield _counters("discovery_xds_responses", "Responses sent, by type.", "type", streams.responses)
-        text = "Responses that an Envoy refused, by type."
+        text = "Responses rejected by Envoy (NACK), by type."
         yield _counters("discovery_xds_rejections", text, "type", streams.rejections)
 
 
 class _NodeCollector(Collector):
-    """The registry and Raft, read from the node's own status objects."""
+    """Collector of registry, Raft, disk and certificate metrics."""
 
     def __init__(self, node: NodeStats, connections: HttpServerStats) -> None:
         self._node: Final = node
         self._connections: Final = connections
 
     def collect(self) -> Iterator[Metric]:
-        """Version, state machine, Raft, members, certificates."""
         yield _labeled("discovery_build_info", "Version of the daemon.", {"version": __version__}, 1)
         yield from self._state()
         yield from self._leases()
@@ -289,10 +290,12 @@ class _NodeCollector(Collector):
         yield _gauge("discovery_registry_services", "Services with settings or instances.", totals.services)
         yield _gauge("discovery_registry_leases", "Leases granted and neither expired nor revoked.", totals.leases)
         yield _gauge("discovery_registry_keys", "Public keys.", totals.keys)
-        yield _gauge("discovery_registry_keys_bytes", "Keys, in characters, and values together.", totals.key_bytes)
-        yield _gauge("discovery_dns_zone_serial", "SOA serial before it is cut to 32 bits.", store.serial)
+        yield _gauge(
+            "discovery_registry_keys_bytes", "Total size of keys (in characters) and values.", totals.key_bytes
+        )
+        yield _gauge("discovery_dns_zone_serial", "SOA serial before truncation to 32 bits.", store.serial)
         seconds = self._node.staleness_ms() / 1000
-        yield _gauge("discovery_registry_staleness_seconds", "Time since this node heard from a leader.", seconds)
+        yield _gauge("discovery_registry_staleness_seconds", "Time since the last contact with a leader.", seconds)
 
     def _quotas(self, level: int) -> Iterator[Metric]:
         labels = ("resource",)
@@ -308,24 +311,24 @@ class _NodeCollector(Collector):
 
     def _leases(self) -> Iterator[Metric]:
         evicted, stalls = self._node.evictions.evicted, self._node.lead.stalls
-        yield _counter("discovery_lease_evictions", "Leases that expired while this node led.", evicted)
+        yield _counter("discovery_lease_evictions", "Leases evicted by this node as leader.", evicted)
         braked = len(self._node.store.braked_leases())
         yield _gauge(
             "discovery_lease_braked", "Leases that expired and are held back by their service's brake.", braked
         )
-        yield _counter("discovery_lease_clock_stalls", "Pauses of this process that no lease was charged for.", stalls)
+        yield _counter("discovery_lease_clock_stalls", "Process pauses that were not counted against leases.", stalls)
 
     def _raft(self, status: RaftStatus) -> Iterator[Metric]:
         yield _gauge("discovery_feature_level", "Feature level in force in the cluster.", status.level)
         yield _gauge("discovery_raft_term", "Raft term.", status.term)
-        yield _gauge("discovery_raft_commit_index", "Log index known committed.", status.commit)
-        yield _gauge("discovery_raft_applied_index", "Log index applied here.", status.applied)
-        yield _gauge("discovery_raft_leader", "1 on the node that leads.", status.leader == self._node.node_id)
+        yield _gauge("discovery_raft_commit_index", "Highest log index known to be committed.", status.commit)
+        yield _gauge("discovery_raft_applied_index", "Highest log index applied on this node.", status.applied)
+        yield _gauge("discovery_raft_leader", "1 if this node is the leader.", status.leader == self._node.node_id)
         yield _gauge("discovery_raft_leader_known", "1 when this node knows a leader.", status.leader is not None)
         members = list(status.members)[: limits.PEERS_MAX]
-        alive = GaugeMetricFamily("discovery_raft_member_alive", "1 when the member is in touch.", labels=("member",))
+        alive = GaugeMetricFamily("discovery_raft_member_alive", "1 if the member is reachable.", labels=("member",))
         applied = GaugeMetricFamily("discovery_raft_member_applied_index", "Log index applied.", labels=("member",))
-        text = "Highest feature level that the member knows; 0 before it was heard."
+        text = "Highest feature level that the member supports; 0 before first contact."
         known = GaugeMetricFamily("discovery_feature_level_known", text, labels=("member",))
         for member in members:
             known.add_metric((member.id,), member.level or 0)
@@ -336,59 +339,60 @@ class _NodeCollector(Collector):
         yield known
 
     def _disk(self, disk: DiskStatus) -> Iterator[Metric]:
-        yield _gauge("discovery_disk_full", "1 when there is no room: no writes, no votes here.", bool(disk.full))
-        yield _counter("discovery_disk_full_batches", "Batches of the log that found no room.", disk.full_count)
-        yield _gauge("discovery_disk_log_bytes", "Bytes of the log's files.", disk.log_bytes)
-        yield _gauge("discovery_disk_snapshot_bytes", "Bytes of the newest snapshot.", disk.snapshot_bytes)
-        yield _gauge("discovery_disk_write_waiting_seconds", "Age of the write under way to the log.", disk.stalled_s)
+        yield _gauge(
+            "discovery_disk_full", "1 if the disk is full, so this node cannot write or vote.", bool(disk.full)
+        )
+        yield _counter("discovery_disk_full_batches", "Log batches that failed on a full disk.", disk.full_count)
+        yield _gauge("discovery_disk_log_bytes", "Size of the log files.", disk.log_bytes)
+        yield _gauge("discovery_disk_snapshot_bytes", "Size of the newest snapshot.", disk.snapshot_bytes)
+        yield _gauge("discovery_disk_write_waiting_seconds", "Age of the log write in progress.", disk.stalled_s)
         yield _counter("discovery_disk_syncs", "Batches that were written to the log.", disk.syncs)
-        yield _counter("discovery_disk_sync_seconds", "Time spent writing and syncing them.", disk.sync_s)
+        yield _counter("discovery_disk_sync_seconds", "Time spent writing and syncing log batches.", disk.sync_s)
 
-    def _certificates(self, shown: Mapping[str, CertificateStatus | None]) -> Iterator[Metric]:
-        """By whom they are shown to."""
-        text = "When the certificate in use or its authority expires; 0 when none fits."
+    def _certificates(self, certificates: Mapping[str, CertificateStatus | None]) -> Iterator[Metric]:
+        """Yield certificate metrics, labeled by whether peers or clients see the certificate."""
+        text = "Expiry of the certificate in use or of its CA; 0 if there is no valid certificate."
         expiry = GaugeMetricFamily("discovery_tls_certificate_expiry_timestamp_seconds", text, labels=("shown_to",))
-        text = "1 when the files of the certificate as they are now do not fit."
-        unfit = GaugeMetricFamily("discovery_tls_certificate_unfit", text, labels=("shown_to",))
-        for whom, told in shown.items():
-            if told is not None:
-                expiry.add_metric((whom,), told.expires)
-                unfit.add_metric((whom,), bool(told.error))
-        yield from (family for family in (expiry, unfit) if family.samples)
+        text = "1 if the current certificate files are invalid."
+        invalid = GaugeMetricFamily("discovery_tls_certificate_unfit", text, labels=("shown_to",))
+        for audience, certificate in certificates.items():
+            if certificate is not None:
+                expiry.add_metric((audience,), certificate.expires)
+                invalid.add_metric((audience,), bool(certificate.error))
+        yield from (family for family in (expiry, invalid) if family.samples)
 
 
 class _WorkerCollector(Collector):
-    """What the DNS workers sent over the feed: counters since the start of each, under its index."""
+    """Collector of process metrics and of the counters that DNS workers send over the feed, by worker index."""
 
     def __init__(self, node: NodeStats) -> None:
         self._node: Final = node
 
     def collect(self) -> Iterator[Metric]:
-        """Every sample of every worker."""
         hub = self._node.hub
         starts = CounterMetricFamily(
             "discovery_process_starts",
-            "Starts of node process and DNS workers.",
+            "Starts of the node process and the DNS workers.",
             labels=("process",),
         )
-        text = "How long the next start of a process is held back; 0: it runs. As of its last end or start."
+        text = "Restart backoff of a process as of its last exit or start; 0 if it is running."
         held = GaugeMetricFamily("discovery_process_held_seconds", text, labels=("process",))
         for name, count, seconds in hub.children:
             starts.add_metric((name,), count)
             held.add_metric((name,), seconds)
         yield from (starts, held)
-        yield _counter("discovery_dns_workers_killed", "DNS workers killed because they did not follow.", hub.killed)
-        found = ((worker, sample) for worker, samples in sorted(hub.stats().items()) for sample in samples)
-        yield from _families(({"worker": str(worker)}, sample) for worker, sample in found)
+        yield _counter("discovery_dns_workers_killed", "DNS workers killed for lagging behind the feed.", hub.killed)
+        worker_samples = ((worker, sample) for worker, samples in sorted(hub.stats().items()) for sample in samples)
+        yield from _families(({"worker": str(worker)}, sample) for worker, sample in worker_samples)
 
 
 def _families(samples: Iterable[tuple[dict[str, str], Sample]]) -> Iterable[Metric]:
-    """Samples with further labels, by name; a counter when the name says so, else a gauge."""
+    """Group samples and their extra labels by name. Names ending in ``_total`` are counters, the rest gauges."""
     families: dict[str, Metric] = {}
     for labels, sample in samples:
         name = f"discovery_{sample.name}"
         if name not in families:
-            text = "Of a DNS worker, by its index." if labels else "Of this node."
+            text = "Reported by a DNS worker." if labels else "Reported by this node."
             kind = "counter" if name.endswith("_total") else "gauge"
             families[name] = Metric(name.removesuffix("_total"), text, kind)
         families[name].add_sample(name, {**labels, **dict(sample.labels)}, sample.value)
@@ -400,7 +404,7 @@ def _counter(name: str, text: str, value: float) -> Metric:
 
 
 def _counters(name: str, text: str, label: str, counts: Mapping[str, int]) -> Metric:
-    """One for each value of a label, of which the last word counts."""
+    """Return a counter with one sample per label value, shortened to its last dotted component."""
     family = CounterMetricFamily(name, text, labels=(label,))
     for value, count in counts.items():
         family.add_metric((value.rpartition(".")[2],), count)

@@ -1,4 +1,4 @@
-"""How fresh a node is and what it lacks, from Raft's status. Pure."""
+"""Readiness and staleness of a node, derived from the Raft status. No I/O."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ ALL: Final = frozenset({"dns", "reads", "writes"})
 
 
 class Problem(msgspec.Struct, frozen=True):
-    """One thing that is missing.
+    """One reason why a node is not ready.
 
     Args:
-        name: what, for programs.
-        detail: a sentence for people.
-        areas: what it keeps from working: ``dns``, ``reads``, ``writes``.
+        name: machine-readable identifier.
+        detail: human-readable explanation.
+        areas: the affected functions: ``dns``, ``reads``, ``writes``.
     """
 
     name: str
@@ -31,37 +31,37 @@ class Problem(msgspec.Struct, frozen=True):
 def problems(
     status: RaftStatus, bootstrapped: bool, workers_behind: Sequence[str], bootstrap: str = ""
 ) -> list[Problem]:
-    """Everything that keeps a node from being ready (CONTRACT section 2, Operating)."""
-    found = []
+    """Return every reason why a node is not ready."""
+    reasons = []
     if status.member_role == "removed":
-        how = "stop it; to use it again, move its data directory aside, start it and add it (discovery members add)"
-        found.append(Problem("member", f"this node was removed from the cluster: {how}", ALL))
+        remedy = "stop it; to use it again, move its data directory aside, start it and add it (discovery members add)"
+        reasons.append(Problem("member", f"this node was removed from the cluster: {remedy}", ALL))
     if status.disk.stalled:
-        found.append(Problem("disk", status.disk.stalled, frozenset({"reads", "writes"})))
+        reasons.append(Problem("disk", status.disk.stalled, frozenset({"reads", "writes"})))
     elif status.leader is None:
-        found.append(Problem("leader", "no leader is known", frozenset({"reads", "writes"})))
+        reasons.append(Problem("leader", "no leader is known", frozenset({"reads", "writes"})))
     elif status.leader == status.node and not status.ready:
-        found.append(Problem("leader", "this node was elected and has not begun to lead", frozenset({"writes"})))
+        reasons.append(Problem("leader", "this node was elected but is not yet ready to lead", frozenset({"writes"})))
     if not bootstrapped:
-        found.append(Problem("history", "the cluster is not founded yet, or this node knows nothing of it", ALL))
+        reasons.append(Problem("history", "the cluster is not bootstrapped yet, or this node has not joined it", ALL))
         if bootstrap and status.leader is not None:
-            found.append(Problem("bootstrap", bootstrap, ALL))
+            reasons.append(Problem("bootstrap", bootstrap, ALL))
     if status.disk.full:
-        found.append(Problem("disk", status.disk.full, frozenset({"writes"})))
+        reasons.append(Problem("disk", status.disk.full, frozenset({"writes"})))
     if status.applied < status.commit:
-        behind = f"entry {status.applied} of {status.commit} that are known committed is applied"
-        found.append(Problem("applied", behind, ALL))
+        behind = f"only {status.applied} of {status.commit} committed log entries are applied"
+        reasons.append(Problem("applied", behind, ALL))
     elif not status.caught_up and status.leader not in (None, status.node):
-        found.append(Problem("applied", "this node still fetches what was committed while it was away", ALL))
-    found += [Problem("dns_workers", detail, frozenset({"dns"})) for detail in workers_behind]
-    return found
+        reasons.append(Problem("applied", "this node is still catching up with the leader's log", ALL))
+    reasons += [Problem("dns_workers", detail, frozenset({"dns"})) for detail in workers_behind]
+    return reasons
 
 
 class Freshness:
-    """Answers "how stale" for every read without asking Raft each time.
+    """A cache of the node's staleness, so that reads need not query the Raft status each time.
 
     Args:
-        status: Raft's status.
+        status: returns the Raft status.
         clock: monotonic seconds.
     """
 
@@ -73,16 +73,16 @@ class Freshness:
         self._leaderless_s: float | None = None
 
     def invalidate(self) -> None:
-        """Leadership changed: ask again."""
+        """Discard the cached status after a leadership change."""
         self._refreshed_at = float("-inf")
 
     def staleness_ms(self) -> int:
-        """Milliseconds since this node heard from a leader (a leader: from a majority); 0 in a cluster of one."""
+        """Return the ms since the last contact with the leader (on the leader, with a quorum); 0 for a single node."""
         now = self._refresh()
         return round((self._stale_s + self._elapsed_s(now)) * 1000)
 
     def leaderless_ms(self) -> int:
-        """Milliseconds since a leader was last known, 0 while one is."""
+        """Return the ms since a leader was last known, or 0 if one is known."""
         now = self._refresh()
         return 0 if self._leaderless_s is None else round((self._leaderless_s + now - self._refreshed_at) * 1000)
 
@@ -96,7 +96,7 @@ class Freshness:
         return now
 
     def _elapsed_s(self, now: float) -> float:
-        """What went by since Raft was asked; nothing can have been missed by a node that decides alone."""
+        """Return the time since the last refresh, or 0 on a single node, which cannot miss writes."""
         return now - self._refreshed_at if self._stale_s else 0.0
 
 
@@ -107,7 +107,7 @@ def _stale_s(status: RaftStatus) -> float:
     contacts = {member.id: member.last_contact_ms for member in voters if member.id != status.node}
     if status.leader != status.node:
         return (contacts.get(status.leader) or 0) / 1000
-    heard = sorted(float("inf") if contact is None else contact for contact in contacts.values())
+    ages = sorted(float("inf") if contact is None else contact for contact in contacts.values())
     needed = len(voters) // 2  # peers that make a majority with this node
-    oldest = heard[needed - 1] if needed else 0.0
+    oldest = ages[needed - 1] if needed else 0.0
     return 0.0 if oldest == float("inf") else oldest / 1000

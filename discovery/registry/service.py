@@ -1,7 +1,7 @@
-"""The registry of one node: the state machine behind Raft, the feed in front of it, and what the API calls.
+"""The registry of one node: the facade that the API calls, over the state machine, Raft, leases and the feed.
 
-:class:`Registry` is Raft's ``Machine`` (what is committed is applied here, and handed on to the workers' feed and to
-the lease clocks) and the façade for callers. It keeps no state of its own that a restart would have to bring back.
+:class:`Registry` implements Raft's ``Machine``: it applies committed commands and passes their effects to the feed and
+the lease clocks. It has no persistent state of its own.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ import msgspec
 
 from discovery import limits
 from discovery.command import Command, Failure, Idempotency, LeaseEffect, Meta, StartHistory, TxnDone, Written, encode
-from discovery.errors import FieldError, InvalidInput, NotApplied, NotFound, RegistryError, TooLarge, from_code
+from discovery.core.failure_text import to_exception
+from discovery.errors import InvalidInput, NotApplied, NotFound, RegistryError, TooLarge
 from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
 from discovery.lease.carryover import Carryover
@@ -46,23 +47,24 @@ _millis: Final[msgspec.msgpack.Decoder[list[int | None]]] = msgspec.msgpack.Deco
 
 
 class Registry:
-    """State, clocks and feed of one node.
+    """The state, lease clocks and feed of one node.
 
-    Made first, as Raft needs its machine; then :meth:`attach` gives it Raft, then :meth:`start`.
+    Create it before Raft, which needs it as its state machine. Then call :meth:`attach` and :meth:`start`.
 
     Args:
-        node_id: of this node.
-        hub: of its DNS workers.
-        history: makes the random id of a new history.
+        node_id: ID of this node.
+        hub: the feed server for this node's DNS workers.
+        history: returns a random ID for a new history.
         clock: monotonic seconds.
         wall_ms: Unix time in milliseconds.
-        fatal: is told which background task died of what; it ends the process.
+        fatal: called with the name and exception of a failed background task. It should exit the process.
 
     Attributes:
-        current: set once the state is no longer one of the past, see :meth:`_check_caught_up`.
-        waiting: who wants to hear of changes of the state.
-        samples: what other rooms of this node count, for ``/metrics``.
-        before_founding: awaited before an empty history is started; raises RegistryError to postpone that.
+        current: set once the state has caught up after startup; see :meth:`_check_caught_up`.
+        lead: the current leader and, on the leader, the lease clocks.
+        waiting: notifies waiters and listeners of state changes.
+        samples: sources of additional metrics from other components of this node.
+        before_founding: awaited before bootstrapping an empty history; raises RegistryError to postpone that.
         bootstrap_status: why the cluster has no history yet, if known.
     """
 
@@ -95,7 +97,7 @@ class Registry:
         self.bootstrap_status = ""
 
     def attach(self, raft: Consensus) -> None:
-        """Give it Raft, before that is started."""
+        """Connect the registry to Raft. Call this before Raft starts."""
         self._raft = raft
         self.evictions = Evictor(raft, self.lead, self._tasks, self._wall_ms, lambda: self.store)
         self.checkpoints = Checkpointer(raft, self.lead, self._tasks)
@@ -107,12 +109,15 @@ class Registry:
         raft.on_request(_REMAINING, self._handle_remaining)
 
     async def start(self) -> None:
-        """Keep the workers informed from now on. After Raft's start: reading the disk is no waiting for a leader."""
+        """Start publishing state to the workers.
+
+        Call this after Raft has started, so that loading from disk does not count as time spent waiting for a leader.
+        """
         self._started_at = self._clock()
-        self._tasks.spawn("state of the feed", self._publish_state_loop())
+        self._tasks.spawn("feed state", self._publish_state_loop())
 
     async def stop(self) -> None:
-        """End what runs in the background."""
+        """Stop all background tasks."""
         self._heartbeats.close()
         if self._catch_up_check is not None:
             self._catch_up_check.cancel()
@@ -120,7 +125,7 @@ class Registry:
         self._tasks.cancel()
         await asyncio.sleep(0)
 
-    # Raft's machine
+    # Raft state machine interface
 
     @property
     def time_ms(self) -> int:
@@ -128,7 +133,7 @@ class Registry:
         return self.store.time_ms
 
     def apply(self, command: bytes, meta: Meta) -> object:
-        """Apply a committed command; feed and clocks hear of it at once."""
+        """Apply a committed command, and update the feed and the lease clocks."""
         history = self.store.history
         outcome = self._apply_to_store(command, meta)
         if outcome.leases:
@@ -148,26 +153,26 @@ class Registry:
         return self.store.apply(command, meta)
 
     def _on_new_history(self) -> None:
-        """The cluster was founded, or a backup restored: everything is read anew, every lease has its full TTL."""
+        """Resynchronize all readers and give every lease its full TTL, after a bootstrap or a restore."""
         self._on_state_replaced()
         if self.lead.ready:
             self.lead.lessor.promote(self.lead.now(), self.store.lease_terms())
             self.evictions.promote(self.lead.term)  # drop decisions and brake timers of the replaced state
 
     def snapshot(self) -> Callable[[], Iterator[bytes]]:
-        """A cheap copy of the state; its chunks may be made in another thread."""
+        """Take a cheap copy of the state. The returned function yields its chunks and may run in another thread."""
         return self.store.snapshot().chunks
 
     def load(self, chunks: Iterator[bytes]) -> Store:
-        """Build a state from a snapshot; raises CorruptData."""
+        """Build a state from a snapshot. Raises CorruptData."""
         return Store.load(chunks)
 
     def install(self, state: Store) -> None:
-        """Go on from that state; workers resume or read it whole."""
+        """Replace the state with one from :meth:`load`. Workers resume or get a full view."""
         self.store = state
         self._on_state_replaced()
 
-    # When workers are told of the state
+    # Catching up after startup
 
     def _on_state_replaced(self) -> None:
         self.waiting.replaced()
@@ -177,54 +182,55 @@ class Registry:
             self._schedule_catch_up_check()
 
     def _schedule_catch_up_check(self) -> None:
-        """Raft knows after the pass how far it has come; one look serves all that was applied in it."""
+        """Schedule one check for after the current Raft pass, when the applied index is up to date."""
         if self._catch_up_check is None and not self._feeding:
             self._catch_up_check = asyncio.get_running_loop().call_soon(self._check_caught_up)
 
     def _check_caught_up(self) -> None:
-        """Feed the workers, and let the API open, once all is applied that a leader says is committed.
+        """Start the feed and open the API once all entries that a leader reports as committed are applied.
 
-        After a start the log brings back, from its beginning, what clients saw long ago: they must not see it again.
-        When that takes a while, the newest state known here is better than none.
+        After a restart, replaying the log passes through old states, which clients must not see again. If no leader is
+        found within ``limits.STALE_AFTER_S``, serving the newest local state is better than serving nothing.
         """
         self._catch_up_check = None
         if self._feeding or self._raft is None:
             return
         status = self._raft.status()
-        known = status.leader is not None and status.caught_up and (status.ready or status.leader != status.node)
-        patient = self._clock() - self._started_at < limits.STALE_AFTER_S
-        if status.applied >= status.commit and (known or not patient):
+        caught_up = status.leader is not None and status.caught_up and (status.ready or status.leader != status.node)
+        in_grace_period = self._clock() - self._started_at < limits.STALE_AFTER_S
+        if status.applied >= status.commit and (caught_up or not in_grace_period):
             self.current.set()
             if self.store.history:
                 self._feeding = True
                 self.hub.set_store(self.store)
-        elif patient and not status.caught_up:  # what is missing may be a no-op, of which we hear nothing
+        # the missing entry may be a no-op, which does not trigger `apply`
+        elif in_grace_period and not status.caught_up:
             self._catch_up_check = asyncio.get_running_loop().call_later(CATCH_UP_POLL_S, self._check_caught_up)
 
     def role(self, role: Role, term: int, leader: str | None, ready: bool) -> None:
-        """Leadership changed: clocks run only while this node leads and has applied the no-op of its term."""
-        lead = self.lead
-        again = ready and (not lead.ready or lead.term != term)
-        if again or not ready:
+        """Handle a leadership change. Lease clocks run only while this node leads and has applied its term's no-op."""
+        leadership = self.lead
+        promoted = ready and (not leadership.ready or leadership.term != term)
+        if promoted or not ready:
             self._carryover.step_down()
-        lead.update(leader, term, ready)
+        leadership.update(leader, term, ready)
         if not ready:
             self._demote()
-        elif again:
+        elif promoted:
             self._promote(term)
         self._freshness.invalidate()
         self._schedule_catch_up_check()
         self.hub.publish_state(leader is not None, self._freshness.leaderless_ms())
 
     def _promote(self, term: int) -> None:
-        lead = self.lead
-        lead.start_ticking()
-        lead.lessor.promote(lead.now(), self.store.lease_terms())
-        logger.info("leading term %d; %d lease clock(s) start with their full TTL", term, len(lead.lessor))
+        leadership = self.lead
+        leadership.start_ticking()
+        leadership.lessor.promote(leadership.now(), self.store.lease_terms())
+        logger.info("became leader in term %d; restarting the TTL of %d lease(s)", term, len(leadership.lessor))
         self.evictions.promote(term)
         self.checkpoints.promote(term)
         if not self.store.history:
-            self._tasks.spawn("founding", self._bootstrap(term))
+            self._tasks.spawn("bootstrap", self._bootstrap(term))
 
     def _demote(self) -> None:
         self.lead.stop()
@@ -244,7 +250,7 @@ class Registry:
                 lessor.forget(effect.id)
 
     async def _bootstrap(self, term: int) -> None:
-        """Begin the first history of a new cluster."""
+        """Start the first history of a new cluster."""
         command = encode(StartHistory(self._history()))
         while self.lead.ready and self.lead.term == term and not self.store.history:
             try:
@@ -259,7 +265,7 @@ class Registry:
         while True:
             self._schedule_catch_up_check()
             self._disk_health.broadcast()
-            lost_ms = self._freshness.leaderless_ms()  # a disk that does not answer hides who leads, too
+            lost_ms = self._freshness.leaderless_ms()  # a stalled disk also hides leadership changes
             self.hub.publish_state(self.lead.leader is not None and not lost_ms, lost_ms)
             await asyncio.sleep(STATE_INTERVAL_S)
 
@@ -273,13 +279,13 @@ class Registry:
         actor: str = "",
         timeout_s: float = limits.WRITE_TIMEOUT_S,
     ) -> Written | TxnDone:
-        """Apply a command on all nodes; returns when it is durable on a majority and applied here.
+        """Replicate a command. Return once it is durable on a quorum and applied on this node.
 
         Raises:
-            TooLarge: before Raft.
-            ClientError: the state machine refused it, or not all members know this kind; nothing changed.
-            NotApplied: surely not applied.
-            OutcomeUnknown: repeat it with the same idempotency key.
+            TooLarge: the encoded command exceeds the limit and was not proposed.
+            ClientError: the state machine rejected it, or the feature level is too low. Nothing changed.
+            NotApplied: it was definitely not applied.
+            OutcomeUnknown: retry with the same idempotency key.
         """
         data = encode(require_feature_level(command, self.consensus()), idempotency, actor)
         if len(data) > limits.COMMAND_BYTES_MAX:
@@ -288,19 +294,18 @@ class Registry:
         with self._disk_health.annotate_errors():
             result = await raft.propose(data, timeout_s)
         if isinstance(result, Failure):
-            fields = (FieldError(result.field, result.rule),) if result.field else ()
-            raise from_code(result.code, result.detail, fields)
+            raise to_exception(result)
         assert isinstance(result, Written | TxnDone)
         return result
 
     async def visible(self, result: Written | TxnDone, *, cluster: bool = False) -> tuple[bool, list[str]]:
-        """Wait until DNS shows a write: that of this node, and with ``cluster`` that of all others too.
+        """Wait until a write is visible in DNS on this node or, with ``cluster``, on all nodes.
 
-        A write that touches no name waits for no worker; with ``cluster`` the other nodes must have applied it.
+        A write that affects no DNS name does not wait for workers, but with ``cluster`` the other nodes must apply it.
 
         Returns:
-            Whether every DNS worker of *this* node serves it within ``limits.VISIBLE_TIMEOUT_S``; and, with
-            ``cluster``, the ids of the other nodes that did not say so in that time, dead ones included.
+            Whether every DNS worker of *this* node served it within ``limits.VISIBLE_TIMEOUT_S``, and the IDs of the
+                other nodes that did not confirm in that time, including dead ones (only with ``cluster``).
         """
         dns = result.dns if isinstance(result, Written) else 0
         if not cluster:
@@ -325,7 +330,7 @@ class Registry:
         try:
             revision, dns = _revisions.decode(payload)
         except msgspec.MsgspecError as error:
-            raise InvalidInput(f"not two revisions: {error}") from error
+            raise InvalidInput(f"cannot decode visibility request: {error}") from error
         return self._visible_here(revision, dns)
 
     async def _visible_here(self, revision: int, dns: int) -> bytes:
@@ -339,26 +344,26 @@ class Registry:
     # Leases
 
     async def heartbeat(self, items: Sequence[Beat], records: Records | None = None) -> HeartbeatResult:
-        """Renew the leases of instances, on any node.
+        """Renew the leases of instances. Works on any node.
 
         Args:
-            items: (namespace, service, instance id, lease that the caller holds or 0).
-            records: those of the items, from who has just looked them up in the state.
+            items: (namespace, service, instance ID, the client's lease or 0).
+            records: the items' instance records, if the caller has just looked them up.
 
         Raises:
-            NotApplied: no leader, or none that could confirm that it leads.
+            NotApplied: there is no leader, or it could not confirm its leadership.
         """
         return summary(items, await self._heartbeats.beat(items, records))
 
     async def renew_lease(self, id: int) -> Lease:
-        """Renew a lease by its id; the lease, with its full TTL before it. Raises NotFound, NotApplied."""
+        """Renew a lease by ID and return it. Raises NotFound or NotApplied."""
         (ttl_ms,) = await self._heartbeats.beat([("", "", "", id)])
         if ttl_ms == MISSING:
-            raise NotFound(f"lease {lease_text(id)} does not exist (any more): grant a new one")
+            raise NotFound(f"lease {lease_text(id)} does not exist or has expired: grant a new one")
         return self.store.brief_lease(id) or Lease(id, ttl_ms)
 
     async def remaining(self, lease_ids: Sequence[int]) -> dict[int, int | None]:
-        """Remaining milliseconds by the leader's clocks, ``None`` when unknown; takes 1 s at most."""
+        """Return each lease's remaining ms on the leader's clock, or ``None`` if unknown. Takes at most 1 s."""
         if self.lead.ready:
             return self._remaining_here(lease_ids)
         leader = self.lead.leader
@@ -366,8 +371,8 @@ class Registry:
             return dict.fromkeys(lease_ids)
         payload = _encoder.encode(list(lease_ids))
         try:
-            answer = await self.consensus().request(leader, _REMAINING, payload, limits.REMAINING_TIMEOUT_S)
-            return dict(zip(lease_ids, _millis.decode(answer), strict=True))
+            response = await self.consensus().request(leader, _REMAINING, payload, limits.REMAINING_TIMEOUT_S)
+            return dict(zip(lease_ids, _millis.decode(response), strict=True))
         except (RegistryError, msgspec.MsgspecError, ValueError):
             return dict.fromkeys(lease_ids)
 
@@ -376,38 +381,38 @@ class Registry:
 
     def _handle_remaining(self, peer: str, payload: bytes) -> bytes:
         if not self.lead.ready:
-            raise NotApplied(f"{self.node_id} does not lead")
+            raise NotApplied(f"{self.node_id} is not the leader")
         try:
             ids = _ids.decode(payload)
         except msgspec.MsgspecError as error:
-            raise InvalidInput(f"not a list of lease ids: {error}") from error
-        left = self._remaining_here(ids)
-        return _encoder.encode([left[id] for id in ids])
+            raise InvalidInput(f"cannot decode lease IDs: {error}") from error
+        remaining = self._remaining_here(ids)
+        return _encoder.encode([remaining[id] for id in ids])
 
-    # Reading and telling
+    # Reads and status
 
     async def barrier(self) -> None:
-        """Wait until local reads show all that was acknowledged before this call. Raises Unavailable."""
+        """Wait until local reads include every write acknowledged before this call. Raises Unavailable."""
         await self.consensus().read_barrier(limits.BARRIER_TIMEOUT_S)
 
     async def tokens(self) -> None:
-        """Wait until every token that was made before this call is known here. Raises Unavailable."""
+        """Wait until this node knows every token created before this call. Raises Unavailable."""
         await self.barrier()
 
     def staleness_ms(self) -> int:
-        """How old the local state may be: time since this node heard from the leader, or since it last knew one."""
+        """Return how stale the local state may be: the time since the last contact with a leader."""
         return self._freshness.staleness_ms()
 
     def status(self) -> RaftStatus:
-        """The cluster as this node sees it."""
+        """Return the cluster status as this node sees it, including the disk errors of its peers."""
         return self._disk_health.annotate_status(self.consensus().status())
 
     def readiness(self) -> list[Problem]:
-        """What keeps this node from being ready, each with what it keeps it from; empty: ready."""
+        """Return the reasons why this node is not ready. An empty list means ready."""
         return problems(self.status(), bool(self.store.history), self.hub.lagging_workers(), self.bootstrap_status)
 
     def consensus(self) -> Consensus:
-        """Raft, for who changes its members; raises NotApplied before it is there."""
+        """Return Raft, for example to change the membership. Raises NotApplied before :meth:`attach`."""
         if self._raft is None:
             raise NotApplied("the node is starting")
         return self._raft

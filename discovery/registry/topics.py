@@ -1,8 +1,8 @@
-"""What can be waited for: a *topic* is a part of the state whose last change has a revision, its index. Pure.
+"""Topics: the parts of the state that a blocking query or a watch can wait on. No I/O.
 
-An index is the revision of the last change, deletions included, or the compaction floor for what is not there; it
-never falls within a history, and :class:`TopicIndex` finds who waits for what a group of changes touches without looking
-at anybody else.
+A topic's *index* is the revision of its last change, including deletion, or the compaction floor if it does not exist.
+An index never decreases within a history. :class:`TopicIndex` finds the subscribers that a change affects without
+scanning the others.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from discovery.model import Change
 from discovery.store import Store
 
 Topic = tuple[str, ...]
-"""A kind and the names that it needs."""
+"""A kind followed by the names that identify the topic."""
 
 ANYTHING: Final[Topic] = ("anything",)
 CATALOG: Final[Topic] = ("catalog",)
@@ -25,27 +25,27 @@ _Member = TypeVar("_Member")
 
 
 def namespace(name: str) -> Topic:
-    """All services of a namespace."""
+    """Return the topic for all services in a namespace."""
     return ("namespace", name)
 
 
 def service(namespace: str, name: str) -> Topic:
-    """The settings and instances of a service."""
+    """Return the topic for the settings and instances of a service."""
     return ("service", namespace, name)
 
 
 def instance(namespace: str, service: str, id: str) -> Topic:
-    """One instance."""
+    """Return the topic for one instance."""
     return ("instance", namespace, service, id)
 
 
 def key(name: str) -> Topic:
-    """One public key."""
+    """Return the topic for one key."""
     return ("key", name)
 
 
 def prefix(text: str) -> Topic:
-    """All public keys that begin with ``text``."""
+    """Return the topic for all keys that start with ``text``."""
     return ("prefix", text)
 
 
@@ -61,12 +61,12 @@ _INDEX: Final[dict[str, Callable[..., int]]] = {
 
 
 def index_of(store: Store, topic: Topic) -> int:
-    """The revision of the topic's last change, or the compaction floor."""
+    """Return the revision of the topic's last change, or the compaction floor."""
     return _INDEX[topic[0]](store, *topic[1:])
 
 
 class TopicIndex(Generic[_Member]):
-    """Who is interested in what: sets of members by topic. Empty topics do not stay."""
+    """Subscribers (``members``) by topic. A topic is removed with its last subscriber."""
 
     __slots__ = ("_prefix_lengths", "members")
 
@@ -78,10 +78,10 @@ class TopicIndex(Generic[_Member]):
         return bool(self.members)
 
     def add(self, topic: Topic, member: _Member) -> None:
-        """Let ``member`` be interested in ``topic``; once is enough."""
-        known = self.members.get(topic)
-        if known is not None:
-            known[member] = None
+        """Subscribe ``member`` to ``topic``. Subscribing twice has no further effect."""
+        members = self.members.get(topic)
+        if members is not None:
+            members[member] = None
             return
         self.members[topic] = {member: None}
         if topic[0] == "prefix":
@@ -89,21 +89,21 @@ class TopicIndex(Generic[_Member]):
             self._prefix_lengths[length] = self._prefix_lengths.get(length, 0) + 1
 
     def discard(self, topic: Topic, member: _Member) -> None:
-        """Let it be interested no longer."""
-        known = self.members.get(topic)
-        if known is None:
+        """Unsubscribe ``member`` from ``topic``, if it is subscribed."""
+        members = self.members.get(topic)
+        if members is None:
             return
-        known.pop(member, None)
-        if not known:
+        members.pop(member, None)
+        if not members:
             self._drop(topic)
 
     def pop(self, topic: Topic) -> dict[_Member, None]:
-        """All members of the topic, which is empty then."""
-        found = self.members.get(topic)
-        if found is None:
+        """Remove and return all subscribers of a topic."""
+        members = self.members.get(topic)
+        if members is None:
             return {}
         self._drop(topic)
-        return found
+        return members
 
     def _drop(self, topic: Topic) -> None:
         del self.members[topic]
@@ -114,18 +114,18 @@ class TopicIndex(Generic[_Member]):
                 del self._prefix_lengths[length]
 
     def touched(self, changes: Sequence[Change]) -> dict[Topic, Sequence[Change]]:
-        """The topics, of those that somebody is interested in, that the changes of one group touch, each with its own.
+        """Return the subscribed topics that a group's changes affect, each with its changes.
 
-        It costs a few look-ups for each change, and for a key one for each length of prefix that is asked for.
+        The cost is a few lookups per change, plus one per distinct subscribed prefix length for a key.
         """
         if not self.members:
             return {}
-        found: dict[Topic, list[Change]] = {}
+        by_topic: dict[Topic, list[Change]] = {}
         for change in changes:
             for topic in self._topics_of(change):
                 if topic in self.members:
-                    found.setdefault(topic, []).append(change)
-        return {ANYTHING: changes, **found} if ANYTHING in self.members else {**found}
+                    by_topic.setdefault(topic, []).append(change)
+        return {ANYTHING: changes, **by_topic} if ANYTHING in self.members else {**by_topic}
 
     def _topics_of(self, change: Change) -> Iterator[Topic]:
         if change.resource == "key":

@@ -1,7 +1,7 @@
-"""Waiting for a change: who asked to be answered once the index of a topic exceeds what he knows.
+"""Waiters that block until a topic's index exceeds the one that the client already knows.
 
-A group of changes wakes those that wait for what it touches, found by topic, never by a walk over all. Thousands that
-wait for one thing are woken in portions with turns of the loop between them: nobody else has to wait for them.
+A change wakes only the waiters of the topics that it affects. Thousands of waiters on one topic are woken in batches
+across event loop iterations, so that they do not delay other requests.
 """
 
 from __future__ import annotations
@@ -18,64 +18,64 @@ from discovery.model import Group
 from discovery.registry.topics import Topic, TopicIndex, index_of
 from discovery.store import Store
 
-WAKES_PER_ITERATION: Final = 32  # woken in one turn of the loop: each then makes an answer, in some 0.1 ms
+WAKES_PER_ITERATION: Final = 32  # each woken waiter then builds a response, in about 0.1 ms
 
 
 class ChangeListener(Protocol):
-    """Somebody who is told of every revision."""
+    """A component that is notified of every revision."""
 
     def applied(self, group: Group) -> None:
-        """A revision was applied."""
+        """Handle a newly applied revision."""
 
     def replaced(self) -> None:
-        """The state is another: a snapshot was installed, or a history began."""
+        """Handle a replacement of the state by a snapshot or a new history."""
 
     def closed(self) -> None:
-        """The node ends."""
+        """Handle the shutdown of the node."""
 
 
 class Waiter:
-    """One who waits for a topic; :meth:`close` when it comes to nothing."""
+    """One pending wait on a topic. Call :meth:`close` to cancel it."""
 
     __slots__ = ("_notifier", "future", "index", "topic")
 
     def __init__(
-        self, waiting: ChangeNotifier, topic: Topic, index: int, future: asyncio.Future[bool] | None = None
+        self, notifier: ChangeNotifier, topic: Topic, index: int, future: asyncio.Future[bool] | None = None
     ) -> None:
-        """``future``: of another one, when one client waits for several topics."""
-        self._notifier = waiting
+        """Create a waiter. Pass another waiter's ``future`` when one client waits on several topics."""
+        self._notifier = notifier
         self.topic = topic
         self.index = index
         self.future = future or asyncio.get_running_loop().create_future()
 
     def close(self) -> None:
-        """Wait no longer; the future says False if nothing else came before."""
+        """Stop waiting. The future resolves to False if it is still pending."""
         self._notifier.discard(self)
         if not self.future.done():
             self.future.set_result(False)
 
 
 class WaiterGroup:
-    """Several of one client."""
+    """The waiters of one client that waits on several topics."""
 
     def __init__(self, waiters: Sequence[Waiter]) -> None:
         self._waiters = waiters
 
     def close(self) -> None:
-        """He waits no longer."""
-        for one in self._waiters:
-            one.close()
+        """Close all waiters."""
+        for waiter in self._waiters:
+            waiter.close()
 
 
 class ChangeNotifier:
-    """All who wait on this node.
+    """All waiters and change listeners on this node.
 
     Args:
-        store: the state as it is now.
+        store: returns the current state.
 
     Attributes:
-        followers: are told of every revision, at once.
-        closed: set for good when the node ends: nobody waits any more.
+        listeners: notified synchronously of every revision.
+        closed: set permanently at shutdown. After that, nothing waits.
     """
 
     def __init__(self, store: Callable[[], Store]) -> None:
@@ -90,12 +90,12 @@ class ChangeNotifier:
         self.listeners: list[ChangeListener] = []
         self.closed = False
 
-    # Who waits
+    # Waiting
 
     def add_waiter(self, topic: Topic, index: int, future: asyncio.Future[bool] | None = None) -> Waiter | None:
-        """Begin to wait until the topic's index exceeds ``index``; ``None`` when it does already.
+        """Start waiting until the topic's index exceeds ``index``. Return ``None`` if it already does, or at shutdown.
 
-        The waiter's future, or the one given, comes to True then; who gives up before must call :meth:`Waiter.close`.
+        The waiter's future resolves to True on a change. A caller that gives up earlier must call :meth:`Waiter.close`.
         """
         if self.closed or index_of(self._store(), topic) > index:
             return None
@@ -104,7 +104,7 @@ class ChangeNotifier:
         return waiter
 
     async def exceeds(self, topic: Topic, index: int, timeout_s: float) -> bool:
-        """Whether the topic's index exceeded ``index`` within the time."""
+        """Wait until the topic's index exceeds ``index``. Return False on timeout or shutdown."""
         waiter = self.add_waiter(topic, index)
         if waiter is None:
             return not self.closed
@@ -117,30 +117,30 @@ class ChangeNotifier:
             waiter.close()
 
     def discard(self, waiter: Waiter) -> None:
-        """Forget a waiter."""
+        """Remove a waiter."""
         self._topics.discard(waiter.topic, waiter)
 
     async def reached(self, revision: int) -> None:
         """Return once this node has applied ``revision``."""
         if self._store().revision >= revision:
             return
-        arrival: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        heapq.heappush(self._revision_waiters, (revision, next(self._sequence), arrival))
-        await arrival
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        heapq.heappush(self._revision_waiters, (revision, next(self._sequence), future))
+        await future
 
     def close(self) -> None:
-        """The node ends: whoever waits is let go, who comes later does not wait."""
+        """Release all waiters at shutdown. Later callers do not wait."""
         self.closed = True
         for topic in list(self._topics.members):
             self._due.extend(self._topics.pop(topic))
         self._wake_soon()
-        for follower in self.listeners:
-            follower.closed()
+        for listener in self.listeners:
+            listener.closed()
 
-    # What happens
+    # Notifications
 
     def applied(self, group: Group) -> None:
-        """A revision was applied."""
+        """Wake the waiters that a newly applied revision affects, and notify the listeners."""
         for topic in self._topics.touched(group.changes):
             self._collect_due(topic, group.revision)
         if self._floor != (floor := self._store().floor):
@@ -150,18 +150,18 @@ class ChangeNotifier:
             self._wake_soon()
         if self._revision_waiters:
             self._wake_revision_waiters()
-        for follower in self.listeners:
-            follower.applied(group)
+        for listener in self.listeners:
+            listener.applied(group)
 
     def replaced(self) -> None:
-        """The state is another: everybody's index is looked at anew."""
+        """Recheck every waiter and notify the listeners after the state was replaced."""
         self.recheck()
         self._wake_revision_waiters()
-        for follower in self.listeners:
-            follower.replaced()
+        for listener in self.listeners:
+            listener.replaced()
 
     def recheck(self) -> None:
-        """Wake those whose topic moved without a change of its own: its state, or the compaction floor, is another."""
+        """Wake waiters whose index advanced because the state was replaced or the compaction floor moved."""
         store = self._store()
         for topic in list(self._topics.members):
             self._collect_due(topic, index_of(store, topic))
@@ -169,7 +169,7 @@ class ChangeNotifier:
             self._wake_soon()
 
     def _collect_due(self, topic: Topic, index: int) -> None:
-        """Those that wait for less than ``index`` are due; all, but for who knows of a future that is not ours."""
+        """Queue the topic's waiters that know an older index. Those with an index from the future keep waiting."""
         for waiter in self._topics.pop(topic):
             if waiter.index < index:
                 self._due.append(waiter)
@@ -177,15 +177,15 @@ class ChangeNotifier:
                 self._topics.add(topic, waiter)
 
     def _wake_revision_waiters(self) -> None:
-        arrivals, revision = self._revision_waiters, self._store().revision
-        while arrivals and (arrivals[0][0] <= revision or arrivals[0][2].done()):
-            _, _, arrival = heapq.heappop(arrivals)
-            if not arrival.done():
-                arrival.set_result(None)
+        waiters, revision = self._revision_waiters, self._store().revision
+        while waiters and (waiters[0][0] <= revision or waiters[0][2].done()):
+            _, _, future = heapq.heappop(waiters)
+            if not future.done():
+                future.set_result(None)
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
-        """Nobody is woken within the block, which must be short: those who are due are told what happened first."""
+        """Defer wake-ups until the end of the block, which must be short. Use it to publish a shared response first."""
         self._pauses += 1
         try:
             yield

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from discovery.store.apply import restore as staging
+from discovery.store.apply import restore
 from discovery.store.snapshot import reader
 from discovery.store.snapshot.backup import restored_serial
 from discovery.store.store import Store
@@ -18,13 +18,13 @@ def with_new_history(store: Store, history: str, now_ms: int) -> Store:
     restore, this keeps the idempotency table: a retried write that survived is not applied twice.
     """
     tables = reader.load(store.snapshot().chunks())
-    revision = tables.revision + staging.STEP
+    revision = tables.revision + restore.STEP
     tables.history, tables.revision, tables.base = history, revision, revision
-    tables.serial = restored_serial(tables.serial, now_ms) + staging.STEP
+    tables.serial = restored_serial(tables.serial, now_ms) + restore.STEP
     tables.log, tables.events, tables.staged = ChangeLog(revision), EventLog(), None
     tables.events.floor = tables.catalog.changed = tables.keys.changed = revision
     leases = tables.leases.records
     for lease_id, lease in leases.items():
         leases[lease_id] = replace(lease, remaining_ms=None)
-    staging.mark_leases(tables)
+    restore.mark_leases(tables)
     return Store(tables)

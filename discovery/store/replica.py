@@ -1,7 +1,7 @@
-"""How an edge keeps a state in step: groups of changes are applied as they are, without the commands behind them.
+"""Replication to an edge, which applies change groups directly instead of commands. No I/O.
 
-Pure. What a command does beside its changes comes along as far as readers are shown it: events, the TTL of each lease
-that a record names, and which leases of a service are held back.
+Other effects of a command that readers can see travel as side data: events, the TTLs of referenced leases, and the
+braked leases of each service.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from discovery.store.tables.state import Tables
 
 TTL_UNKNOWN: Final = 0
 LeaseTtl = tuple[int, int]
-"""Id and TTL in milliseconds."""
+"""Lease ID and TTL in milliseconds."""
 BrakeState = tuple[str, str, list[tuple[int, int]]]
-"""Namespace, service, and the leases held back, each with the log time in ms since when."""
+"""Namespace, service, and the braked leases, each with the log time in ms at which it was braked."""
 
 
 class SideData(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What readers are shown with the changes: of leases and brakes that they touch, and what happened.
+    """The leases, brakes and events that belong to a sequence of change groups.
 
     Args:
-        events_floor: those up to this revision are no longer known.
+        events_floor: events up to this revision have been dropped.
     """
 
     leases: tuple[LeaseTtl, ...] = ()
@@ -38,7 +38,7 @@ class SideData(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 def side_data(tables: Tables, groups: Sequence[Group]) -> SideData:
-    """What belongs to the groups, as it is now."""
+    """Collect the side data for ``groups`` from the current state."""
     leases, brakes = {}, {}
     for group in groups:
         for change in group.changes:
@@ -54,48 +54,48 @@ def side_data(tables: Tables, groups: Sequence[Group]) -> SideData:
 
 
 def _events(tables: Tables, groups: Sequence[Group]) -> tuple[Event, ...]:
-    """The events of these revisions; mostly they are the last that happened."""
-    found = []
+    """Return the events of these revisions. They are usually the newest, so search backward."""
+    events = []
     for event in reversed(tables.events.events):
         if not groups or event.revision < groups[0].revision:
             break
         if event.revision <= groups[-1].revision:
-            found.append(event)
-    return tuple(reversed(found))
+            events.append(event)
+    return tuple(reversed(events))
 
 
 def groups(rows: Iterable[ChangeRow]) -> Iterator[Group]:
-    """The groups that :func:`discovery.store.snapshot.writer.change_rows` made rows of."""
-    for (revision, serial, time_ms), found in groupby(rows, key=lambda row: row[:3]):
-        changes = tuple(Change(*row[3:8], row[8] or row[9] or row[10], row[11]) for row in found)
+    """Rebuild the groups from the output of :func:`discovery.store.snapshot.writer.change_rows`."""
+    for (revision, serial, time_ms), group_rows in groupby(rows, key=lambda row: row[:3]):
+        changes = tuple(Change(*row[3:8], row[8] or row[9] or row[10], row[11]) for row in group_rows)
         yield Group(revision, serial, time_ms, changes)
 
 
-def follow(tables: Tables, groups: Iterable[Group], told: SideData) -> list[Group]:
-    """Apply the next groups; the same as they are kept here, their records made of shared parts.
+def follow(tables: Tables, groups: Iterable[Group], side: SideData) -> list[Group]:
+    """Apply the next groups, and return them with their records interned.
 
     Raises:
-        CorruptData: one is missing, or removes what is not there. Then the state is worth nothing any more.
+        CorruptData: a group is missing or deletes a record that does not exist. The state must then be discarded.
     """
-    for lease, ttl_ms in told.leases:
+    for lease, ttl_ms in side.leases:
         if lease not in tables.leases.records or tables.leases.records[lease].ttl_ms != ttl_ms:
             tables.leases.replace(lease, tables.interner.ttls.intern(ttl_ms, []), implicit=True)
-    if told.events_floor > tables.revision:
-        tables.events.floor = told.events_floor
-    tables.events.extend(list(told.events))
-    step = _Applier(tables, {lease: None for lease, _ in told.leases})
-    kept = [step.apply_group(group) for group in groups]
-    for lease in step.detached:
+    if side.events_floor > tables.revision:
+        tables.events.floor = side.events_floor
+    tables.events.extend(list(side.events))
+    applier = _Applier(tables, {lease: None for lease, _ in side.leases})
+    applied = [applier.apply_group(group) for group in groups]
+    for lease in applier.detached:
         if lease in tables.leases.records and not tables.leases.count(lease):
-            del tables.leases.records[lease]  # nothing hangs on it: of no interest here
+            del tables.leases.records[lease]  # an edge needs only leases with attachments
             tables.brakes.release(lease)
-    for namespace, service, held in told.brakes:
+    for namespace, service, held in side.brakes:
         _set_brake(tables, (namespace, service), held)
-    return kept
+    return applied
 
 
 def _set_brake(tables: Tables, key: tuple[str, str], held: list[tuple[int, int]]) -> None:
-    """Hold back these leases of a service and no others; one that is not known yet is told again when it is."""
+    """Replace a service's braked leases. An unknown lease is skipped; the node sends it again with its records."""
     brakes = tables.brakes
     before = brakes.services.pop(key, None)
     for lease in () if before is None else before.held:
@@ -106,23 +106,25 @@ def _set_brake(tables: Tables, key: tuple[str, str], held: list[tuple[int, int]]
 
 
 class _Applier:
-    """Groups being applied; ``loose`` are the leases from which something may have been taken."""
+    """Applier of change groups. ``detached`` collects the leases that may have lost an attachment."""
 
     __slots__ = ("detached", "tables")
 
-    def __init__(self, tables: Tables, loose: dict[int, None]) -> None:
+    def __init__(self, tables: Tables, detached: dict[int, None]) -> None:
         self.tables = tables
-        self.detached = loose
+        self.detached = detached
 
     def apply_group(self, group: Group) -> Group:
         tables = self.tables
         if group.revision != tables.revision + 1:
-            raise CorruptData(f"revision {group.revision} came after {tables.revision}: one is missing")
+            raise CorruptData(
+                f"revision {group.revision} does not follow revision {tables.revision}: changes are missing"
+            )
         try:
-            kept = tuple([self._apply(group.revision, change) for change in group.changes])
+            changes = tuple([self._apply(group.revision, change) for change in group.changes])
         except KeyError as error:
-            raise CorruptData(f"revision {group.revision} removes what is not there: {error}") from error
-        group = msgspec.structs.replace(group, changes=kept)
+            raise CorruptData(f"revision {group.revision} deletes a record that does not exist: {error}") from error
+        group = msgspec.structs.replace(group, changes=changes)
         tables.time_ms = max(tables.time_ms, group.time_ms)
         tables.commit(group)
         return group
@@ -133,7 +135,8 @@ class _Applier:
             return self._put_instance(change, record)
         if isinstance(record, ServiceRecord):
             catalog.put_service(record)
-            catalog.mark_changed(change.namespace, change.service, revision)  # a brake's is not the record's own
+            # a brake change does not update the record's revision
+            catalog.mark_changed(change.namespace, change.service, revision)
         elif isinstance(record, KeyRecord):
             self._put_key(change.name, record)
         elif change.resource == "instance":
@@ -171,14 +174,14 @@ class _Applier:
             self._detach(old.lease, key)
         self._attach(record.lease, key)
 
-    def _attach(self, lease: int, what: Instance | str) -> None:
-        """A lease that was not told has ended meanwhile: that is among the changes to come, and its TTL is unknown."""
+    def _attach(self, lease: int, item: Instance | str) -> None:
+        """Attach an item to a lease. A lease missing from the side data has already ended, so its TTL is unknown."""
         if lease:
             if lease not in self.tables.leases.records:
                 self.tables.leases.replace(lease, TTL_UNKNOWN, implicit=True)
-            self.tables.leases.attach(lease, what)
+            self.tables.leases.attach(lease, item)
 
-    def _detach(self, lease: int, what: Instance | str) -> None:
+    def _detach(self, lease: int, item: Instance | str) -> None:
         if lease in self.tables.leases.records:
-            self.tables.leases.detach(lease, what)
+            self.tables.leases.detach(lease, item)
             self.detached[lease] = None

@@ -1,4 +1,4 @@
-"""What an older version wrote is all there in this one (tests/data/before-members), and the way back is guarded."""
+"""A node starts on data written by an older version (tests/data/before-members), and unsafe downgrades fail."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TXN = (
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[Node]:
-    """A node on a copy of the older version's directory, not started."""
+    """Yield a stopped node with a copy of the older version's data directory."""
     shutil.copytree(FROZEN / "node", tmp_path / "n1")
     node = Node("n1", tmp_path)
     try:
@@ -38,16 +38,16 @@ def identity(node: Node) -> Any:
 
 
 def level(node: Node) -> int:
-    found: int = node.request("GET", "cluster").json()["level"]
-    return found
+    value: int = node.request("GET", "cluster").json()["level"]
+    return value
 
 
 def found(node: Node) -> dict[str, Any]:
-    """What the API answers, in the form of ``expected.json``."""
-    instances = [one for one in get(node, "instances")["instances"] if one["namespace"] != "system"]
-    for one in instances:
-        if one["lease"]:
-            one["lease"]["remaining"] = None
+    """Return the node's API responses in the form of ``expected.json``."""
+    instances = [instance for instance in get(node, "instances")["instances"] if instance["namespace"] != "system"]
+    for instance in instances:
+        if instance["lease"]:
+            instance["lease"]["remaining"] = None
     lease = get(node, f"leases/{EXPECTED['lease']['id']}")
     del lease["remaining"]
     services = {name: get(node, "namespaces/{}/services/{}".format(*name.split("/"))) for name in EXPECTED["services"]}
@@ -62,22 +62,22 @@ def found(node: Node) -> dict[str, Any]:
     }
 
 
-def known(shown: Any, expected: Any) -> Any:
-    """``shown`` without the fields that the older version did not have."""
+def known(actual: Any, expected: Any) -> Any:
+    """Return ``actual`` without the fields that the older version did not have."""
     if isinstance(expected, dict):
-        return {name: known(shown[name], value) for name, value in expected.items()}
-    if isinstance(expected, list) and len(shown) == len(expected):
-        return [known(*pair) for pair in zip(shown, expected, strict=True)]
-    return shown
+        return {name: known(actual[name], value) for name, value in expected.items()}
+    if isinstance(expected, list) and len(actual) == len(expected):
+        return [known(*pair) for pair in zip(actual, expected, strict=True)]
+    return actual
 
 
 def get(node: Node, path: str) -> Any:
-    answer = node.request("GET", path)
-    assert answer.status == 200, (path, answer.body)
-    return answer.json()
+    response = node.request("GET", path)
+    assert response.status == 200, (path, response.body)
+    return response.json()
 
 
-def test_everything_that_an_older_version_wrote_is_there(node: Node) -> None:
+def test_older_data_directory_loads_completely(node: Node) -> None:
     before = identity(node)
     node.start().wait_ready()
     expected = {name: value for name, value in EXPECTED.items() if name != "revision"}
@@ -85,11 +85,13 @@ def test_everything_that_an_older_version_wrote_is_there(node: Node) -> None:
     assert get(node, "cluster")["revision"] >= EXPECTED["revision"]
     assert sorted(node.query("web.default").addresses) == [f"10.0.0.{number}" for number in range(1, 7)]
     assert node.query("slow.default", "AAAA").addresses == ["fd00::1"]
-    again = node.request("POST", "txn", TXN, headers={"Idempotency-Key": "once"})
+    retry = node.request("POST", "txn", TXN, headers={"Idempotency-Key": "once"})
     written = next(item["revision"] for item in EXPECTED["keys"] if item["key"] == "txn")
-    assert (again.status, again.json()["revision"]) == (200, written), "the older version had answered this one"
+    assert (retry.status, retry.json()["revision"]) == (200, written), (
+        "the result stored by the older version must be returned"
+    )
     assert node.register("web", "web-9", "10.0.0.9", ttl=None).status == 201
-    eventually(lambda: level(node) == LEVEL, 30, "the rise of the level")
+    eventually(lambda: level(node) == LEVEL, 30, "the feature level to rise")
     eventually(lambda: identity(node).get("level") == LEVEL, 30, "the level in the identity")
     after = identity(node)
     assert {name: after[name] for name in ("node", "zone", "incarnation", "cluster")} == {
@@ -97,7 +99,7 @@ def test_everything_that_an_older_version_wrote_is_there(node: Node) -> None:
     }
 
 
-def test_the_way_back_is_open_until_the_level_has_risen_and_closed_afterwards(node: Node) -> None:
+def test_downgrade_works_only_until_feature_level_rises(node: Node) -> None:
     before = (node.data / "identity.json").read_bytes()
     node.prefix = OLDER
     node.start().wait_ready()
@@ -113,9 +115,9 @@ def test_the_way_back_is_open_until_the_level_has_risen_and_closed_afterwards(no
     eventually(lambda: identity(node).get("level") == LEVEL, 30, "the level in the identity")
     assert "10.0.0.9" in node.query("web.default").addresses
     node.kill()
-    assert identity(node)["format"] == 2, "a version without levels says what it found and does not start"
+    assert identity(node)["format"] == 2, "a version without feature levels must reject this format"
 
     node.prefix = OLDER
     assert node.start().wait_exit(60) == 2
-    assert f"at feature level {LEVEL}, this version knows up to 1" in node.log()
-    assert "Way out: install the version the other members run" in node.log()
+    assert f"at feature level {LEVEL}, but this version supports only up to 1" in node.log()
+    assert "Install the version that the other members run" in node.log()

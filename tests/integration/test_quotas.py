@@ -33,9 +33,9 @@ def start(tmp_path: Path) -> Iterator[Callable[[], Node]]:
 
 def operate(node: Node, *arguments: str, code: int = 0) -> str:
     line = [PROGRAM, *arguments, "--server", node.url, "--token-file", str(node.data / "operator-token")]
-    done = subprocess.run(line, capture_output=True, text=True, check=False)
-    assert done.returncode == code, done.stdout + done.stderr
-    return done.stdout
+    process = subprocess.run(line, capture_output=True, text=True, check=False)
+    assert process.returncode == code, process.stdout + process.stderr
+    return process.stdout
 
 
 def bearer(token: str) -> dict[str, str]:
@@ -49,10 +49,10 @@ def new_token(node: Node, name: str, rule: str) -> dict[str, str]:
 def fill(write: Callable[[int], HttpResponse], attempts: int) -> str:
     """Write until a request is refused, and return the reason."""
     for number in range(attempts):
-        answer = write(number)
-        if answer.status >= 400:
-            assert answer.status == 503, answer.body
-            return answer.body.decode()
+        response = write(number)
+        if response.status >= 400:
+            assert response.status == 503, response.body
+            return response.body.decode()
     pytest.fail(f"all {attempts} writes were accepted")
 
 
@@ -100,7 +100,7 @@ def test_consul_discovery_works_with_a_full_key_store(start: Callable[[], Node])
         ("agent/check/update/service:api", {"Status": "critical", "Output": "x" * 1_000}, []),
         ("agent/service/maintenance/api?enable=true", None, []),
     ):
-        answer = node.request("PUT", f"/v1/{path}", body, headers=client)
-        assert answer.status == 200, answer.body
+        response = node.request("PUT", f"/v1/{path}", body, headers=client)
+        assert response.status == 200, response.body
         eventually(lambda addresses=addresses: node.query("api.default").addresses == addresses)
     assert "of its key_bytes quota" in operate(node, "status", code=1)

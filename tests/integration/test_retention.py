@@ -31,8 +31,8 @@ def path(service: str) -> str:
 
 
 def status(node: Node, service: str) -> str | None:
-    answer = node.request("GET", path(service))
-    return None if answer.status == 404 else answer.json()["status"]
+    response = node.request("GET", path(service))
+    return None if response.status == 404 else response.json()["status"]
 
 
 def in_dns(node: Node, service: str) -> bool:

@@ -11,47 +11,47 @@ from discovery import limits
 from discovery.command import Batch, Deregister, Failure, Guards, Register, Result, SetStatus
 from discovery.core import feature_levels, validation
 from discovery.errors import FieldError
-from discovery.store.apply import catalog as registrations
+from discovery.store.apply import catalog
 from discovery.store.apply.context import ApplyContext, invalid, limit_reached, unknown_lease
 from discovery.store.apply.kv import check_legacy_limits
 from discovery.store.apply.quotas import Growth
 from discovery.store.tables.state import Tables
 
 
-def apply(work: ApplyContext, batch: Batch) -> Result:
+def apply(ctx: ApplyContext, batch: Batch) -> Result:
     """Apply all changes of a batch, or none."""
-    if failure := refusal(work, batch):
+    if failure := refusal(ctx, batch):
         return failure
     for grant in batch.grants:
-        work.start_lease(grant.id, grant.ttl_ms, implicit=True)
+        ctx.start_lease(grant.id, grant.ttl_ms, implicit=True)
     for key in batch.deletes:
-        if key in work.tables.keys.records:
-            work.remove_key(key, "deleted")
+        if key in ctx.tables.keys.records:
+            ctx.remove_key(key, "deleted")
     for put in batch.puts:
-        work.put_key(put.key, put.value, put.lease)
+        ctx.put_key(put.key, put.value, put.lease)
     for change in batch.instances:
         if isinstance(change, Register):
-            registrations.put_permanent(work, change)
+            catalog.put_permanent(ctx, change)
         elif isinstance(change, SetStatus):
-            registrations.set_status(work, change)
+            catalog.set_status(ctx, change)
         else:
-            registrations.deregister(work, change)
-    return work.written()
+            catalog.deregister(ctx, change)
+    return ctx.written()
 
 
-def refusal(work: ApplyContext, batch: Batch) -> Failure | None:
+def refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
     """Return the reason why a batch cannot be applied, or ``None``. Changes nothing."""
     if errors := _validate(batch):
         return invalid(errors)
-    if not _guards_hold(work.tables, batch.guards):
+    if not _guards_hold(ctx.tables, batch.guards):
         return Failure("precondition_failed", "the state changed after it was read: read it again and retry")
-    return _instance_refusal(work, batch) or _lease_refusal(work, batch) or _capacity_refusal(work, batch)
+    return _instance_refusal(ctx, batch) or _lease_refusal(ctx, batch) or _capacity_refusal(ctx, batch)
 
 
 def target(change: Register | SetStatus | Deregister) -> tuple[str, str, str]:
     """Return the namespace, service and id of the instance that a command changes."""
-    named = change.instance if isinstance(change, Register) else change
-    return named.namespace, named.service, named.id
+    subject = change.instance if isinstance(change, Register) else change
+    return subject.namespace, subject.service, subject.id
 
 
 def _validate(batch: Batch) -> list[FieldError]:
@@ -94,41 +94,41 @@ def _guards_hold(tables: Tables, guards: Guards) -> bool:
     return True
 
 
-def _instance_refusal(work: ApplyContext, batch: Batch) -> Failure | None:
+def _instance_refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
     for change in batch.instances:
-        if isinstance(change, Register) and (failure := registrations.permanent_refusal(work, change)):
+        if isinstance(change, Register) and (failure := catalog.permanent_refusal(ctx, change)):
             return failure
-        if isinstance(change, SetStatus) and work.tables.catalog.instance(*target(change)) is None:
+        if isinstance(change, SetStatus) and ctx.tables.catalog.instance(*target(change)) is None:
             return Failure("not_found", f"instance {change.id} does not exist: register it first", "id", "must exist")
     return None
 
 
-def _lease_refusal(work: ApplyContext, batch: Batch) -> Failure | None:
-    held = work.tables.leases.records
+def _lease_refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
+    leases = ctx.tables.leases.records
     attached: dict[int, list[str]] = {}
     for put in batch.puts:
         if put.lease:
             attached.setdefault(put.lease, []).append(put.key)
     for grant in batch.grants:
-        if grant.id in held:
-            return registrations.lease_exists(grant.id)
+        if grant.id in leases:
+            return catalog.lease_exists(grant.id)
         if len(attached.pop(grant.id)) > limits.LEASE_ATTACHMENTS_MAX:
             return invalid([FieldError("lease", f"must carry at most {limits.LEASE_ATTACHMENTS_MAX} keys")])
     for lease_id, keys in attached.items():
         if (
-            failure := registrations.check_attachment_limit(work, lease_id, keys)
-            if lease_id in held
+            failure := catalog.check_attachment_limit(ctx, lease_id, keys)
+            if lease_id in leases
             else unknown_lease(lease_id)
         ):
             return failure
     return None
 
 
-def _capacity_refusal(work: ApplyContext, batch: Batch) -> Failure | None:
+def _capacity_refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
     """Check the net growth against the quotas."""
-    if work.level < feature_levels.QUOTAS:
-        return _legacy_capacity_refusal(work, batch)
-    growth = Growth(work)
+    if ctx.level < feature_levels.QUOTAS:
+        return _legacy_capacity_refusal(ctx, batch)
+    growth = Growth(ctx)
     growth.add_leases(len(batch.grants))
     for key in batch.deletes:
         growth.delete_key(key)
@@ -137,22 +137,22 @@ def _capacity_refusal(work: ApplyContext, batch: Batch) -> Failure | None:
     for change in batch.instances:
         if isinstance(change, Register):
             growth.put_instance(change.instance)
-        elif isinstance(change, Deregister) and (record := work.tables.catalog.instance(*target(change))):
+        elif isinstance(change, Deregister) and (record := ctx.tables.catalog.instance(*target(change))):
             growth.delete_instance(record)
     return growth.refusal(use_reserve=batch.use_reserve)
 
 
-def _legacy_capacity_refusal(work: ApplyContext, batch: Batch) -> Failure | None:
+def _legacy_capacity_refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
     """Check a dry run against the limits of levels 1 to 6, where deletions earn no credit."""
-    catalog = work.tables.catalog
+    table = ctx.tables.catalog
     registered = [target(change) for change in batch.instances if isinstance(change, Register)]
-    instances = [names for names in registered if catalog.instance(*names) is None]
-    services = {names[:2] for names in instances if catalog.find(*names[:2]) is None}
-    for what, added, present, limit in (
-        ("leases", len(batch.grants), len(work.tables.leases.records), limits.LEASES_MAX),
-        ("instances", len(instances), catalog.instances, limits.INSTANCES_MAX),
-        ("services", len(services), catalog.services, limits.SERVICES_MAX),
+    instances = [names for names in registered if table.instance(*names) is None]
+    services = {names[:2] for names in instances if table.find(*names[:2]) is None}
+    for resource, added, present, limit in (
+        ("leases", len(batch.grants), len(ctx.tables.leases.records), limits.LEASES_MAX),
+        ("instances", len(instances), table.instances, limits.INSTANCES_MAX),
+        ("services", len(services), table.services, limits.SERVICES_MAX),
     ):
         if added and present + added > limit:
-            return limit_reached(what, limit)
-    return check_legacy_limits(work, batch.puts)
+            return limit_reached(resource, limit)
+    return check_legacy_limits(ctx, batch.puts)

@@ -1,4 +1,4 @@
-"""Commands of the catalogue: register, deregister, status, and the settings of a service."""
+"""Catalog commands: register, deregister, set status, and service settings."""
 
 from __future__ import annotations
 
@@ -15,33 +15,33 @@ from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.drains import Drain
 
 
-def register(work: ApplyContext, command: Register) -> Result:
-    """Put an instance and settle its lease (CONTRACT section 2, Instances)."""
-    given = command.instance
-    state = work.tables.catalog.find(given.namespace, given.service)
-    record = None if state is None else state.instances.get(given.id)
-    spec, errors = _resolve_spec(work, command, state, record)
+def register(ctx: ApplyContext, command: Register) -> Result:
+    """Create or replace an instance, and grant, join or renew its lease."""
+    requested = command.instance
+    state = ctx.tables.catalog.find(requested.namespace, requested.service)
+    record = None if state is None else state.instances.get(requested.id)
+    spec, errors = _resolve_spec(ctx, command, state, record)
     if errors:
         return invalid(errors)
-    refusal = _registration_refusal(work, command, state, record)
+    refusal = _registration_refusal(ctx, command, state, record)
     if refusal is not None:
         return refusal
-    lease = _resolve_lease(work, command, state, record)
+    lease = _resolve_lease(ctx, command, state, record)
     if isinstance(lease, Failure):
         return lease
-    drain = work.tables.drains.after_registration(command, work.time_ms) if lease[0] else None
+    drain = ctx.tables.drains.after_registration(command, ctx.time_ms) if lease[0] else None
     if drain is not None:
         spec = _with_status(spec, drain.status)
-    if record is not None and _is_unchanged(work, record, spec, lease):
-        result = _renew(work, record, lease)
-    elif refusal := _quota_refusal(work, record, spec, lease[0]):
+    if record is not None and _is_unchanged(ctx, record, spec, lease):
+        result = _renew(ctx, record, lease)
+    elif refusal := _quota_refusal(ctx, record, spec, lease[0]):
         return refusal
     else:
-        result = _replace(work, record, spec, lease, _event_detail(command, record, drain))
+        result = _replace(ctx, record, spec, lease, _event_detail(command, record, drain))
     if drain is None:
-        work.tables.drains.discard((given.namespace, given.service, given.id))
+        ctx.tables.drains.discard((requested.namespace, requested.service, requested.id))
     else:
-        work.tables.drains.put(drain)
+        ctx.tables.drains.put(drain)
     return result
 
 
@@ -51,31 +51,31 @@ def _event_detail(command: Register, old: InstanceRecord | None, drain: Drain | 
     return "" if old.lease in (0, command.holder, command.join) else "replaced by another holder"
 
 
-def permanent_refusal(work: ApplyContext, command: Register) -> Failure | None:
+def permanent_refusal(ctx: ApplyContext, command: Register) -> Failure | None:
     """Return the reason why :func:`register` would refuse an instance without a lease. Changes nothing."""
-    given = command.instance
-    state = work.tables.catalog.find(given.namespace, given.service)
-    record = None if state is None else state.instances.get(given.id)
-    _, errors = _resolve_spec(work, command, state, record)
-    return invalid(errors) if errors else _registration_refusal(work, command, state, record)
+    requested = command.instance
+    state = ctx.tables.catalog.find(requested.namespace, requested.service)
+    record = None if state is None else state.instances.get(requested.id)
+    _, errors = _resolve_spec(ctx, command, state, record)
+    return invalid(errors) if errors else _registration_refusal(ctx, command, state, record)
 
 
-def put_permanent(work: ApplyContext, command: Register) -> None:
-    """Put an instance that passed :func:`permanent_refusal`."""
-    given = command.instance
-    state = work.tables.catalog.find(given.namespace, given.service)
-    record = None if state is None else state.instances.get(given.id)
-    spec, _ = _resolve_spec(work, command, state, record)
-    work.tables.drains.discard((given.namespace, given.service, given.id))
+def put_permanent(ctx: ApplyContext, command: Register) -> None:
+    """Store an instance that passed :func:`permanent_refusal`."""
+    requested = command.instance
+    state = ctx.tables.catalog.find(requested.namespace, requested.service)
+    record = None if state is None else state.instances.get(requested.id)
+    spec, _ = _resolve_spec(ctx, command, state, record)
+    ctx.tables.drains.discard((requested.namespace, requested.service, requested.id))
     if record is None or record.lease or record.spec != spec:
-        _replace(work, record, spec, (0, 0, False), "replaced by another holder" if record and record.lease else "")
+        _replace(ctx, record, spec, (0, 0, False), "replaced by another holder" if record and record.lease else "")
 
 
-def _quota_refusal(work: ApplyContext, old: InstanceRecord | None, spec: Instance, lease_id: int) -> Failure | None:
-    if fits_any_registration(work.tables) or work.is_own_registration(spec):
+def _quota_refusal(ctx: ApplyContext, old: InstanceRecord | None, spec: Instance, lease_id: int) -> Failure | None:
+    if fits_any_registration(ctx.tables) or ctx.is_own_registration(spec):
         return None
-    leases = work.tables.leases
-    growth = Growth(work)
+    leases = ctx.tables.leases
+    growth = Growth(ctx)
     growth.put_instance(spec)
     if lease_id and lease_id not in leases.records:
         replaces_lease = (
@@ -86,23 +86,23 @@ def _quota_refusal(work: ApplyContext, old: InstanceRecord | None, spec: Instanc
 
 
 def _resolve_spec(
-    work: ApplyContext, command: Register, state: ServiceState | None, record: InstanceRecord | None
+    ctx: ApplyContext, command: Register, state: ServiceState | None, record: InstanceRecord | None
 ) -> tuple[Instance, list[FieldError]]:
-    """The instance as it would be kept, and the rules it breaks."""
-    given = command.instance
-    errors = validation.identity(given)
+    """Return the instance as it would be stored, and its validation errors."""
+    requested = command.instance
+    errors = validation.identity(requested)
     if command.if_revision is not None:
         errors += validation.revision(command.if_revision)
     if command.ttl_ms is not None:
         errors += validation.ttl(command.ttl_ms)
         if command.join:
             errors.append(FieldError("lease", "must not be given together with ttl"))
-    namespace, service = (given.namespace, given.service) if state is None else (state.namespace, state.name)
-    spec = work.tables.interner.instance(given, namespace, service, errors)
+    namespace, service = (requested.namespace, requested.service) if state is None else (state.namespace, state.name)
+    spec = ctx.tables.interner.instance(requested, namespace, service, errors)
     if record is not None and not command.status_given and record.spec.status != spec.status:
         spec = _with_status(spec, record.spec.status)
     if record is not None and spec.checks and record.spec.checks and spec.checks.items == record.spec.checks.items:
-        # Through whichever node the same comes again: who runs the checks does not change by that.
+        # Registering the same checks through another node does not change which node runs them.
         spec = msgspec.structs.replace(spec, checks=record.spec.checks)
     return spec, errors
 
@@ -112,7 +112,7 @@ def _with_status(spec: Instance, status: Status) -> Instance:
 
 
 def _registration_refusal(
-    work: ApplyContext, command: Register, state: ServiceState | None, record: InstanceRecord | None
+    ctx: ApplyContext, command: Register, state: ServiceState | None, record: InstanceRecord | None
 ) -> Failure | None:
     if command.if_revision is not None:
         refusal = check_revision(command.if_revision, record.mod_revision if record else 0)
@@ -121,9 +121,9 @@ def _registration_refusal(
     if state is not None and state.record is not None and state.record.spec.type == "external":
         text = f"service {state.name} is external and has no instances: change its type first"
         return Failure("conflict", text, "type", "must not be external")
-    if work.level >= feature_levels.QUOTAS:
+    if ctx.level >= feature_levels.QUOTAS:
         return None
-    catalog = work.tables.catalog
+    catalog = ctx.tables.catalog
     if record is None and catalog.instances >= limits.INSTANCES_MAX:
         return limit_reached("instances", limits.INSTANCES_MAX)
     if state is None and catalog.services >= limits.SERVICES_MAX:
@@ -132,91 +132,91 @@ def _registration_refusal(
 
 
 def _resolve_lease(
-    work: ApplyContext, command: Register, state: ServiceState | None, record: InstanceRecord | None
+    ctx: ApplyContext, command: Register, state: ServiceState | None, record: InstanceRecord | None
 ) -> tuple[int, int, bool] | Failure:
-    """The lease that the instance will hang on: (id or 0, TTL in ms, own)."""
+    """Return the lease that the instance will be attached to, as (ID or 0, TTL in ms, implicit)."""
     if command.join:
-        return _join_lease(work, command)
+        return _join_lease(ctx, command)
     ttl_ms = command.ttl_ms
     if not command.ttl_given:
         settings = None if state is None else state.record
         ttl_ms = (settings and settings.spec.default_ttl_ms) or limits.LEASE_TTL_MS_DEFAULT
     if ttl_ms is None:
         return 0, 0, False
-    leases = work.tables.leases.records
+    leases = ctx.tables.leases.records
     if record is not None and record.lease and record.lease == command.holder and leases[record.lease].implicit:
         return record.lease, ttl_ms, True
     if errors := validation.lease_id(command.new_lease, "new_lease"):
         return invalid(errors)
     if command.new_lease in leases:
         return lease_exists(command.new_lease)
-    if work.level < feature_levels.QUOTAS and len(leases) >= limits.LEASES_MAX:
+    if ctx.level < feature_levels.QUOTAS and len(leases) >= limits.LEASES_MAX:
         return limit_reached("leases", limits.LEASES_MAX)
     return command.new_lease, ttl_ms, True
 
 
-def _join_lease(work: ApplyContext, command: Register) -> tuple[int, int, bool] | Failure:
-    held = work.tables.leases.records.get(command.join)
-    if held is None:
+def _join_lease(ctx: ApplyContext, command: Register) -> tuple[int, int, bool] | Failure:
+    lease = ctx.tables.leases.records.get(command.join)
+    if lease is None:
         return unknown_lease(command.join)
-    return check_attachment_limit(work, command.join, [command.instance]) or (command.join, held.ttl_ms, held.implicit)
+    return check_attachment_limit(ctx, command.join, [command.instance]) or (command.join, lease.ttl_ms, lease.implicit)
 
 
-def check_attachment_limit(work: ApplyContext, lease_id: int, things: list[Instance] | list[str]) -> Failure | None:
-    """The refusal when a lease cannot carry ``things`` (each named once) beside what hangs on it already."""
-    leases = work.tables.leases
+def check_attachment_limit(ctx: ApplyContext, lease_id: int, items: list[Instance] | list[str]) -> Failure | None:
+    """Return a failure if attaching the distinct ``items`` would exceed the lease's attachment limit."""
+    leases = ctx.tables.leases
     count = leases.count(lease_id)
-    most = limits.LEASE_ATTACHMENTS_MAX
-    if count + len(things) <= most or count + sum(not leases.is_attached(lease_id, thing) for thing in things) <= most:
+    limit = limits.LEASE_ATTACHMENTS_MAX
+    if count + len(items) <= limit or count + sum(not leases.is_attached(lease_id, item) for item in items) <= limit:
         return None
-    text = f"lease {lease_text(lease_id)} would carry more than {most} instances and keys: use another lease"
-    return Failure("conflict", text, "lease", f"must carry at most {most} things")
+    text = f"lease {lease_text(lease_id)} would carry more than {limit} instances and keys: use another lease"
+    return Failure("conflict", text, "lease", f"must carry at most {limit} things")
 
 
 def lease_exists(lease_id: int) -> Failure:
-    """The refusal of an id for a new lease that another lease has."""
+    """Return the failure for a new lease whose ID is already in use."""
     text = f"lease {lease_text(lease_id)} exists already: repeat the request with another id"
     return Failure("conflict", text, "lease", "must be new")
 
 
-def _is_unchanged(work: ApplyContext, record: InstanceRecord, spec: Instance, lease: tuple[int, int, bool]) -> bool:
+def _is_unchanged(ctx: ApplyContext, record: InstanceRecord, spec: Instance, lease: tuple[int, int, bool]) -> bool:
     lease_id, ttl_ms, _ = lease
     if record.lease != lease_id or record.spec != spec:
         return False
-    return not lease_id or work.tables.leases.records[lease_id].ttl_ms == ttl_ms
+    return not lease_id or ctx.tables.leases.records[lease_id].ttl_ms == ttl_ms
 
 
-def _renew(work: ApplyContext, record: InstanceRecord, lease: tuple[int, int, bool]) -> Result:
-    """The same body from the same holder: the lease starts anew, nothing else moves."""
-    lease_id, ttl_ms, own = lease
+def _renew(ctx: ApplyContext, record: InstanceRecord, lease: tuple[int, int, bool]) -> Result:
+    """Handle an identical registration from the same holder: restart the lease and change nothing else."""
+    lease_id, ttl_ms, implicit = lease
     if lease_id:
-        work.start_lease(lease_id, ttl_ms, implicit=own)
+        ctx.start_lease(lease_id, ttl_ms, implicit=implicit)
         spec = record.spec  # releasing a brake may have changed the record's revision
-        record = work.tables.catalog.instance(spec.namespace, spec.service, spec.id) or record
-    return work.written(dns=record.mod_revision, instance=record, lease=work.brief_lease(lease_id))
+        record = ctx.tables.catalog.instance(spec.namespace, spec.service, spec.id) or record
+    return ctx.written(dns=record.mod_revision, instance=record, lease=ctx.brief_lease(lease_id))
 
 
 def _replace(
-    work: ApplyContext, old: InstanceRecord | None, spec: Instance, lease: tuple[int, int, bool], detail: str
+    ctx: ApplyContext, old: InstanceRecord | None, spec: Instance, lease: tuple[int, int, bool], detail: str
 ) -> Result:
-    lease_id, ttl_ms, own = lease
-    revision = work.revision
+    lease_id, ttl_ms, implicit = lease
+    revision = ctx.revision
     if old is None:
         record = InstanceRecord(spec, lease_id, revision, revision, 1)
-        work.put_instance(record, "registered", detail)
+        ctx.put_instance(record, "registered", detail)
     else:
         record = InstanceRecord(spec, lease_id, old.create_revision, revision, old.version + 1)
-        work.put_instance(record, "updated", detail)
+        ctx.put_instance(record, "updated", detail)
         if old.lease and old.lease != lease_id:
-            work.detach(old.lease, spec)
+            ctx.detach(old.lease, spec)
     if lease_id:
-        work.start_lease(lease_id, ttl_ms, implicit=own)
-        work.attach(lease_id, spec)
-    return work.written(created=old is None, instance=record, lease=work.brief_lease(lease_id))
+        ctx.start_lease(lease_id, ttl_ms, implicit=implicit)
+        ctx.attach(lease_id, spec)
+    return ctx.written(created=old is None, instance=record, lease=ctx.brief_lease(lease_id))
 
 
 def check_holder(record: InstanceRecord, holder: int) -> Failure | None:
-    """The refusal when a caller names a holder that is not (or no longer) the instance's."""
+    """Return a failure if the client names a lease that does not hold the instance."""
     if not holder or record.lease == holder:
         return None
     text = (
@@ -226,53 +226,53 @@ def check_holder(record: InstanceRecord, holder: int) -> Failure | None:
     return Failure("holder_conflict", text, "lease", "must be the lease that holds the instance")
 
 
-def deregister(work: ApplyContext, command: Deregister) -> Result:
-    """Remove an instance; gone already is no error."""
+def deregister(ctx: ApplyContext, command: Deregister) -> Result:
+    """Remove an instance. A missing instance is not an error."""
     names = (command.namespace, command.service, command.id)
     if errors := validation.names(*names) + validation.revision(command.if_revision):
         return invalid(errors)
-    record = work.tables.catalog.instance(*names)
+    record = ctx.tables.catalog.instance(*names)
     refusal = check_revision(command.if_revision, record.mod_revision if record else 0)
     if refusal is None and record is not None:
         refusal = check_holder(record, command.holder)
     if refusal is not None:
         return refusal
     if record is None:
-        work.tables.drains.discard(names)
-        return work.written(dns=work.tables.catalog.index(work.tables.log.floor, *names))
-    work.remove_instance(record, command.reason, None, command.detail)
+        ctx.tables.drains.discard(names)
+        return ctx.written(dns=ctx.tables.catalog.index(ctx.tables.log.floor, *names))
+    ctx.remove_instance(record, command.reason, None, command.detail)
     if record.lease:
-        work.detach(record.lease, record.spec)
-    return work.written(deleted=1)
+        ctx.detach(record.lease, record.spec)
+    return ctx.written(deleted=1)
 
 
-def guarded(work: ApplyContext, command: Guarded) -> Result:
-    """Register or deregister, if nothing that this was decided by has changed since."""
-    if any(_last_change(work, place) > command.revision for place in command.places):
+def guarded(ctx: ApplyContext, command: Guarded) -> Result:
+    """Register or deregister, unless one of the guarded parts of the catalog has changed."""
+    if any(_last_change(ctx, location) > command.revision for location in command.places):
         text = f"what this was decided by has changed since revision {command.revision}: read it again and decide anew"
         return Failure("precondition_failed", text)
     inner = command.command
-    return register(work, inner) if isinstance(inner, Register) else deregister(work, inner)
+    return register(ctx, inner) if isinstance(inner, Register) else deregister(ctx, inner)
 
 
-def _last_change(work: ApplyContext, place: tuple[str, str, str]) -> int:
-    """Revision of the last change at a place; at least the last of which nobody knows any more what it changed.
+def _last_change(ctx: ApplyContext, location: tuple[str, str, str]) -> int:
+    """Return the revision of the last change at a location, and at least the compaction floor.
 
-    What an instance means depends on the settings of its service too.
+    For an instance, a change to its service's settings counts too.
     """
-    catalog, forgotten = work.tables.catalog, max(work.tables.log.floor, work.tables.base)
-    names = [name for name in place if name]
-    state = catalog.find(*place[:2]) if place[2] else None
+    catalog, floor = ctx.tables.catalog, max(ctx.tables.log.floor, ctx.tables.base)
+    names = [name for name in location if name]
+    state = catalog.find(*location[:2]) if location[2] else None
     settings = 0 if state is None or state.record is None else state.record.mod_revision
-    return max(forgotten, settings, catalog.index(forgotten, *names) if names else catalog.changed)
+    return max(floor, settings, catalog.index(floor, *names) if names else catalog.changed)
 
 
-def set_status(work: ApplyContext, command: SetStatus) -> Result:
-    """Change the status of an instance; its lease stays as it is."""
+def set_status(ctx: ApplyContext, command: SetStatus) -> Result:
+    """Change the status of an instance without touching its lease."""
     names = (command.namespace, command.service, command.id)
     if errors := validation.names(*names):
         return invalid(errors)
-    record = work.tables.catalog.instance(*names)
+    record = ctx.tables.catalog.instance(*names)
     if record is None:
         text = f"no instance {command.id} of {command.service}: register it first"
         return Failure("not_found", text, "id", "must exist")
@@ -281,23 +281,23 @@ def set_status(work: ApplyContext, command: SetStatus) -> Result:
         return refusal
     before = record.spec.status
     # The nodes' own instances are exempt: a restore replaces them.
-    retains = record.lease and work.level >= feature_levels.RETENTION and names[:2] != OWN_SERVICE
-    status = work.tables.drains.on_status(command, work.owner) if retains else command.status
+    retains = record.lease and ctx.level >= feature_levels.RETENTION and names[:2] != OWN_SERVICE
+    status = ctx.tables.drains.on_status(command, ctx.owner) if retains else command.status
     if before != status:
         spec = _with_status(record.spec, status)
-        record = InstanceRecord(spec, record.lease, record.create_revision, work.revision, record.version + 1)
-        work.put_instance(record, "updated", f"status {before} -> {status}")
+        record = InstanceRecord(spec, record.lease, record.create_revision, ctx.revision, record.version + 1)
+        ctx.put_instance(record, "updated", f"status {before} -> {status}")
         if record.lease:
-            work.attach(record.lease, spec)  # a lease names its instance by the specification: let the old one go
-    return work.written(dns=record.mod_revision, instance=record, lease=work.brief_lease(record.lease))
+            ctx.attach(record.lease, spec)  # the lease references the specification, so replace the old one
+    return ctx.written(dns=record.mod_revision, instance=record, lease=ctx.brief_lease(record.lease))
 
 
-def set_service(work: ApplyContext, command: SetService) -> Result:
-    """Put the settings of a service."""
+def set_service(ctx: ApplyContext, command: SetService) -> Result:
+    """Create or replace the settings of a service."""
     spec = command.service
     if errors := validation.service(spec) + validation.revision(command.if_revision):
         return invalid(errors)
-    catalog = work.tables.catalog
+    catalog = ctx.tables.catalog
     state = catalog.find(spec.namespace, spec.name)
     old = None if state is None else state.record
     refusal = check_revision(command.if_revision, old.mod_revision if old else 0)
@@ -309,27 +309,27 @@ def set_service(work: ApplyContext, command: SetService) -> Result:
     if state is None and catalog.services >= limits.SERVICES_MAX:
         return limit_reached("services", limits.SERVICES_MAX)
     if old is not None and old.spec == spec:
-        return work.written(dns=old.mod_revision, service=old)
-    growth = Growth(work)
+        return ctx.written(dns=old.mod_revision, service=old)
+    growth = Growth(ctx)
     growth.put_service(spec)
     if refusal := growth.refusal():
         return refusal
-    created, version = (work.revision, 1) if old is None else (old.create_revision, old.version + 1)
-    record = ServiceRecord(spec, created, work.revision, version)
-    work.put_service(record)
-    return work.written(created=old is None, service=record)
+    created, version = (ctx.revision, 1) if old is None else (old.create_revision, old.version + 1)
+    record = ServiceRecord(spec, created, ctx.revision, version)
+    ctx.put_service(record)
+    return ctx.written(created=old is None, service=record)
 
 
-def delete_service(work: ApplyContext, command: DeleteService) -> Result:
-    """Remove the settings of a service; refused while instances live, no error when there is nothing."""
+def delete_service(ctx: ApplyContext, command: DeleteService) -> Result:
+    """Remove the settings of a service. Fails while it has instances; a missing service is not an error."""
     if errors := validation.names(command.namespace, command.service):
         return invalid(errors)
-    catalog = work.tables.catalog
+    catalog = ctx.tables.catalog
     state = catalog.find(command.namespace, command.service)
     if state is None:
-        return work.written(dns=catalog.index(work.tables.log.floor, command.namespace, command.service))
+        return ctx.written(dns=catalog.index(ctx.tables.log.floor, command.namespace, command.service))
     if state.instances:
         text = f"service {command.service} has {len(state.instances)} instances: deregister them first"
         return Failure("conflict", text, "service", "must have no instances")
-    work.remove_service(command.namespace, command.service)
-    return work.written(deleted=1)
+    ctx.remove_service(command.namespace, command.service)
+    return ctx.written(deleted=1)

@@ -1,7 +1,7 @@
-"""What checks found out of instances: they leave the answers and come back, or leave the registry.
+"""The ReportChecks command: health check results mark instances ready or not ready, or deregister them.
 
-``ready`` and ``not_ready`` are what the checks of an instance say; ``draining`` and ``maintenance`` were said by
-somebody and stay. The brake of a service counts as it does for leases: who cannot reach a network takes it for dead.
+Checks switch only between ``ready`` and ``not_ready``; they never override ``draining`` or ``maintenance``. The brake
+applies as it does to leases, because a node that cannot reach a network sees all its instances fail.
 """
 
 from __future__ import annotations
@@ -19,47 +19,47 @@ _APPLIES_TO: dict[str, tuple[Status, ...]] = {
     "not_ready": ("ready",),
     "gone": ("ready", "not_ready", "draining"),
 }
-"""The statuses that a verdict changes."""
+"""The current statuses to which each check result applies."""
 
 
-def report_checks(work: ApplyContext, command: ReportChecks) -> Result:
-    """Apply each verdict whose instance is as it was when it was judged; others are passed over."""
-    most = limits.VERDICTS_PER_COMMAND_MAX
-    if len(command.verdicts) > most:
-        rule = f"must be at most {most} entries"
+def report_checks(ctx: ApplyContext, command: ReportChecks) -> Result:
+    """Apply each result whose instance is still at the checked revision, and skip the others."""
+    limit = limits.VERDICTS_PER_COMMAND_MAX
+    if len(command.verdicts) > limit:
+        rule = f"must be at most {limit} entries"
         return Failure("invalid_input", f"verdicts {rule}: send several commands", "verdicts", rule)
     for verdict in command.verdicts:
-        record = work.tables.catalog.instance(verdict.namespace, verdict.service, verdict.id)
+        record = ctx.tables.catalog.instance(verdict.namespace, verdict.service, verdict.id)
         if record is not None and record.mod_revision == verdict.revision:
-            _apply(work, verdict, record)
-    return work.written()
+            _apply(ctx, verdict, record)
+    return ctx.written()
 
 
-def _apply(work: ApplyContext, verdict: Verdict, record: InstanceRecord) -> None:
+def _apply(ctx: ApplyContext, verdict: Verdict, record: InstanceRecord) -> None:
     status = record.spec.status
-    if status not in _APPLIES_TO[verdict.to] or (status == "ready" and _is_braked(work, verdict)):
+    if status not in _APPLIES_TO[verdict.to] or (status == "ready" and _is_braked(ctx, verdict)):
         return
     if verdict.to == "gone":
-        work.remove_instance(record, "check_failed", None, verdict.detail)
+        ctx.remove_instance(record, "check_failed", None, verdict.detail)
         if record.lease:
-            work.detach(record.lease, record.spec)
+            ctx.detach(record.lease, record.spec)
         return
     spec = msgspec.structs.replace(record.spec, status=verdict.to)
-    changed = InstanceRecord(spec, record.lease, record.create_revision, work.revision, record.version + 1)
-    work.put_instance(changed, "updated" if verdict.to == "ready" else "check_failed", verdict.detail)
+    changed = InstanceRecord(spec, record.lease, record.create_revision, ctx.revision, record.version + 1)
+    ctx.put_instance(changed, "updated" if verdict.to == "ready" else "check_failed", verdict.detail)
     if record.lease:
-        work.attach(record.lease, spec)
+        ctx.attach(record.lease, spec)
 
 
-def _is_braked(work: ApplyContext, verdict: Verdict) -> bool:
-    """Whether the service's brake keeps a ready instance; if not, its loss is noted."""
+def _is_braked(ctx: ApplyContext, verdict: Verdict) -> bool:
+    """Return whether the service's brake protects a ready instance. If it does not, record the loss."""
     key = (verdict.namespace, verdict.service)
-    brakes, policy = work.tables.brakes, policy_of(work.tables.catalog, key, work.level)
+    brakes, policy = ctx.tables.brakes, policy_of(ctx.tables.catalog, key, ctx.level)
     if policy is None:
         return False
-    if not verdict.overdue and brakes.headroom(policy, work.time_ms) < 1:
+    if not verdict.overdue and brakes.headroom(policy, ctx.time_ms) < 1:
         return True
-    brakes.record_loss(key, 1, work.time_ms, policy.timeout_ms)
+    brakes.record_loss(key, 1, ctx.time_ms, policy.timeout_ms)
     if verdict.overdue:
         brakes.get_or_create(key).losses.clear()
     return False

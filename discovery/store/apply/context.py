@@ -1,7 +1,7 @@
-"""One command at work: what it changes, what followers and clocks must hear of it, and the refusals.
+"""The context in which one command is applied, and the common failures.
 
-A handler first judges and refuses, then changes; after its first change it can no longer refuse. That is what keeps
-``apply`` all or nothing without any rollback.
+A handler validates everything before its first change and cannot fail afterward. This makes ``apply`` atomic without
+rollback.
 """
 
 from __future__ import annotations
@@ -37,14 +37,16 @@ from discovery.store.tables.state import Tables
 
 
 class ApplyContext:
-    """The changes of one command, made through these methods only.
+    """The changes of one command. Handlers modify the tables through these methods.
 
     Args:
-        term, level: of the log entry, and the feature level in force there.
-        time_ms: the log time of the command, Unix ms.
+        term, level: the term of the log entry, and the feature level in force there.
+        time_ms: log time of the command in Unix ms.
 
-    ``revision`` is the one that the changes get, ``effects`` what happened to leases, for the leader's clocks.
-    ``owner`` is the token that new records are charged to, or empty.
+    Attributes:
+        revision: the revision that the changes will get.
+        effects: the effects on leases, for the leader's clocks.
+        owner: the token that new records are charged to, or empty.
     """
 
     __slots__ = (
@@ -91,11 +93,11 @@ class ApplyContext:
         return self._actor == spec.id and (spec.namespace, spec.service) == OWN_SERVICE
 
     def put_instance(self, record: InstanceRecord, kind: EventKind, detail: str = "") -> None:
-        """Add or replace an instance, with the event that says so."""
+        """Add or replace an instance and record an event."""
         spec = record.spec
         if self.level >= feature_levels.EXACT and spec.status == "ready" and self.tables.brakes.services:
             old = self._catalog.instance(spec.namespace, spec.service, spec.id)
-            if old is None or old.spec.status == "not_ready":  # who was drained was no loss
+            if old is None or old.spec.status == "not_ready":  # a drained instance was never counted as a loss
                 self.tables.brakes.record_return((spec.namespace, spec.service))
         if self.owner and self._catalog.find(spec.namespace, spec.service) is None:
             self._ledger.add(("services", spec.namespace, ""), spec.service, self.owner)
@@ -107,9 +109,9 @@ class ApplyContext:
         self._touches_dns = True
 
     def remove_instance(
-        self, record: InstanceRecord, kind: EventKind, heard_ms: int | None = None, detail: str = ""
+        self, record: InstanceRecord, kind: EventKind, last_heartbeat_ms: int | None = None, detail: str = ""
     ) -> None:
-        """Remove an instance; its lease, if any, must be detached or dropped by the caller."""
+        """Remove an instance. The caller must detach or drop its lease."""
         spec = record.spec
         size = self._catalog.remove_instance(record, self.revision)
         self.tables.drains.on_removal((spec.namespace, spec.service, spec.id), kind, self.time_ms)
@@ -120,10 +122,10 @@ class ApplyContext:
         if self.tables.brakes.services:
             self._prune_brake((spec.namespace, spec.service))
         self._changes.append(Change("delete", "instance", spec.namespace, spec.service, spec.id, None, kind))
-        self._add_event(kind, spec, heard_ms, detail)
+        self._add_event(kind, spec, last_heartbeat_ms, detail)
         self._touches_dns = True
 
-    def _add_event(self, kind: EventKind, spec: Instance, heard_ms: int | None, detail: str) -> None:
+    def _add_event(self, kind: EventKind, spec: Instance, last_heartbeat_ms: int | None, detail: str) -> None:
         self._events.append(
             Event(
                 kind,
@@ -133,7 +135,7 @@ class ApplyContext:
                 self.revision,
                 self.time_ms,
                 self._actor,
-                heard_ms,
+                last_heartbeat_ms,
                 detail[: limits.EVENT_DETAIL_CHARS_MAX],
             )
         )
@@ -158,7 +160,7 @@ class ApplyContext:
     # Keys
 
     def put_key(self, key: str, value: bytes, lease: int) -> None:
-        """Write a key and hang it on the lease, if any."""
+        """Write a key and attach it to the lease, if any."""
         old = self.tables.keys.records.get(key)
         if old is not None and old.lease and old.lease != lease:
             self.detach(old.lease, key)
@@ -171,7 +173,7 @@ class ApplyContext:
         self._changes.append(Change("put", "key", "", "", key, record))
 
     def remove_key(self, key: str, reason: str) -> None:
-        """Remove a key that is there."""
+        """Remove an existing key."""
         lease = self.tables.keys.records[key].lease
         if lease:
             self.detach(lease, key)
@@ -185,60 +187,62 @@ class ApplyContext:
     # Leases
 
     def start_lease(self, lease_id: int, ttl_ms: int, *, implicit: bool) -> None:
-        """Grant a lease, or begin its TTL anew under a new version."""
+        """Grant a lease, or restart its TTL with a new version."""
         ttl_ms = self.tables.interner.ttls.intern(ttl_ms, [])
         if self.owner and lease_id not in self._leases.records:
             self._ledger.add(LEASES, lease_id, self.owner)
-        held = self._leases.replace(lease_id, ttl_ms, implicit=implicit)
+        lease = self._leases.replace(lease_id, ttl_ms, implicit=implicit)
         self.unbrake(lease_id)
-        self.effects.append(LeaseEffect("started", lease_id, held.version, ttl_ms))
+        self.effects.append(LeaseEffect("started", lease_id, lease.version, ttl_ms))
 
     def attach(self, lease_id: int, spec: Instance) -> None:
-        """Hang an instance on a lease."""
+        """Attach an instance to a lease."""
         self._leases.attach(lease_id, spec)
 
-    def detach(self, lease_id: int, what: Instance | str) -> None:
-        """Take an instance or a key off its lease; a lease of its own goes at the end when nothing came instead."""
-        self._leases.detach(lease_id, what)
+    def detach(self, lease_id: int, item: Instance | str) -> None:
+        """Detach an instance or key. An implicit lease that is still empty at the end of the command is removed."""
+        self._leases.detach(lease_id, item)
         self._detached[lease_id] = None
 
-    def drop_lease(self, lease_id: int, kind: EventKind, heard_ms: int | None = None, detail: str = "") -> None:
-        """Remove a lease and all that hangs on it."""
-        held = self._leases.records.pop(lease_id)
+    def drop_lease(
+        self, lease_id: int, kind: EventKind, last_heartbeat_ms: int | None = None, detail: str = ""
+    ) -> None:
+        """Remove a lease and everything attached to it."""
+        lease = self._leases.records.pop(lease_id)
         self._ledger.remove(LEASES, lease_id)
         self._release(lease_id)
         self.effects.append(LeaseEffect("gone", lease_id))
-        if isinstance(held.attached, Instance):
-            spec = held.attached
+        if isinstance(lease.attached, Instance):
+            spec = lease.attached
             state = self._catalog.namespaces[spec.namespace].services[spec.service]
-            self.remove_instance(state.instances[spec.id], kind, heard_ms, detail)
+            self.remove_instance(state.instances[spec.id], kind, last_heartbeat_ms, detail)
             return
-        instances, keys = sorted_attachments(held)
+        instances, keys = sorted_attachments(lease)
         for namespace, service, instance_id in instances:
             record = self._catalog.namespaces[namespace].services[service].instances[instance_id]
-            self.remove_instance(record, kind, heard_ms, detail)
+            self.remove_instance(record, kind, last_heartbeat_ms, detail)
         for key in keys:
             self._drop_key(key, kind)
 
-    def brake(self, lease_id: int, key: tuple[str, str], heard_ms: int | None, detail: str) -> None:
-        """Hold a lease back that has expired; its instances of that service stay, with an event that says so."""
+    def brake(self, lease_id: int, key: tuple[str, str], last_heartbeat_ms: int | None, detail: str) -> None:
+        """Hold back an expired lease. Its instances in this service stay and get a ``braked`` event."""
         self.tables.brakes.hold(lease_id, key, self.time_ms)
         self._publish_brake(key, lease_id)
         for record in self._dependents(lease_id, key):
-            self._add_event("braked", record.spec, heard_ms, detail)
+            self._add_event("braked", record.spec, last_heartbeat_ms, detail)
 
     def _dependents(self, lease_id: int, key: tuple[str, str]) -> list[InstanceRecord]:
         records = dependent_instances(self._leases.records[lease_id], self._catalog, self.level)
         return [record for record in records if (record.spec.namespace, record.spec.service) == key]
 
     def unbrake(self, lease_id: int) -> None:
-        """Hold a lease back no longer: it was renewed."""
+        """Release the brake on a lease that was renewed."""
         key = self._release(lease_id)
         if key is not None:
             self._publish_brake(key, lease_id)
 
     def _publish_brake(self, key: tuple[str, str], lease_id: int) -> None:
-        """A brake is part of how a service is shown: who follows the service hears of it, DNS answers stay."""
+        """Publish a brake change to the service's watchers. DNS data does not change."""
         if key in self._published_brakes:
             return
         self._published_brakes.add(key)
@@ -269,30 +273,30 @@ class ApplyContext:
 
     def _drop_unused_leases(self) -> None:
         for lease_id in self._detached:
-            held = self._leases.records.get(lease_id)
-            if held is not None and held.implicit and held.attached is None:
+            lease = self._leases.records.get(lease_id)
+            if lease is not None and lease.implicit and lease.attached is None:
                 del self._leases.records[lease_id]
                 self._ledger.remove(LEASES, lease_id)
                 self._release(lease_id)
                 self.effects.append(LeaseEffect("gone", lease_id))
-            elif held is not None and held.attached is None and self.level >= feature_levels.RETENTION:
+            elif lease is not None and lease.attached is None and self.level >= feature_levels.RETENTION:
                 self.unbrake(lease_id)  # it no longer keeps an instance in DNS
 
-    # The end
+    # Results
 
-    def written(self, created: bool = False, dns: int = 0, deleted: int = 0, **things: object) -> Written:
-        """The result so far; ``things`` are further fields of :class:`Written`.
+    def written(self, created: bool = False, dns: int = 0, deleted: int = 0, **fields: object) -> Written:
+        """Return the result of the changes so far. ``fields`` are passed on to :class:`Written`.
 
-        ``dns`` is for a command that changed nothing: the revision that DNS must have reached all the same.
+        If nothing changed, ``dns`` is the revision that DNS must nevertheless have reached.
         """
         revision, changed = self.tables.revision, bool(self._changes)
         if changed:
             revision = self.revision
             dns = revision if self._touches_dns else 0
-        return Written(revision, changed, created, dns, deleted, **things)  # type: ignore[arg-type]
+        return Written(revision, changed, created, dns, deleted, **fields)  # type: ignore[arg-type]
 
     def finish(self) -> Group | None:
-        """Move the revision if anything changed, and note it for followers and readers of events."""
+        """Advance the revision if anything changed, and append to the change log and the event log."""
         if self._detached:
             self._drop_unused_leases()
         if not self._changes:
@@ -304,17 +308,17 @@ class ApplyContext:
         return group
 
     def brief_lease(self, lease_id: int) -> Lease | None:
-        """The lease for a result (without what hangs on it), ``None`` for 0."""
+        """Return a lease without its attachments for use in a result, or ``None`` for ID 0."""
         return self._leases.brief(lease_id) if lease_id else None
 
 
 def invalid(errors: list[FieldError]) -> Failure:
-    """The refusal of bad input; field and rule are those of the first error, the text names all."""
+    """Return the failure for invalid input. Its text lists all errors; field and rule come from the first."""
     return Failure("invalid_input", summary(errors), errors[0].field, errors[0].rule)
 
 
 def check_revision(expected: int | None, actual: int) -> Failure | None:
-    """The refusal when a thing no longer stands at the revision expected (0: must not exist)."""
+    """Return a failure if a record is not at the expected revision. 0 means that it must not exist."""
     if expected is None or expected == actual:
         return None
     state = f"it stands at {actual}" if actual else "it does not exist"
@@ -323,11 +327,11 @@ def check_revision(expected: int | None, actual: int) -> Failure | None:
 
 
 def unknown_lease(lease_id: int) -> Failure:
-    """The refusal of a lease that does not exist."""
+    """Return the failure for a lease that does not exist."""
     text = f"lease {lease_text(lease_id)} does not exist (any more): grant a new one"
     return Failure("not_found", text, "lease", "must exist")
 
 
-def limit_reached(what: str, most: int) -> Failure:
-    """The refusal when a limit of the whole state is reached."""
-    return Failure("overloaded", f"the registry holds {most} {what}, its limit: remove some first", what)
+def limit_reached(resource: str, limit: int) -> Failure:
+    """Return the failure for a global limit that has been reached."""
+    return Failure("overloaded", f"the registry holds {limit} {resource}, its limit: remove some first", resource)

@@ -1,4 +1,4 @@
-"""Commands of the public keys: put, delete, and transactions of both (etcd's model)."""
+"""Key-value commands: put, delete and transactions, modeled on etcd."""
 
 from __future__ import annotations
 
@@ -27,65 +27,63 @@ _TARGETS: Final[dict[str, Callable[[KeyRecord], int | bytes]]] = {
 }
 
 
-def put(work: ApplyContext, command: Put) -> Result:
+def put(ctx: ApplyContext, command: Put) -> Result:
     """Write a key."""
     if errors := _put_errors(command) + validation.revision(command.if_revision):
         return invalid(errors)
-    old = work.tables.keys.records.get(command.key)
-    refusal = check_revision(command.if_revision, old.mod_revision if old else 0) or _check_capacity(work, [command])
+    old = ctx.tables.keys.records.get(command.key)
+    refusal = check_revision(command.if_revision, old.mod_revision if old else 0) or _check_capacity(ctx, [command])
     if refusal is not None:
         return refusal
-    work.put_key(command.key, command.value, command.lease)
-    return work.written(created=old is None)
+    ctx.put_key(command.key, command.value, command.lease)
+    return ctx.written(created=old is None)
 
 
-def delete(work: ApplyContext, command: Delete) -> Result:
-    """Delete a key or all keys with a prefix; what is absent is no error."""
+def delete(ctx: ApplyContext, command: Delete) -> Result:
+    """Delete a key, or all keys with a prefix. A missing key is not an error."""
     errors = validation.key(command.key, prefix=command.prefix) + validation.revision(command.if_revision)
     if command.prefix and command.if_revision is not None:
         errors.append(FieldError("if_revision", "must not be given together with prefix"))
     if errors := errors + _limit_errors(command):
         return invalid(errors)
-    old = work.tables.keys.records.get(command.key)
-    refusal = check_revision(command.if_revision, old.mod_revision if old else 0) or _check_delete_limit(
-        work, [command]
-    )
-    return work.written(deleted=_delete(work, command)) if refusal is None else refusal
+    old = ctx.tables.keys.records.get(command.key)
+    refusal = check_revision(command.if_revision, old.mod_revision if old else 0) or _check_delete_limit(ctx, [command])
+    return ctx.written(deleted=_delete(ctx, command)) if refusal is None else refusal
 
 
 def _limit_errors(op: Delete) -> list[FieldError]:
-    most = limits.DELETIONS_PER_COMMAND_MAX if op.prefix else 0
-    return [] if 0 <= op.limit <= most else [FieldError("limit", f"must be 0..{most}", op.limit)]
+    limit = limits.DELETIONS_PER_COMMAND_MAX if op.prefix else 0
+    return [] if 0 <= op.limit <= limit else [FieldError("limit", f"must be 0..{limit}", op.limit)]
 
 
-def _check_delete_limit(work: ApplyContext, ops: Iterable[TxnOp]) -> Failure | None:
-    """The refusal when deletes would remove more than a command may: it would hold up every node.
+def _check_delete_limit(ctx: ApplyContext, ops: Iterable[TxnOp]) -> Failure | None:
+    """Return a failure if the deletes would remove too many keys, which would stall every node.
 
-    It stops to count at the limit. A key that two of them name is counted twice. Older versions have no such rule, and
-    all must judge alike.
+    Counting stops at the limit. A key matched by two deletes counts twice. Older versions lack this rule, so it depends
+    on the feature level.
     """
-    if work.level < feature_levels.BOUNDED:
+    if ctx.level < feature_levels.BOUNDED:
         return None
-    most = limits.DELETIONS_PER_COMMAND_MAX
-    matching = chain.from_iterable(_matching(work, op) for op in ops if isinstance(op, Delete))
-    if next(islice(matching, most, None), None) is None:
+    limit = limits.DELETIONS_PER_COMMAND_MAX
+    matching = chain.from_iterable(_matching(ctx, op) for op in ops if isinstance(op, Delete))
+    if next(islice(matching, limit, None), None) is None:
         return None
-    way_out = f"repeat DELETE with ?prefix=true&limit={most}, or use longer prefixes"
-    text = f"more than {most} keys would go at once: {way_out}"
-    return Failure("too_large", text, "prefix", f"must be of at most {most} keys")
+    remedy = f"repeat DELETE with ?prefix=true&limit={limit}, or use longer prefixes"
+    text = f"more than {limit} keys would go at once: {remedy}"
+    return Failure("too_large", text, "prefix", f"must be of at most {limit} keys")
 
 
-def _matching(work: ApplyContext, op: Delete | Get) -> Iterable[str]:
+def _matching(ctx: ApplyContext, op: Delete | Get) -> Iterable[str]:
     if op.prefix:
-        most = op.limit or None if isinstance(op, Delete) else None
-        return islice(work.tables.keys.with_prefix(op.key), most)
-    return [op.key] if op.key in work.tables.keys.records else []
+        limit = op.limit or None if isinstance(op, Delete) else None
+        return islice(ctx.tables.keys.with_prefix(op.key), limit)
+    return [op.key] if op.key in ctx.tables.keys.records else []
 
 
-def _delete(work: ApplyContext, op: Delete) -> int:
-    keys = list(_matching(work, op))
+def _delete(ctx: ApplyContext, op: Delete) -> int:
+    keys = list(_matching(ctx, op))
     for key in keys:
-        work.remove_key(key, "deleted")
+        ctx.remove_key(key, "deleted")
     return len(keys)
 
 
@@ -94,60 +92,60 @@ def _put_errors(op: Put) -> list[FieldError]:
     return errors + validation.lease_id(op.lease) if op.lease else errors
 
 
-def _check_capacity(work: ApplyContext, ops: Sequence[TxnOp]) -> Failure | None:
-    """The refusal when leases are unknown or crowded, or the keys would pass a limit of the state."""
+def _check_capacity(ctx: ApplyContext, ops: Sequence[TxnOp]) -> Failure | None:
+    """Return a failure if a lease is unknown or full, or if the keys would exceed a quota."""
     puts = [op for op in ops if isinstance(op, Put)]
     if not puts:
         return None
-    if work.level < feature_levels.QUOTAS:
-        return check_legacy_limits(work, puts) or _check_leases(work, puts)
-    growth = Growth(work)
-    deleted = chain.from_iterable(_matching(work, op) for op in ops if isinstance(op, Delete))
+    if ctx.level < feature_levels.QUOTAS:
+        return check_legacy_limits(ctx, puts) or _check_leases(ctx, puts)
+    growth = Growth(ctx)
+    deleted = chain.from_iterable(_matching(ctx, op) for op in ops if isinstance(op, Delete))
     for key in dict.fromkeys(islice(deleted, limits.DELETIONS_PER_COMMAND_MAX)):
         growth.delete_key(key)
     for op in puts:
         growth.put_key(op.key, op.value)
-    return growth.refusal() or _check_leases(work, puts)
+    return growth.refusal() or _check_leases(ctx, puts)
 
 
-def check_legacy_limits(work: ApplyContext, puts: Sequence[Put]) -> Failure | None:
+def check_legacy_limits(ctx: ApplyContext, puts: Sequence[Put]) -> Failure | None:
     """Apply the limits of levels 1 to 6, which all keys share."""
-    keys = work.tables.keys
+    keys = ctx.tables.keys
     new = [op for op in puts if op.key not in keys.records]
     if new and len(keys.records) + len(new) > limits.KEYS_MAX:
         return limit_reached("keys", limits.KEYS_MAX)
     growth = sum(len(op.key) + len(op.value) for op in puts)
-    if work.level >= feature_levels.EXACT:  # what is replaced makes room; older versions have no such rule
+    if ctx.level >= feature_levels.EXACT:  # replaced values free their space; older versions lack this rule
         growth -= sum(len(op.key) + len(keys.records[op.key].value) for op in puts if op.key in keys.records)
     if growth > 0 and keys.bytes + growth > limits.KEYS_BYTES_MAX:
         return limit_reached("bytes of keys and values", limits.KEYS_BYTES_MAX)
     return None
 
 
-def _check_leases(work: ApplyContext, puts: list[Put]) -> Failure | None:
+def _check_leases(ctx: ApplyContext, puts: list[Put]) -> Failure | None:
     by_lease: dict[int, list[str]] = {}
     for op in puts:
         if op.lease:
             by_lease.setdefault(op.lease, []).append(op.key)
     for lease_id, attached in by_lease.items():
-        if lease_id not in work.tables.leases.records:
+        if lease_id not in ctx.tables.leases.records:
             return unknown_lease(lease_id)
-        if refusal := check_attachment_limit(work, lease_id, attached):
+        if refusal := check_attachment_limit(ctx, lease_id, attached):
             return refusal
     return None
 
 
-def txn(work: ApplyContext, command: Txn) -> Result:
-    """Evaluate the conditions and do one of the two branches, all of it in one revision or none."""
+def txn(ctx: ApplyContext, command: Txn) -> Result:
+    """Evaluate the conditions and run one branch atomically, in one revision."""
     if errors := _txn_errors(command):
         return invalid(errors)
-    succeeded = all(_holds(work, compare) for compare in command.compare)
+    succeeded = all(_holds(ctx, compare) for compare in command.compare)
     ops = command.then if succeeded else command.orelse
-    refusal = _check_capacity(work, ops) or _check_delete_limit(work, ops) or _check_result_size(work, ops)
+    refusal = _check_capacity(ctx, ops) or _check_delete_limit(ctx, ops) or _check_result_size(ctx, ops)
     if refusal is not None:
         return refusal
-    results = tuple(_execute(work, op) for op in ops)
-    written = work.written()
+    results = tuple(_execute(ctx, op) for op in ops)
+    written = ctx.written()
     return TxnDone(written.revision, written.changed, succeeded, results)
 
 
@@ -191,7 +189,7 @@ def _op_errors(op: TxnOp) -> list[FieldError]:
 
 
 def _overlaps(branch: str, ops: tuple[TxnOp, ...]) -> list[FieldError]:
-    """A key may be changed once in a branch (as in etcd), or one revision would hold two states of it."""
+    """Reject a branch that changes a key twice (as etcd does), since one revision cannot hold two versions of it."""
     puts = [op.key for op in ops if isinstance(op, Put)]
     if len(set(puts)) < len(puts):
         return [FieldError(branch, "must not put a key twice")]
@@ -203,23 +201,23 @@ def _overlaps(branch: str, ops: tuple[TxnOp, ...]) -> list[FieldError]:
     return []
 
 
-def _holds(work: ApplyContext, compare: Compare) -> bool:
-    record = work.tables.keys.records.get(compare.key, _ABSENT)
+def _holds(ctx: ApplyContext, compare: Compare) -> bool:
+    record = ctx.tables.keys.records.get(compare.key, _ABSENT)
     if record is _ABSENT and compare.target == "value":
         return False
     return _OPERATORS[compare.op](_TARGETS[compare.target](record), compare.value)
 
 
-def _check_result_size(work: ApplyContext, ops: tuple[TxnOp, ...]) -> Failure | None:
-    """Refuses reads of a transaction that could answer more than the limit, counting what it puts itself as read.
+def _check_result_size(ctx: ApplyContext, ops: tuple[TxnOp, ...]) -> Failure | None:
+    """Return a failure if the gets could exceed the result limit, assuming that each also reads the puts.
 
-    It stops to count at the limit: a hundred reads of a million keys must not hold up every node.
+    Counting stops at the limit, so that a hundred reads of a million keys cannot stall every node.
     """
-    records = work.tables.keys.records
-    row = limits.TXN_ROW_BYTES if work.level >= feature_levels.EXACT else 0
+    records = ctx.tables.keys.records
+    row = limits.TXN_ROW_BYTES if ctx.level >= feature_levels.EXACT else 0
     gets = [op for op in ops if isinstance(op, Get)]
     size = len(gets) * sum(len(op.value) + len(op.key) for op in ops if isinstance(op, Put))
-    for key in chain.from_iterable(_matching(work, op) for op in gets):
+    for key in chain.from_iterable(_matching(ctx, op) for op in gets):
         if size > limits.TXN_RESULT_BYTES_MAX:
             break
         size += row + len(key) + len(records[key].value)
@@ -229,11 +227,11 @@ def _check_result_size(work: ApplyContext, ops: tuple[TxnOp, ...]) -> Failure | 
     return Failure("too_large", f"the gets of a transaction {rule}: read fewer keys, or outside of it", "get", rule)
 
 
-def _execute(work: ApplyContext, op: TxnOp) -> OpResult:
+def _execute(ctx: ApplyContext, op: TxnOp) -> OpResult:
     if isinstance(op, Put):
-        work.put_key(op.key, op.value, op.lease)
+        ctx.put_key(op.key, op.value, op.lease)
         return OpResult("put")
     if isinstance(op, Delete):
-        return OpResult("delete", _delete(work, op))
-    records = work.tables.keys.records
-    return OpResult("get", 0, tuple((key, records[key]) for key in _matching(work, op)))
+        return OpResult("delete", _delete(ctx, op))
+    records = ctx.tables.keys.records
+    return OpResult("get", 0, tuple((key, records[key]) for key in _matching(ctx, op)))

@@ -1,4 +1,4 @@
-"""Commands of leases: grant, revoke, and the leader's own: evict and checkpoint. Also the founding of a history."""
+"""Lease commands: grant and revoke from clients; evict, unbrake and checkpoint from the leader. Also StartHistory."""
 
 from __future__ import annotations
 
@@ -19,142 +19,144 @@ from discovery.store.tables.leases import LeaseRecord
 _HISTORY: Final = re.compile(rf"[A-Za-z0-9._-]{{1,{limits.HISTORY_CHARS_MAX}}}")
 
 
-def grant(work: ApplyContext, command: Grant) -> Result:
-    """Create a lease; no revision moves, as nothing that is followed changes (as in etcd)."""
+def grant(ctx: ApplyContext, command: Grant) -> Result:
+    """Create a lease. As in etcd, the revision does not advance, because no watched data changes."""
     if errors := validation.lease_id(command.id, "id") + validation.ttl(command.ttl_ms):
         return invalid(errors)
-    held = work.tables.leases.records
-    if command.id in held:
+    leases = ctx.tables.leases.records
+    if command.id in leases:
         return lease_exists(command.id)
-    if len(held) >= limits.LEASES_MAX:
+    if len(leases) >= limits.LEASES_MAX:
         return limit_reached("leases", limits.LEASES_MAX)
-    growth = Growth(work)
+    growth = Growth(ctx)
     growth.add_leases(1)
     if refusal := growth.refusal():
         return refusal
-    work.start_lease(command.id, command.ttl_ms, implicit=False)
-    return work.written(created=True, lease=work.brief_lease(command.id))
+    ctx.start_lease(command.id, command.ttl_ms, implicit=False)
+    return ctx.written(created=True, lease=ctx.brief_lease(command.id))
 
 
-def revoke(work: ApplyContext, command: Revoke) -> Result:
-    """Remove a lease and all that hangs on it; gone already is no error (``deleted`` is 0 then, else 1)."""
-    if command.id not in work.tables.leases.records:
-        return work.written()
-    work.drop_lease(command.id, "revoked")
-    return work.written(deleted=1)
+def revoke(ctx: ApplyContext, command: Revoke) -> Result:
+    """Remove a lease and everything attached to it. A missing lease is not an error and gives ``deleted`` 0."""
+    if command.id not in ctx.tables.leases.records:
+        return ctx.written()
+    ctx.drop_lease(command.id, "revoked")
+    return ctx.written(deleted=1)
 
 
 def _check_batch_size(count: int) -> Failure | None:
-    most = limits.EVICTIONS_PER_COMMAND_MAX
-    if count <= most:
+    limit = limits.EVICTIONS_PER_COMMAND_MAX
+    if count <= limit:
         return None
-    rule = f"must be at most {most} entries"
+    rule = f"must be at most {limit} entries"
     return Failure("invalid_input", f"leases {rule}: send several commands", "leases", rule)
 
 
-def evict(work: ApplyContext, command: Evict) -> Result:
-    """Remove leases that have expired, unless the leader's term or a lease's version has moved meanwhile.
+def evict(ctx: ApplyContext, command: Evict) -> Result:
+    """Remove expired leases, unless the leader's term or the lease's version has changed.
 
-    ``deleted`` counts leases. A lease that is skipped is told as ``kept``, so that waiting heartbeats go on.
+    ``deleted`` counts leases. A skipped lease gets a ``kept`` effect, so that its waiting heartbeats can proceed.
     """
     if refusal := _check_batch_size(len(command.leases)):
         return refusal
-    held = work.tables.leases.records
-    current = command.term == work.term
+    leases = ctx.tables.leases.records
+    current = command.term == ctx.term
     overdue = frozenset(command.overdue)
     braked: list[tuple[int, int]] = []
     expired = 0
-    for lease_id, version, heard_ms in command.leases:
-        lease = held.get(lease_id)
+    for lease_id, version, last_heartbeat_ms in command.leases:
+        lease = leases.get(lease_id)
         if lease is None:
             continue
         if not current or lease.version != version:
-            work.effects.append(LeaseEffect("kept", lease_id, lease.version, lease.ttl_ms))
-        elif (left_ms := _apply_brake(work, lease_id, lease, heard_ms, lease_id in overdue)) is not None:
+            ctx.effects.append(LeaseEffect("kept", lease_id, lease.version, lease.ttl_ms))
+        elif (left_ms := _apply_brake(ctx, lease_id, lease, last_heartbeat_ms, lease_id in overdue)) is not None:
             braked.append((lease_id, left_ms))
         else:
-            work.drop_lease(lease_id, "expired", heard_ms)
+            ctx.drop_lease(lease_id, "expired", last_heartbeat_ms)
             expired += 1
-    return work.written(deleted=expired, braked=tuple(braked))
+    return ctx.written(deleted=expired, braked=tuple(braked))
 
 
 def _apply_brake(
-    work: ApplyContext, lease_id: int, lease: LeaseRecord, heard_ms: int | None, overdue: bool
+    ctx: ApplyContext, lease_id: int, lease: LeaseRecord, last_heartbeat_ms: int | None, overdue: bool
 ) -> int | None:
-    """Milliseconds for which a lease that has expired is held back; ``None``: it goes, and what it leaves is noted."""
-    tables, brakes = work.tables, work.tables.brakes
-    services, policies = braked_services(lease, tables.catalog, work.level)
+    """Return the ms for which the brake holds back an expired lease, or record the loss and return ``None``."""
+    tables, brakes = ctx.tables, ctx.tables.brakes
+    services, policies = braked_services(lease, tables.catalog, ctx.level)
     if not services:
         return None
-    short = next((key for key, count in services.items() if brakes.headroom(policies[key], work.time_ms) < count), None)
-    if short is not None and not overdue:
-        policy = policies[short]
+    limiting = next(
+        (key for key, count in services.items() if brakes.headroom(policies[key], ctx.time_ms) < count), None
+    )
+    if limiting is not None and not overdue:
+        policy = policies[limiting]
         if lease_id not in brakes.leases:
-            stay, ready = brakes.min_ready(policy, work.time_ms), policy.service.ready
-            work.brake(lease_id, short, heard_ms, f"held back: {ready} are ready, {stay} must stay")
-        left_ms = brakes.since_ms(lease_id) + policy.timeout_ms - work.time_ms
+            min_ready, ready = brakes.min_ready(policy, ctx.time_ms), policy.service.ready
+            ctx.brake(lease_id, limiting, last_heartbeat_ms, f"held back: {ready} are ready, {min_ready} must stay")
+        left_ms = brakes.since_ms(lease_id) + policy.timeout_ms - ctx.time_ms
         if left_ms > 0:
             return left_ms
     for key, count in services.items():
-        brakes.record_loss(key, count, work.time_ms, policies[key].timeout_ms)
-        if short is not None:
+        brakes.record_loss(key, count, ctx.time_ms, policies[key].timeout_ms)
+        if limiting is not None:
             brakes.get_or_create(key).losses.clear()
-    _fail_checked_instances(work, lease_id, lease)
+    _fail_checked_instances(ctx, lease_id, lease)
     return None
 
 
-def _fail_checked_instances(work: ApplyContext, lease_id: int, lease: LeaseRecord) -> None:
+def _fail_checked_instances(ctx: ApplyContext, lease_id: int, lease: LeaseRecord) -> None:
     """Mark the instances whose Consul TTL check expires with this lease as not ready.
 
     The leader marks the check itself in a later command. Until then, the brake must not count the instance as ready.
     """
-    for record in dependent_instances(lease, work.tables.catalog, work.level):
+    for record in dependent_instances(lease, ctx.tables.catalog, ctx.level):
         if record.lease != lease_id and record.spec.status == "ready":
             spec = msgspec.structs.replace(record.spec, status="not_ready")
-            failed = msgspec.structs.replace(record, spec=spec, mod_revision=work.revision, version=record.version + 1)
-            work.put_instance(failed, "check_failed", "TTL expired")
+            failed = msgspec.structs.replace(record, spec=spec, mod_revision=ctx.revision, version=record.version + 1)
+            ctx.put_instance(failed, "check_failed", "TTL expired")
             if record.lease:
-                work.attach(record.lease, spec)
+                ctx.attach(record.lease, spec)
 
 
-def unbrake(work: ApplyContext, command: Unbrake) -> Result:
-    """Leases that were held back live again; as in :func:`evict`, only in the term it was decided in."""
+def unbrake(ctx: ApplyContext, command: Unbrake) -> Result:
+    """Release the brake on renewed leases. Like :func:`evict`, it applies only in the term that proposed it."""
     if refusal := _check_batch_size(len(command.leases)):
         return refusal
-    if command.term == work.term:
+    if command.term == ctx.term:
         for lease_id in command.leases:
-            work.unbrake(lease_id)
-    return work.written()
+            ctx.unbrake(lease_id)
+    return ctx.written()
 
 
-def checkpoint(work: ApplyContext, command: Checkpoint) -> Result:
-    """Note the remaining TTL of long leases; pairs that do not fit any more are skipped, as in :func:`evict`."""
+def checkpoint(ctx: ApplyContext, command: Checkpoint) -> Result:
+    """Record the remaining TTL of long leases. Like :func:`evict`, it skips leases whose version has changed."""
     if refusal := _check_batch_size(len(command.leases)):
         return refusal
-    leases = work.tables.leases
-    if command.term == work.term:
+    leases = ctx.tables.leases
+    if command.term == ctx.term:
         for lease_id, version, remaining_ms in command.leases:
             lease = leases.records.get(lease_id)
             if lease is None or lease.version != version or lease.ttl_ms < limits.LEASE_CHECKPOINT_TTL_MS_MIN:
                 continue
             if 0 <= remaining_ms <= lease.ttl_ms:
                 leases.checkpoint(lease_id, remaining_ms)
-    return work.written()
+    return ctx.written()
 
 
 def check_history_id(history: str) -> Failure | None:
-    """The refusal of what is no id of a history."""
+    """Return a failure if ``history`` is not a valid history ID."""
     if _HISTORY.fullmatch(history):
         return None
     rule = f"must be 1..{limits.HISTORY_CHARS_MAX} characters of A-Z a-z 0-9 . _ -"
     return Failure("invalid_input", f"history {rule}", "history", rule)
 
 
-def start_history(work: ApplyContext, command: StartHistory) -> Result:
-    """Begin the history of a new cluster; a second founding changes nothing."""
+def start_history(ctx: ApplyContext, command: StartHistory) -> Result:
+    """Start the history of a new cluster. Does nothing if there already is one."""
     if refusal := check_history_id(command.history):
         return refusal
-    if work.tables.history:
-        return work.written()
-    work.tables.history = command.history
-    return work.written(created=True)
+    if ctx.tables.history:
+        return ctx.written()
+    ctx.tables.history = command.history
+    return ctx.written(created=True)

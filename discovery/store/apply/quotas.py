@@ -64,9 +64,9 @@ class Growth:
 
     __slots__ = ("_amounts", "_new_services", "_tables", "_work")
 
-    def __init__(self, work: ApplyContext) -> None:
-        self._work = work
-        self._tables = work.tables
+    def __init__(self, ctx: ApplyContext) -> None:
+        self._work = ctx
+        self._tables = ctx.tables
         self._amounts: dict[str, int] = {}
         self._new_services: set[tuple[str, str]] = set()
 

@@ -1,8 +1,8 @@
-"""Commands of a restore: a backup comes in parts, out of sight, and becomes the state in one step.
+"""Restore commands: a backup is staged in parts and then replaces the state in one step.
 
-Each part is decoded and judged as it comes, on every node, into a state of its own; so the last step costs next to
-nothing, and whatever fails on the way leaves the cluster as it was. Unless the restore is forced, the cluster must
-hold nothing but its own nodes' registrations. Those are kept in either case.
+Every node decodes and validates each part into separate tables as it arrives. The final switch is therefore cheap, and
+a failure before it leaves the cluster unchanged. Unless the restore is forced, the cluster must contain nothing but its
+nodes' own registrations. Those are kept in either case.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from discovery.store.tables.changelog import ChangeLog
 from discovery.store.tables.state import StagedRestore, Tables
 
 STEP: Final = 2**30
-"""A restore raises revision and serial by this: above all that anybody saw, whatever happened after the backup."""
+"""A restore adds this to the revision and serial, to exceed any value that clients saw after the backup was taken."""
 REVISION_MAX: Final = 2**62
 SERIAL_STEP_MAX: Final = 2**31 - 2**24
 """Secondaries see a step of 2**31 as going back (RFC 1982). The margin covers changes until their next transfer."""
@@ -44,11 +44,11 @@ _RESTORE_SUPERSEDED: Final = "the restore was given up, or another one has begun
 
 
 class ValidatingLoader(Loader):
-    """The state that the parts of a backup make; a file may come from anywhere, so every value is judged.
+    """A loader for the parts of a backup. The file is untrusted, so every value is validated.
 
     Raises (from :meth:`add`):
-        InvalidInput: a value breaks its rule.
-        CorruptData, KeyError, MsgspecError, UnicodeDecodeError, RecursionError: what came is no part of a backup.
+        InvalidInput: a value is invalid.
+        CorruptData, KeyError, MsgspecError, UnicodeDecodeError, RecursionError: the data is not part of a backup.
     """
 
     def __init__(self) -> None:
@@ -59,7 +59,7 @@ class ValidatingLoader(Loader):
         self._empty: dict[tuple[str, ...], None] = {}
 
     def add(self, part: bytes) -> None:
-        """Take whole frames."""
+        """Load a part, which must consist of complete frames."""
         for frame in frames([part]):
             section, raw = frame_decoder.decode(frame)
             if section not in CONTENT[self._section :]:
@@ -68,17 +68,17 @@ class ValidatingLoader(Loader):
             self.load_rows(section, raw)
 
     def is_complete(self) -> bool:
-        """Whether every namespace has services, and every service settings or instances."""
+        """Return whether every namespace has services, and every service has settings or instances."""
         return not self._empty
 
     def _namespaces(self, rows: list[NamespaceRow]) -> None:
-        known = self.tables.catalog.namespaces
-        count = len(known) + len(rows)
+        namespaces = self.tables.catalog.namespaces
+        count = len(namespaces) + len(rows)
         for name, _ in rows:
             _raise_if_invalid(validation.label(name, "namespace"))
             self._empty[name,] = None
         super()._namespaces(rows)
-        _check_unique("namespace", len(known), count)
+        _check_unique("namespace", len(namespaces), count)
 
     def _services(self, rows: list[ServiceRow]) -> None:
         catalog = self.tables.catalog
@@ -96,12 +96,12 @@ class ValidatingLoader(Loader):
         _check_unique("service", sum(len(parent.services) for parent in catalog.namespaces.values()), catalog.services)
 
     def _leases(self, rows: list[LeaseRow]) -> None:
-        held = self.tables.leases.records
-        count = len(held) + len(rows)
+        leases = self.tables.leases.records
+        count = len(leases) + len(rows)
         for number, ttl_ms, *_ in rows:
             _raise_if_invalid(validation.lease_id(number, "id") + self.check_ttl(ttl_ms))
-        super()._leases([(number, ttl_ms, version, None, own) for number, ttl_ms, version, _, own in rows])
-        _check_unique("lease", len(held), count)
+        super()._leases([(number, ttl_ms, version, None, implicit) for number, ttl_ms, version, _, implicit in rows])
+        _check_unique("lease", len(leases), count)
 
     def _instances(self, rows: list[InstanceRecord]) -> None:
         for record in rows:
@@ -152,14 +152,14 @@ def _raise_if_invalid(errors: list[FieldError]) -> None:
         raise InvalidInput(validation.summary(errors), tuple(errors))
 
 
-def _check_unique(what: str, found: int, rows: int) -> None:
-    if found != rows:
-        raise CorruptData(f"the backup holds a {what} twice")
+def _check_unique(kind: str, loaded: int, rows: int) -> None:
+    if loaded != rows:
+        raise CorruptData(f"the backup holds a {kind} twice")
 
 
-def _check_limit(what: str, count: int, most: int) -> None:
-    if count > most:
-        raise InvalidInput(f"the backup holds more than {most} {what}, the limit of a registry")
+def _check_limit(resource: str, count: int, limit: int) -> None:
+    if count > limit:
+        raise InvalidInput(f"the backup holds more than {limit} {resource}, the limit of a registry")
 
 
 def _check_legacy_limits(tables: Tables) -> None:
@@ -172,79 +172,79 @@ def _check_legacy_limits(tables: Tables) -> None:
     _check_limit("tokens", len(tables.tokens), limits.TOKENS_MAX)
 
 
-def stage(work: ApplyContext, command: Stage) -> Result:
-    """Take the next part of a backup."""
-    tables = work.tables
-    if not command.force and (refusal := occupied(tables, work.level)):
+def stage(ctx: ApplyContext, command: Stage) -> Result:
+    """Validate and stage the next part of a backup."""
+    tables = ctx.tables
+    if not command.force and (refusal := occupied(tables, ctx.level)):
         return refusal
     if errors := validation.lease_id(command.id, "id"):
         return invalid(errors)
-    staged = tables.staged if command.position else StagedRestore(command.id, work.time_ms)
+    staged = tables.staged if command.position else StagedRestore(command.id, ctx.time_ms)
     if staged is None or (staged.id, len(staged.parts)) != (command.id, command.position):
         return Failure("conflict", _RESTORE_SUPERSEDED)
-    bytes_max = limits.RESTORE_BYTES_MAX if work.level >= feature_levels.QUOTAS else _LEGACY_BYTES_MAX
+    bytes_max = limits.RESTORE_BYTES_MAX if ctx.level >= feature_levels.QUOTAS else _LEGACY_BYTES_MAX
     if staged.size + len(command.frames) > bytes_max:
         return Failure("too_large", f"a backup to restore must be at most {bytes_max} bytes")
-    loaded = _loader_for(staged)
-    if isinstance(loaded, Failure):
-        return loaded
-    if (damage := _load_part(loaded, command.frames, bounded=work.level < feature_levels.QUOTAS)) is not None:
-        staged.loader = None  # it holds half a part
-        return damage
-    staged.add(command.frames, work.time_ms)
-    staged.loader = loaded
+    loader = _loader_for(staged)
+    if isinstance(loader, Failure):
+        return loader
+    if (failure := _load_part(loader, command.frames, bounded=ctx.level < feature_levels.QUOTAS)) is not None:
+        staged.loader = None  # it contains a partially loaded part
+        return failure
+    staged.add(command.frames, ctx.time_ms)
+    staged.loader = loader
     tables.staged = staged
-    return work.written()
+    return ctx.written()
 
 
 def _loader_for(staged: StagedRestore) -> ValidatingLoader | Failure:
-    """The state that the parts so far make; after a snapshot or a bad part it is made again from them."""
+    """Return the loader for the staged parts, rebuilding it after a snapshot or an invalid part."""
     if staged.loader is not None:
         return staged.loader
-    loaded = ValidatingLoader()
+    loader = ValidatingLoader()
     for part in staged.parts:
-        if (damage := _load_part(loaded, part)) is not None:
-            return damage
-    return loaded
+        if (failure := _load_part(loader, part)) is not None:
+            return failure
+    return loader
 
 
-def _load_part(loaded: ValidatingLoader, part: bytes, *, bounded: bool = False) -> Failure | None:
-    loaded.check_ttl = validation.ttl if bounded else validation.stored_ttl
+def _load_part(loader: ValidatingLoader, part: bytes, *, bounded: bool = False) -> Failure | None:
+    loader.check_ttl = validation.ttl if bounded else validation.stored_ttl
     try:
-        loaded.add(part)
+        loader.add(part)
         if bounded:
-            _check_legacy_limits(loaded.tables)
+            _check_legacy_limits(loader.tables)
     except _INVALID_BACKUP_ERRORS as error:
         detail = f"it names what it does not hold: {error}" if isinstance(error, KeyError) else str(error)
         return Failure("invalid_input", f"the backup cannot be restored: {detail}")
     return None
 
 
-def switch(work: ApplyContext, command: Switch) -> Result:
-    """Let what was staged become the state: a new history, above every revision that was, all before it compacted.
+def switch(ctx: ApplyContext, command: Switch) -> Result:
+    """Replace the state with the staged backup, under a new history whose revision exceeds all earlier ones.
 
-    Leases begin with their full TTL: whoever applies this starts its clocks anew. Events and remembered results of
-    requests belong to the history before and are not restored.
+    All earlier revisions count as compacted, and leases restart with their full TTL. Events and idempotency results
+    belong to the old history and are not restored.
     """
-    tables, staged = work.tables, work.tables.staged
-    refusal = (None if command.force else occupied(tables, work.level)) or _validate_switch(tables, command)
+    tables, staged = ctx.tables, ctx.tables.staged
+    refusal = (None if command.force else occupied(tables, ctx.level)) or _validate_switch(tables, command)
     if refusal is not None:
         return refusal
     if staged is None or (staged.id, len(staged.parts)) != (command.id, command.parts):
         return Failure("conflict", _RESTORE_SUPERSEDED)
-    loaded = _loader_for(staged)
-    if isinstance(loaded, Failure):
-        return loaded
-    if not loaded.is_complete() or loaded.max_revision > command.revision:
+    loader = _loader_for(staged)
+    if isinstance(loader, Failure):
+        return loader
+    if not loader.is_complete() or loader.max_revision > command.revision:
         return Failure("invalid_input", "the backup contradicts itself: it holds less, or newer things, than it says")
-    fresh = _start_history(loaded.tables, tables, command)
-    if work.level >= feature_levels.RECOVERY:
+    fresh = _start_history(loader.tables, tables, command)
+    if ctx.level >= feature_levels.RECOVERY:
         mark_leases(fresh)
     if command.force:
         _supersede(tables, fresh)
     _keep_node_instances(tables, fresh)
-    _keep_tokens(tables, fresh, work.level)
-    work.tables = fresh
+    _keep_tokens(tables, fresh, ctx.level)
+    ctx.tables = fresh
     return Written(fresh.revision, True, True, fresh.revision)
 
 
@@ -294,15 +294,15 @@ def _supersede(old: Tables, fresh: Tables) -> None:
 
 
 def _keep_node_instances(old: Tables, fresh: Tables) -> None:
-    """Keep the places of the nodes that run: they replace those that the backup has of the same id."""
+    """Keep the running nodes' own registrations. They replace those in the backup with the same ID."""
     for record in _node_instances(old):
         if not _has_exclusive_lease(old, record):
             continue  # its lease refers to records that a forced restore discards
         spec = record.spec
-        if (former := fresh.catalog.instance(spec.namespace, spec.service, spec.id)) is not None:
-            _drop_instance(fresh, former)
+        if (previous := fresh.catalog.instance(spec.namespace, spec.service, spec.id)) is not None:
+            _drop_instance(fresh, previous)
         if record.lease in fresh.leases.records:
-            continue  # it registers again
+            continue  # the node will register itself again
         if record.lease:
             fresh.leases.records[record.lease] = old.leases.records[record.lease]
         fresh.catalog.put_instance(InstanceRecord(spec, record.lease, fresh.revision, fresh.revision, 1))
@@ -310,7 +310,7 @@ def _keep_node_instances(old: Tables, fresh: Tables) -> None:
 
 
 def _keep_tokens(old: Tables, fresh: Tables, level: int) -> None:
-    """Keep the tokens of who restores; of two with one name the backup's counts, which many may hold."""
+    """Keep the restoring cluster's tokens. On a name clash the backup's token wins, since many clients may hold it."""
     if level >= feature_levels.EXACT:
         fresh.tokens = {**old.tokens, **fresh.tokens}
     else:  # as older versions do
@@ -321,8 +321,8 @@ def _drop_instance(tables: Tables, record: InstanceRecord) -> None:
     tables.catalog.remove_instance(record, tables.revision)
     if record.lease:
         tables.leases.detach(record.lease, record.spec)
-        held = tables.leases.records[record.lease]
-        if held.implicit and held.attached is None:
+        lease = tables.leases.records[record.lease]
+        if lease.implicit and lease.attached is None:
             del tables.leases.records[record.lease]
 
 
@@ -332,16 +332,16 @@ def _node_instances(tables: Tables) -> list[InstanceRecord]:
 
 
 def occupied(tables: Tables, level: int = feature_levels.LEVEL) -> Failure | None:
-    """The refusal when the cluster holds anything but its own nodes' places."""
+    """Return a failure if the cluster contains anything but its nodes' own registrations."""
     state = tables.catalog.find(*OWN_SERVICE)
     others = tables.catalog.services - (state is not None and state.record is None)
     leases = len(tables.leases.records) - sum(map(bool, map(_lease, _node_instances(tables))))
-    found: dict[str, Any] = {"service(s)": others, "key(s)": len(tables.keys.records), "lease(s)": leases}
-    held = ", ".join(f"{count} {what}" for what, count in found.items() if count)
-    if not held and all(_has_exclusive_lease(tables, record) for record in _node_instances(tables)):
+    counts: dict[str, Any] = {"service(s)": others, "key(s)": len(tables.keys.records), "lease(s)": leases}
+    contents = ", ".join(f"{count} {kind}" for kind, count in counts.items() if count)
+    if not contents and all(_has_exclusive_lease(tables, record) for record in _node_instances(tables)):
         return None
     remedy = FORCE_HINT if level >= feature_levels.RECOVERY else "a backup is restored into a new cluster only"
-    return Failure("conflict", f"the cluster is not empty, it holds {held or 'shared leases'}: {remedy}")
+    return Failure("conflict", f"the cluster is not empty, it holds {contents or 'shared leases'}: {remedy}")
 
 
 def _lease(record: InstanceRecord) -> int:
@@ -349,23 +349,23 @@ def _lease(record: InstanceRecord) -> int:
 
 
 def _has_exclusive_lease(tables: Tables, record: InstanceRecord) -> bool:
-    """Whether nothing else hangs on the instance's lease."""
+    """Return whether nothing else is attached to the instance's lease."""
     return not record.lease or (
         tables.leases.count(record.lease) == 1 and tables.leases.is_attached(record.lease, record.spec)
     )
 
 
-def unstage(work: ApplyContext, command: Unstage) -> Result:
-    """Drop what a restore staged; gone already is no error."""
-    staged = work.tables.staged
+def unstage(ctx: ApplyContext, command: Unstage) -> Result:
+    """Discard a staged restore. A missing one is not an error."""
+    staged = ctx.tables.staged
     if staged is None or staged.id != command.id:
-        return work.written()
-    work.tables.staged = None
-    return work.written(deleted=1)
+        return ctx.written()
+    ctx.tables.staged = None
+    return ctx.written(deleted=1)
 
 
 def drop_stale(tables: Tables) -> None:
-    """Forget a restore that has made no progress for ``limits.RESTORE_AGE_MS`` of log time."""
+    """Discard a staged restore that has made no progress for ``limits.RESTORE_AGE_MS`` of log time."""
     staged = tables.staged
     if staged is not None and tables.time_ms - staged.time_ms > limits.RESTORE_AGE_MS:
         tables.staged = None

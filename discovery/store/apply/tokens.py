@@ -1,4 +1,4 @@
-"""Commands of tokens: put and drop. No revision moves: nobody who follows the registry hears of them."""
+"""Token commands. They do not advance the revision, so watchers never see them."""
 
 from __future__ import annotations
 
@@ -10,25 +10,25 @@ from discovery.core import validation
 from discovery.store.apply.context import ApplyContext, invalid, limit_reached
 
 
-def put(work: ApplyContext, command: PutToken) -> Result:
-    """Add a token. Those that have expired are dropped then, and their names are free."""
+def put(ctx: ApplyContext, command: PutToken) -> Result:
+    """Add a token. Expired tokens are removed at the same time, which frees their names."""
     token = command.token
     if errors := validation.token(token):
         return invalid(errors)
-    known = work.tables.tokens
-    living = {name: one for name, one in known.items() if not one.expires_ms or one.expires_ms > work.time_ms}
-    if token.name in living:
+    tokens = ctx.tables.tokens
+    valid = {name: other for name, other in tokens.items() if not other.expires_ms or other.expires_ms > ctx.time_ms}
+    if token.name in valid:
         text = f"there is a token {token.name} already: revoke it first, or take another name"
         return Failure("conflict", text, "name", "must be new")
-    if len(living) >= limits.TOKENS_MAX:
+    if len(valid) >= limits.TOKENS_MAX:
         return limit_reached("tokens", limits.TOKENS_MAX)
-    work.tables.tokens = {**living, token.name: msgspec.structs.replace(token, created_ms=work.time_ms)}
-    return work.written(created=True)
+    ctx.tables.tokens = {**valid, token.name: msgspec.structs.replace(token, created_ms=ctx.time_ms)}
+    return ctx.written(created=True)
 
 
-def drop(work: ApplyContext, command: DropToken) -> Result:
-    """Revoke a token (``deleted`` is 1 then). The others stand in a new table, by which edges hear of it."""
-    known = work.tables.tokens
-    if command.name in known:
-        work.tables.tokens = {name: one for name, one in known.items() if name != command.name}
-    return work.written(deleted=int(command.name in known))
+def drop(ctx: ApplyContext, command: DropToken) -> Result:
+    """Revoke a token. The table is replaced instead of modified, which is how the edge feed detects the change."""
+    tokens = ctx.tables.tokens
+    if command.name in tokens:
+        ctx.tables.tokens = {name: token for name, token in tokens.items() if name != command.name}
+    return ctx.written(deleted=int(command.name in tokens))

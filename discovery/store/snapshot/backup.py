@@ -1,17 +1,17 @@
-r"""A backup as bytes: what a state holds, with a head that people can read and a checksum over all of it. Pure.
+r"""The backup file format: a readable header, the state's content and a checksum. No I/O.
 
 Format 1::
 
     "discovery-snapshot 1\n"
-    the header as one line of JSON, ended by "\n"
-    frames of a state's content (store/snapshot/writer.py, ``CONTENT``): length u32, big endian, then the frame
-    the end: length 0 u32, then the SHA-256 of everything before the digest
+    the header as one line of JSON, terminated by "\n"
+    content frames (``CONTENT`` in store/snapshot/writer.py), each prefixed with a big-endian u32 length
+    a u32 length of 0, then the SHA-256 of all preceding bytes
 
-Format 2 is the same; its header has the feature level that must be in force where it is restored. It is written only
-when the state holds what needs one, so that older versions go on reading what they understand and refuse the rest.
+Format 2 adds the required feature level to the header. It is written only if the content needs a level, so older
+versions still read the backups that they understand and reject the rest.
 
-It holds what is (namespaces, services, leases, instances, keys, tokens without their secrets) and not what happened:
-no change log, no events, no remembered results of requests.
+A backup contains namespaces, services, leases, instances, keys, drains and tokens (without secrets). It does not
+contain the change log, events or idempotency results.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ FORMATS: Final = (1, 2)
 MAGIC: Final = b"discovery-snapshot "
 _END: Final = LENGTH.pack(0)
 SERIALS_PER_S: Final = 100
-"""How fast the serials go up that restores begin with: faster than changes let one grow in the long run."""
+"""The rate at which the initial serial of a restore advances. It exceeds the long-term rate of zone changes."""
 _SERIAL_PERIOD: Final = 2**30
 _DIGEST_BYTES: Final = 32
 _LINE_BYTES_MAX: Final = 64 * 1024
@@ -41,15 +41,15 @@ _ARRAY_32: Final = 0xDD
 
 
 class Header(msgspec.Struct, frozen=True, kw_only=True):
-    """What a backup is of.
+    """The header of a backup.
 
     Args:
-        version: of the program that wrote it.
-        node, zone: of the node that wrote it.
-        history, revision, serial: of the state.
-        time_ms: when it was taken, Unix ms.
-        counts: rows of each section.
-        level: the feature level without which it cannot be restored; 0: any will do.
+        version: version of the program that wrote it.
+        node, zone: ID and DNS zone of the node that wrote it.
+        history, revision, serial: position of the state.
+        time_ms: when it was taken, in Unix ms.
+        counts: number of rows in each section.
+        level: the feature level required to restore it, or 0.
     """
 
     version: str
@@ -64,27 +64,27 @@ class Header(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def format(self) -> int:
-        """Of the file."""
+        """The format version of the file."""
         return FORMATS[self.level > 0]
 
 
 def restored_serial(serial: int, now_ms: int) -> int:
-    """The zone serial to restore a backup with: the next from its own on that belongs to this moment.
+    """Return the zone serial for restoring a backup: the first value from ``serial`` on that matches the clock.
 
-    Secondaries take a zone only if its serial is higher than theirs, and theirs may come from another restore, even of
-    a later backup. So what a restore begins with follows the clock and not the backup: up by ``SERIALS_PER_S``, and
-    round in 124 days. With the step that every restore adds it is 2**30 to 2**31 - 1 above that of the backup, which is
-    newer (RFC 1982) than whatever the zone had after it.
+    Secondaries accept a zone only if its serial is higher than theirs, which may come from another restore, even of a
+    later backup. The initial serial therefore follows the clock instead of the backup. It advances by ``SERIALS_PER_S``
+    and wraps after 124 days. With the step that every restore adds, it ends up 2**30 to 2**31 - 1 above the backup's
+    serial, which is newer (RFC 1982) than any serial that the zone had after the backup.
 
     Args:
-        serial: of the backup.
+        serial: the backup's serial.
         now_ms: Unix ms.
     """
     return serial + (now_ms * SERIALS_PER_S // 1000 - serial) % _SERIAL_PERIOD
 
 
 def header(snapshot: Snapshot, *, version: str, node: str, zone: str, time_ms: int) -> Header:
-    """The header of a state's backup."""
+    """Build the backup header for a snapshot."""
     head = snapshot.head
     return Header(
         version=version,
@@ -100,18 +100,18 @@ def header(snapshot: Snapshot, *, version: str, node: str, zone: str, time_ms: i
 
 
 def write(snapshot: Snapshot, head: Header) -> Iterator[bytes]:
-    """The bytes of a backup in chunks of about ``limits.RESTORE_PART_BYTES``; may run in a thread of its own."""
-    whole = hashlib.sha256()
+    """Yield a backup in chunks of about ``limits.RESTORE_PART_BYTES``. Safe to run in another thread."""
+    checksum = hashlib.sha256()
     pending = bytearray(MAGIC + b"%d\n" % head.format + msgspec.json.encode(head) + b"\n")
     for frame in snapshot.content():
         pending += frame
         if len(pending) >= limits.RESTORE_PART_BYTES:
-            whole.update(pending)
+            checksum.update(pending)
             yield bytes(pending)
             pending.clear()
     pending += _END
-    whole.update(pending)
-    yield bytes(pending) + whole.digest()
+    checksum.update(pending)
+    yield bytes(pending) + checksum.digest()
 
 
 class Splitter:
@@ -142,11 +142,11 @@ class Splitter:
 
 
 class Reader:
-    """Takes the bytes of a backup as they come, cut anywhere, and gives whole frames; believes nothing before the end.
+    """Incremental parser of a backup. Its output is unverified until the final checksum has been read.
 
     Attributes:
-        header: once its line has come.
-        complete: the end has come, and checksum and counts are right.
+        header: set once the header line has been read.
+        complete: the end was reached, and the checksum and row counts match.
     """
 
     def __init__(self) -> None:
@@ -159,10 +159,10 @@ class Reader:
         self._ended = False
 
     def push(self, data: bytes) -> list[bytes]:
-        """Take the bytes that follow; the frames that are complete now, each with its length, may be none.
+        """Consume the next bytes and return the frames that they complete, each with its length prefix.
 
         Raises:
-            CorruptData: this is no backup, or a damaged one.
+            CorruptData: the data is not a backup, or is corrupt.
         """
         self.size += len(data)
         self._pending += data
@@ -171,53 +171,55 @@ class Reader:
         return self._read_frames()
 
     def finish(self) -> Header:
-        """Everything has come.
+        """Verify that the whole backup has been read, and return its header.
 
         Raises:
-            CorruptData: the file is cut off.
+            CorruptData: the file is truncated.
         """
         if self.header is None or not self.complete:
-            raise CorruptData(f"the file is no whole snapshot of discovery: it ends after {self.size} bytes")
+            raise CorruptData(f"the snapshot is truncated: the file ends after {self.size} bytes")
         return self.header
 
     def _consume(self, size: int) -> bytes:
-        taken = bytes(self._pending[:size])
-        self._checksum.update(taken)
+        data = bytes(self._pending[:size])
+        self._checksum.update(data)
         del self._pending[:size]
-        return taken
+        return data
 
     def _read_header(self) -> bool:
-        """Read the two lines; whether they have come."""
+        """Parse the two header lines. Return False if they are still incomplete."""
         start = bytes(self._pending[: len(MAGIC)])
         if not MAGIC.startswith(start):
-            raise CorruptData("the file is no snapshot of discovery: it begins otherwise")
+            raise CorruptData("the file is not a discovery snapshot: it does not start with the snapshot signature")
         lines = self._pending.split(b"\n", 2)
         if len(lines) < 3:
             if len(self._pending) > _LINE_BYTES_MAX:
-                raise CorruptData("the file is no snapshot of discovery: its header has no end")
+                raise CorruptData("the file is not a discovery snapshot: its header is too long")
             return False
         name = lines[0][len(MAGIC) :][:20].decode("ascii", "replace")
         if name not in map(str, FORMATS):
-            read = " and ".join(map(str, FORMATS))
-            raise CorruptData(f"the snapshot has format {name}, this version reads {read}: use the one that wrote it")
+            supported = " and ".join(map(str, FORMATS))
+            raise CorruptData(
+                f"the snapshot has format {name}, this version reads {supported}: use the version that wrote it"
+            )
         try:
             self.header = msgspec.json.decode(lines[1], type=Header)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise CorruptData(f"the snapshot is damaged: its header does not decode: {error}") from error
+            raise CorruptData(f"the snapshot is damaged: cannot decode its header: {error}") from error
         if self.header.level > feature_levels.LEVEL:
             raise CorruptData(
-                f"the snapshot needs feature level {self.header.level}, this version knows up to {feature_levels.LEVEL}: "
-                "use the one that wrote it"
+                f"the snapshot needs feature level {self.header.level}, but this version supports only up to "
+                f"{feature_levels.LEVEL}: use the version that wrote it"
             )
         self._consume(len(lines[0]) + len(lines[1]) + 2)
         return True
 
     def _read_frames(self) -> list[bytes]:
-        taken = []
+        frames = []
         while not self._ended and len(self._pending) >= LENGTH.size:
             length = LENGTH.unpack_from(self._pending)[0]
             if length > _FRAME_BYTES_MAX:
-                raise self._damaged(f"a frame of {length} bytes")
+                raise self._damaged(f"oversized frame of {length} bytes")
             if not length:
                 self._consume(LENGTH.size)
                 self._ended = True
@@ -226,10 +228,10 @@ class Reader:
             else:
                 frame = self._consume(LENGTH.size + length)
                 self._count(frame)
-                taken.append(frame)
+                frames.append(frame)
         if self._ended:
             self._check_end()
-        return taken
+        return frames
 
     def _count(self, frame: bytes) -> None:
         try:
@@ -238,20 +240,20 @@ class Reader:
             raise self._damaged(str(error)) from error
         raw = bytes(memoryview(rows)[:5])
         if section not in self._counts or len(raw) < 5 or raw[0] != _ARRAY_32:
-            raise self._damaged(f"a section {section!r}")
+            raise self._damaged(f"invalid section {section!r}")
         self._counts[section] += int.from_bytes(raw[1:], "big")
 
     def _check_end(self) -> None:
         assert self.header is not None
         if len(self._pending) > _DIGEST_BYTES:
-            raise self._damaged("bytes after its end")
+            raise self._damaged("unexpected data after the checksum")
         if len(self._pending) < _DIGEST_BYTES:
             return
         if bytes(self._pending) != self._checksum.digest():
-            raise self._damaged("the checksum fails")
+            raise self._damaged("checksum mismatch")
         if self._counts != dict.fromkeys(CONTENT, 0) | self.header.counts:
-            raise self._damaged(f"it holds {self._counts}, its header says {self.header.counts}")
+            raise self._damaged(f"it contains {self._counts}, but its header lists {self.header.counts}")
         self.complete = True
 
-    def _damaged(self, why: str) -> CorruptData:
-        return CorruptData(f"the snapshot is damaged, at or before byte {self.size - len(self._pending)}: {why}")
+    def _damaged(self, reason: str) -> CorruptData:
+        return CorruptData(f"the snapshot is damaged, at or before byte {self.size - len(self._pending)}: {reason}")

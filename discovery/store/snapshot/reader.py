@@ -1,4 +1,7 @@
-"""Reading a snapshot back into tables: whole and consistent, or :class:`discovery.errors.CorruptData`."""
+"""Snapshot loading. It yields complete, consistent tables or raises :class:`discovery.errors.CorruptData`.
+
+A restore runs :func:`frames` and the row readers inside ``apply``, so their error texts must not change.
+"""
 
 from __future__ import annotations
 
@@ -42,24 +45,24 @@ _ORDER: Final = {section: position for position, section in enumerate(_decoders)
 
 
 def load(chunks: Iterable[bytes]) -> Tables:
-    """The state of a snapshot.
+    """Load the tables from a snapshot.
 
     Raises:
-        CorruptData: another format, an incomplete stream, bytes that do not decode, content that contradicts itself.
+        CorruptData: the snapshot has an unsupported format, or is truncated, undecodable or inconsistent.
     """
     try:
         return Loader().load(chunks)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, OverflowError) as error:
-        raise CorruptData(f"the snapshot does not decode: {error}; {_REMEDY}") from error
+        raise CorruptData(f"cannot decode the snapshot: {error}; {_REMEDY}") from error
     except KeyError as error:
-        raise CorruptData(f"the snapshot names what it does not hold: {error}; {_REMEDY}") from error
+        raise CorruptData(f"the snapshot refers to a missing record: {error}; {_REMEDY}") from error
 
 
 def frames(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """The bodies of the frames that the chunks hold.
+    """Yield the frame bodies in a stream of chunks.
 
     Raises:
-        CorruptData: the last frame is not whole.
+        CorruptData: the last frame is truncated.
     """
     pending = bytearray()
     for chunk in chunks:
@@ -77,7 +80,7 @@ def frames(chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 class Loader:
-    """Fills ``tables`` section by section."""
+    """Builder that fills ``tables`` section by section."""
 
     def __init__(self) -> None:
         self.tables = Tables()
@@ -100,11 +103,11 @@ class Loader:
         }
 
     def load_rows(self, section: str, raw: msgspec.Raw) -> None:
-        """Take rows of a section that has no special place."""
+        """Load the rows of any section except ``head`` and ``end``."""
         self._readers[section](_decoders[section].decode(raw))
 
     def load(self, chunks: Iterable[bytes]) -> Tables:
-        """The state of a whole snapshot; see :func:`load`."""
+        """Load a complete snapshot; see :func:`load`."""
         head: SnapshotHeader | None = None
         section, count = "", 0
         for count, frame in enumerate(frames(chunks)):
@@ -115,7 +118,7 @@ class Loader:
                 or last == "end"
                 or (_ORDER[section] < _ORDER[last] if last else section != "head")
             ):
-                raise CorruptData(f"the snapshot has a section {section!r} out of place; {_REMEDY}")
+                raise CorruptData(f"the snapshot has an unexpected section {section!r}; {_REMEDY}")
             if section == "head":
                 head = self._head(head, _decoders[section].decode(raw))
             elif section == "end":
@@ -123,13 +126,15 @@ class Loader:
             else:
                 self.load_rows(section, raw)
         if head is None or section != "end":
-            raise CorruptData(f"the snapshot is incomplete: it ends after {count} frames without its end; {_REMEDY}")
+            raise CorruptData(
+                f"the snapshot is incomplete: it ends after {count} frames without an end marker; {_REMEDY}"
+            )
         self._finish(head)
         return self.tables
 
     def _head(self, seen: SnapshotHeader | None, rows: list[SnapshotHeader]) -> SnapshotHeader:
         if seen is not None or len(rows) != 1:
-            raise CorruptData(f"the snapshot has more than one head; {_REMEDY}")
+            raise CorruptData(f"the snapshot has more than one header; {_REMEDY}")
         head = rows[0]
         if head.format != FORMAT:
             text = f"the snapshot has format {head.format}, this version reads {FORMAT}: run the version that wrote it"
@@ -138,7 +143,7 @@ class Loader:
 
     def _end(self, rows: list[int], count: int) -> None:
         if rows != [count]:
-            raise CorruptData(f"the snapshot has {count} frames before its end, which counted {rows}; {_REMEDY}")
+            raise CorruptData(f"the snapshot has {count} frames before its end marker, which records {rows}; {_REMEDY}")
 
     def _namespaces(self, rows: list[NamespaceRow]) -> None:
         for name, changed in rows:
@@ -154,9 +159,9 @@ class Loader:
 
     def _leases(self, rows: list[LeaseRow]) -> None:
         ttls = self.tables.interner.ttls
-        for number, ttl_ms, version, remaining_ms, own in rows:
+        for number, ttl_ms, version, remaining_ms, implicit in rows:
             self.lease_ids[number] = number
-            self.tables.leases.records[number] = LeaseRecord(ttls.intern(ttl_ms, []), version, remaining_ms, own)
+            self.tables.leases.records[number] = LeaseRecord(ttls.intern(ttl_ms, []), version, remaining_ms, implicit)
 
     def _instances(self, rows: list[InstanceRecord]) -> None:
         catalog, leases = self.tables.catalog, self.tables.leases
@@ -174,7 +179,7 @@ class Loader:
                 leases.attach(record.lease, spec)
 
     def _intern(self, row: InstanceRecord, state: ServiceState) -> InstanceRecord:
-        """The record made of shared parts: decoding gives each its own copy of everything."""
+        """Return the record with interned fields, because decoding gives each record its own copies."""
         spec = self.tables.interner.instance(row.spec, state.namespace, state.name, [])
         lease = self.lease_ids[row.lease] if row.lease else 0
         changed = row.mod_revision
@@ -210,7 +215,7 @@ class Loader:
                 brakes.hold(self.lease_ids[lease], (namespace, service), since_ms)
 
     def _tokens(self, rows: list[Token]) -> None:
-        self.tables.tokens.update((one.name, one) for one in rows)
+        self.tables.tokens.update((token.name, token) for token in rows)
 
     def _owners(self, rows: list[OwnerRow]) -> None:
         for scope, name, owner in rows:
@@ -262,13 +267,13 @@ class Loader:
             raise CorruptData(f"the snapshot lacks the changes before revision {head.revision}; {_REMEDY}")
 
     def _change(self, row: ChangeRow) -> Change:
-        """A change of the log, sharing its record with the state where the thing has not changed since."""
+        """Build a change, sharing its record with the tables if that record has not changed since."""
         _, _, _, kind, resource, namespace, service, name, instance, settings, key, reason = row
         record: Any = instance or settings or key
         if instance is not None:
-            now: Any = self.tables.catalog.instance(namespace, service, name)
+            current: Any = self.tables.catalog.instance(namespace, service, name)
         else:
-            now = self.tables.keys.records.get(name) if key is not None else None
-        if now is not None and now == record:
-            record = now
+            current = self.tables.keys.records.get(name) if key is not None else None
+        if current is not None and current == record:
+            record = current
         return Change(kind, resource, namespace, service, name, record, reason)

@@ -1,9 +1,9 @@
-"""A state as bytes: copied in an instant, written out in a thread, read back whole or not at all.
+"""Snapshots of the state: copied quickly on the event loop, then serialized in another thread.
 
-Format 1 is a stream of frames, each a 4-byte big-endian length and a msgpack array ``[section, rows]``. First comes
-``head``, then the sections of ``SECTIONS`` in that order, last ``end`` with the number of frames before it. The stream
-may be cut into chunks anywhere. Checksums are the concern of the file and of the transfer; here a stream without its
-end, with bytes after it or with content that contradicts itself is refused (:mod:`discovery.store.snapshot.reader`).
+Format 1 is a stream of frames, each a 4-byte big-endian length and a msgpack array ``[section, rows]``. ``head`` comes
+first, then the sections in the order of ``SECTIONS``, and finally ``end`` with the number of preceding frames. The
+stream may be split into chunks anywhere. Checksums belong to the file and the transfer. The reader
+(:mod:`discovery.store.snapshot.reader`) rejects a stream that is truncated, has trailing data or is inconsistent.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _FRAME_BYTES = 64 * 1024
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
-    """The scalars of a state."""
+    """The scalar fields of a state."""
 
     format: int
     history: str
@@ -42,12 +42,12 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     events_floor: int
     catalog_changed: int
     keys_changed: int
-    base: int = 0  # revision at which a backup was restored: no index is below it
+    base: int = 0  # revision at which a backup was restored; no index is lower
 
 
 NamespaceRow = tuple[str, int]  # name, last change
 ServiceRow = tuple[str, str, int, ServiceRecord | None]  # namespace, name, last change, settings
-LeaseRow = tuple[int, int, int, int | None, bool]  # id, ttl_ms, version, remaining_ms, own
+LeaseRow = tuple[int, int, int, int | None, bool]  # id, ttl_ms, version, remaining_ms, implicit
 KeyRow = tuple[str, KeyRecord]
 ChangeRow = tuple[
     int,  # revision, serial, time_ms: of the group
@@ -64,7 +64,8 @@ ChangeRow = tuple[
     str,  # reason
 ]
 IdempotencyRow = tuple[str, StoredResult]
-BrakeRow = tuple[str, str, list[tuple[int, int]], list[tuple[int, int]]]  # service, losses, (lease held, since ms)
+# namespace, service, losses, (braked lease, since ms)
+BrakeRow = tuple[str, str, list[tuple[int, int]], list[tuple[int, int]]]
 StagedRow = tuple[int, int, bytes]  # id of the restore, log time in ms, a part of a backup
 
 SECTIONS: Final[dict[str, Any]] = {
@@ -83,13 +84,13 @@ SECTIONS: Final[dict[str, Any]] = {
     "owners": OwnerRow,
 }
 CONTENT: Final = ("namespaces", "services", "leases", "instances", "keys", "tokens", "drains")
-"""The sections that a backup holds: what is, without what happened."""
+"""The sections in a backup: the current data, without changes and events."""
 NODE_ONLY: Final = frozenset({"dedup", "drains", "staged", "owners"})
-"""The sections that only nodes need: edges get the others."""
+"""The sections that are not sent to edges."""
 
 
 class Snapshot:
-    """An immutable copy of a state. Made in the loop in a few ms; everything else may run in another thread."""
+    """An immutable copy of a state. Create it on the event loop (a few ms); its methods may run in any thread."""
 
     __slots__ = (
         "_brakes",
@@ -141,10 +142,10 @@ class Snapshot:
         ]
 
     def chunks(self, without: frozenset[str] = frozenset()) -> Iterator[bytes]:
-        """The snapshot in chunks of at most ``limits.SNAPSHOT_CHUNK_BYTES``. May be called again, in any thread.
+        """Yield the snapshot in chunks of at most ``limits.SNAPSHOT_CHUNK_BYTES``. May be called repeatedly.
 
         Args:
-            without: sections that are left out (:data:`NODE_ONLY`); what is loaded then has nothing of them.
+            without: sections to omit, such as :data:`NODE_ONLY`.
         """
         pending = bytearray()
         for frame in self._frames(ordered=False, without=without):
@@ -156,11 +157,11 @@ class Snapshot:
             yield bytes(pending)
 
     def digest(self) -> str:
-        """SHA-256 of the content in canonical order: equal states have equal digests, whatever way they came about."""
-        whole = hashlib.sha256()
+        """Return the SHA-256 of the content in canonical order, so that equal states have equal digests."""
+        checksum = hashlib.sha256()
         for frame in self._frames(ordered=True):
-            whole.update(frame)
-        return whole.hexdigest()
+            checksum.update(frame)
+        return checksum.hexdigest()
 
     def _frames(self, *, ordered: bool, without: frozenset[str] = frozenset()) -> Iterator[bytes]:
         encode = msgspec.msgpack.Encoder().encode
@@ -173,12 +174,15 @@ class Snapshot:
         yield _framed(encode(("end", [count])))
 
     def content(self) -> Iterator[bytes]:
-        """Frames of about 64 KiB with what the state holds (``CONTENT``), for a backup; in any thread."""
+        """Yield the ``CONTENT`` sections for a backup, in frames of about 64 KiB."""
         sections = self._sections(ordered=False)
         return _framed_sections({section: sections[section] for section in CONTENT})
 
     def counts(self) -> dict[str, int]:
-        """How many rows each section of :meth:`content` has; without tokens no word of them, for older versions."""
+        """Return the row count of each section of :meth:`content`.
+
+        Empty newer sections are omitted for older versions.
+        """
         instances = sum(len(service[4]) for service in self._services)
         counts = (len(self._namespaces), len(self._services), len(self._leases), instances, len(self._keys))
         tokens = {"tokens": len(self._tokens)} if self._tokens else {}
@@ -186,8 +190,8 @@ class Snapshot:
         return dict(zip(CONTENT, counts, strict=False)) | tokens | drains
 
     def level(self) -> int:
-        """The feature level without which the content cannot be restored; 0: any will do."""
-        if any(held.ttl_ms > limits.LEASE_TTL_MS_MAX for held in self._leases.values()):
+        """Return the feature level required to restore the content, or 0."""
+        if any(lease.ttl_ms > limits.LEASE_TTL_MS_MAX for lease in self._leases.values()):
             return feature_levels.ATOMIC
         if self._drains:
             return feature_levels.RETENTION
@@ -212,7 +216,7 @@ class Snapshot:
             "namespaces": namespaces,
             "services": (service[:4] for service in services),
             "leases": (
-                (number, held.ttl_ms, held.version, held.remaining_ms, held.implicit) for number, held in leases
+                (number, lease.ttl_ms, lease.version, lease.remaining_ms, lease.implicit) for number, lease in leases
             ),
             "instances": _instances(services, ordered),
             "keys": keys,
@@ -244,7 +248,7 @@ def _instances(services: Iterable[tuple[Any, ...]], ordered: bool) -> Iterator[I
 
 
 def change_rows(groups: Iterable[Group]) -> Iterator[ChangeRow]:
-    """The changes of the groups, one row each."""
+    """Yield one row for each change in the groups."""
     columns = {"instance": 0, "service": 1, "key": 2}
     for group in groups:
         for change in group.changes:
@@ -276,7 +280,7 @@ def _framed(body: bytes) -> bytes:
 
 
 def _bodies(section: bytes, rows: Iterable[Any], encode: Callable[[Any], bytes]) -> Iterator[bytes]:
-    """Rows of one section in frames of about 64 KiB. Each row is encoded by itself, so that other threads can run."""
+    """Yield a section in frames of about 64 KiB. Rows are encoded one at a time, so that other threads can run."""
     parts: list[bytes] = []
     size = 0
     for row in rows:

@@ -1,10 +1,11 @@
-"""The brake (DESIGN guarantee 9): expiry that would leave too few of a service's instances is held back for a while.
+"""The eviction brake, which delays expiry that would leave a service with too few instances.
 
-A service that sets ``min_healthy`` keeps at least that fraction of its *base*: the ready instances that it has and
-those that it lost by expiry within the last ``brake_timeout``, less one for each that came since. (Without the lost
-ones a service whose leases end one after the other would shrink by one each time, and never be below any fraction of
-what it just was.) What was held back goes when there is room again, or after ``brake_timeout`` at the latest; then its
-losses are forgotten too.
+A service with ``min_healthy`` keeps at least that fraction of its *base*. The base is its ready instances plus those
+lost to expiry within the last ``brake_timeout``, minus one for each instance that has arrived since. Without the recent
+losses, a service whose leases expire one by one would never fall below any fraction of its previous size.
+
+A braked lease expires once the service can afford to lose it, or after ``brake_timeout``. A timeout also clears the
+recorded losses. See docs/guarantees.md, guarantee 9.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ class Brake(msgspec.Struct, gc=False):
     """The state of one service's brake.
 
     Args:
-        losses: (log time in ms, ready instances that expired), oldest first.
-        held: log time in ms since when each lease is held back.
+        losses: (log time in ms, number of ready instances that expired), oldest first.
+        held: for each braked lease, the log time in ms at which it was braked.
     """
 
     losses: list[tuple[int, int]]
@@ -46,7 +47,7 @@ class Brake(msgspec.Struct, gc=False):
 
 
 class Brakes:
-    """The brakes of all services that have lost or held back something; ``leases`` says whose a lease is."""
+    """The brakes of all services with losses or braked leases. ``leases`` maps each braked lease to its service."""
 
     __slots__ = ("leases", "services")
 
@@ -55,7 +56,7 @@ class Brakes:
         self.leases: dict[int, ServiceKey] = {}
 
     def get_or_create(self, key: ServiceKey) -> Brake:
-        """The service's brake, made if need be."""
+        """Return the service's brake, creating it if necessary."""
         brake = self.services.get(key)
         if brake is None:
             brake = self.services[key] = Brake([], {})
@@ -67,18 +68,18 @@ class Brakes:
         self.leases[lease_id] = key
 
     def since_ms(self, lease_id: int) -> int:
-        """Log time since when a lease is held back that is."""
+        """Return the log time at which a braked lease was braked."""
         return self.services[self.leases[lease_id]].held[lease_id]
 
     def release(self, lease_id: int) -> ServiceKey | None:
-        """The lease is held back no longer; the service it was held for, if any."""
+        """Release a lease, and return the service whose brake held it, if any."""
         key = self.leases.pop(lease_id, None)
         if key is not None:
             del self.services[key].held[lease_id]
         return key
 
     def record_loss(self, key: ServiceKey, count: int, now_ms: int, timeout_ms: int) -> None:
-        """Ready instances expired; losses that lie close together count as one."""
+        """Record that ready instances expired. Losses that are close in time share one entry."""
         losses = self.get_or_create(key).losses
         while losses and losses[0][0] <= now_ms - timeout_ms:
             losses.pop(0)
@@ -88,7 +89,7 @@ class Brakes:
             losses.append((now_ms, count))
 
     def record_return(self, key: ServiceKey) -> None:
-        """A ready instance came, or came back: one loss less, or each return would count as another instance."""
+        """Cancel one loss when an instance becomes ready, so that a flapping instance does not inflate the base."""
         brake = self.services.get(key)
         if brake is not None and brake.losses:
             when, count = brake.losses.pop()
@@ -118,25 +119,28 @@ class Brakes:
 
         The result is only a hint for the leader. ``apply`` decides again, at the feature level in force.
         """
-        rooms: dict[ServiceKey, int] = {}
+        headroom: dict[ServiceKey, int] = {}
         for key, brake in self.services.items():
-            if not brake.held or not self._cached_headroom(key, catalog, now_ms, rooms):
+            if not brake.held or not self._cached_headroom(key, catalog, now_ms, headroom):
                 continue
             for lease_id in brake.held:
                 lost = braked_services(leases[lease_id], catalog, feature_levels.LEVEL)[0]
-                if all(count <= self._cached_headroom(one, catalog, now_ms, rooms) for one, count in lost.items()):
-                    for one, count in lost.items():
-                        rooms[one] -= count
+                if all(
+                    count <= self._cached_headroom(service, catalog, now_ms, headroom)
+                    for service, count in lost.items()
+                ):
+                    for service, count in lost.items():
+                        headroom[service] -= count
                     yield lease_id
-                if not rooms[key]:
+                if not headroom[key]:
                     break
 
-    def _cached_headroom(self, key: ServiceKey, catalog: Catalog, now_ms: int, known: dict[ServiceKey, int]) -> int:
-        """What :meth:`headroom` says at first; without a brake there is room for all."""
-        if key not in known:
+    def _cached_headroom(self, key: ServiceKey, catalog: Catalog, now_ms: int, cache: dict[ServiceKey, int]) -> int:
+        """Return :meth:`headroom`, computed once per ``cache``. It is unlimited for a service without a brake."""
+        if key not in cache:
             policy = policy_of(catalog, key, feature_levels.LEVEL)
-            known[key] = limits.LEASES_MAX if policy is None else self.headroom(policy, now_ms)
-        return known[key]
+            cache[key] = limits.LEASES_MAX if policy is None else self.headroom(policy, now_ms)
+        return cache[key]
 
 
 def policy_of(catalog: Catalog, key: ServiceKey, level: int) -> Policy | None:
@@ -154,22 +158,22 @@ def policy_of(catalog: Catalog, key: ServiceKey, level: int) -> Policy | None:
     return Policy(service, ppm, timeout_ms) if ppm else None
 
 
-def dependent_instances(held: LeaseRecord, catalog: Catalog, level: int) -> list[InstanceRecord]:
+def dependent_instances(lease: LeaseRecord, catalog: Catalog, level: int) -> list[InstanceRecord]:
     """Return the instances that leave DNS when a lease expires: attached to it, or through a Consul TTL check."""
-    names, keys = sorted_attachments(held)
+    names, keys = sorted_attachments(lease)
     if keys and level >= feature_levels.RETENTION:
         names = sorted({*names, *filter(None, map(consul_names.checked_instance, keys))})
     return [record for name in names if (record := catalog.instance(*name)) is not None]
 
 
 def braked_services(
-    held: LeaseRecord, catalog: Catalog, level: int
+    lease: LeaseRecord, catalog: Catalog, level: int
 ) -> tuple[dict[ServiceKey, int], dict[ServiceKey, Policy]]:
     """Count the ready instances that each braked service would lose with a lease. Also return their policies."""
-    if isinstance(held.attached, Instance):  # the common case
-        specs = [held.attached]
+    if isinstance(lease.attached, Instance):  # the common case
+        specs = [lease.attached]
     else:
-        specs = [record.spec for record in dependent_instances(held, catalog, level)]
+        specs = [record.spec for record in dependent_instances(lease, catalog, level)]
     counts: dict[ServiceKey, int] = {}
     policies: dict[ServiceKey, Policy] = {}
     for spec in specs:

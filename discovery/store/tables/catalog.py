@@ -1,8 +1,8 @@
-"""The service catalogue: namespaces, services and instances, with the last change of each.
+"""The service catalog: namespaces, services and instances, with the last change of each.
 
-Every thing has an *index*: the revision of its last change, deletions included. What lives knows its own; what is
-gone stands in ``gone`` for as long as the change log remembers it, and afterwards its index is the compaction floor.
-(What came back may stand there too, until the log forgets: the living are asked first.)
+Each of them has an *index*: the revision of its last change, including deletion. An existing entry stores its own
+index. A deleted entry has a tombstone while the deletion is in the change log; after that, its index is the compaction
+floor. A re-created entry may still have a tombstone, so existing entries take precedence.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ class ServiceState(msgspec.Struct, gc=False):
 
     Args:
         record: its settings, or ``None``.
-        ready: instances whose status is ``ready``.
-        changed: revision of the last change of settings or of any instance.
-        order: ids in order, made when first asked for, dropped when an id comes or goes.
+        ready: number of instances with status ``ready``.
+        changed: revision of the last change to the settings or to any instance.
+        order: cached sorted instance IDs, reset when an ID is added or removed.
     """
 
     namespace: str
@@ -53,7 +53,7 @@ class ServiceState(msgspec.Struct, gc=False):
 
 
 class NamespaceState(msgspec.Struct, gc=False):
-    """A namespace that has services; ``order`` are their names in order, as in :class:`ServiceState`."""
+    """A namespace that has services. ``order`` caches their sorted names."""
 
     name: str
     services: dict[str, ServiceState]
@@ -62,7 +62,7 @@ class NamespaceState(msgspec.Struct, gc=False):
 
 
 class Catalog:
-    """All services of all namespaces. Reading is O(answer), a change O(1)."""
+    """All services in all namespaces. A read is O(size of the result), and a change is O(1)."""
 
     __slots__ = ("bytes", "changed", "instances", "namespaces", "services", "tombstones")
 
@@ -75,17 +75,17 @@ class Catalog:
         self.bytes = 0
 
     def find(self, namespace: str, service: str) -> ServiceState | None:
-        """The service's state, or ``None`` when it has neither settings nor instances."""
+        """Return the service's state, or ``None`` if it has neither settings nor instances."""
         state = self.namespaces.get(namespace)
         return None if state is None else state.services.get(service)
 
     def instance(self, namespace: str, service: str, instance_id: str) -> InstanceRecord | None:
-        """The instance's record, or ``None``."""
+        """Return the instance's record, or ``None``."""
         state = self.find(namespace, service)
         return None if state is None else state.instances.get(instance_id)
 
     def records(self, names: Sequence[tuple[str, str, str, Any]]) -> list[InstanceRecord | None]:
-        """:meth:`instance` of many, named by the first three of each: batches of heartbeats ask for nothing else."""
+        """Look up many instances by the first three fields of each tuple. This is the hot path of heartbeat batches."""
         namespaces = self.namespaces
         try:
             return [namespaces[namespace].services[service].instances[id] for namespace, service, id, _ in names]
@@ -93,7 +93,7 @@ class Catalog:
             return [self.instance(namespace, service, id) for namespace, service, id, _ in names]
 
     def all_services(self) -> Iterator[ServiceState]:
-        """Every service, in no particular order."""
+        """Yield every service, in no particular order."""
         for namespace in self.namespaces.values():
             yield from namespace.services.values()
 
@@ -144,7 +144,7 @@ class Catalog:
         self._touch(spec.namespace, spec.name, record.mod_revision).record = record
 
     def mark_changed(self, namespace: str, service: str, revision: int) -> ServiceRecord | None:
-        """Something else about a service that has settings changed; those settings. Without any nothing is noted."""
+        """Advance the index of a service that has settings, and return them. Does nothing for other services."""
         state = self.find(namespace, service)
         return None if state is None or state.record is None else self._touch(namespace, service, revision).record
 
@@ -157,7 +157,7 @@ class Catalog:
             self._remove_empty_service(state, revision)
 
     def _touch(self, namespace: str, service: str, revision: int) -> ServiceState:
-        """The service's state, made if need be, with the change noted on all that it belongs to."""
+        """Return the service's state, creating it if necessary. Set its index and those of its parents."""
         parent = self.namespaces.get(namespace)
         if parent is None:
             parent = self.namespaces[namespace] = NamespaceState(namespace, {})
@@ -180,7 +180,7 @@ class Catalog:
             self.tombstones[(state.namespace,)] = revision
 
     def service_names(self, namespace: str) -> list[str]:
-        """Names of the namespace's services, sorted. Not to be changed by the caller."""
+        """Return the namespace's sorted service names. The caller must not modify the list."""
         state = self.namespaces.get(namespace)
         if state is None:
             return []
@@ -189,7 +189,7 @@ class Catalog:
         return state.order
 
     def instance_ids(self, namespace: str, service: str) -> list[str]:
-        """Ids of the service's instances, sorted. Not to be changed by the caller."""
+        """Return the service's sorted instance IDs. The caller must not modify the list."""
         state = self.find(namespace, service)
         if state is None:
             return []
@@ -197,10 +197,10 @@ class Catalog:
             state.order = sorted(state.instances)
         return state.order
 
-    def index(self, floor: int, *thing: str) -> int:
-        """Last change of a namespace, service or instance, named by one, two or three names."""
-        living = self._live_index(*thing)
-        return self.tombstones.get(thing, floor) if living is None else living
+    def index(self, floor: int, *names: str) -> int:
+        """Return the index of a namespace, service or instance, identified by one, two or three names."""
+        live = self._live_index(*names)
+        return self.tombstones.get(names, floor) if live is None else live
 
     def _live_index(self, namespace: str, service: str | None = None, instance_id: str | None = None) -> int | None:
         parent = self.namespaces.get(namespace)
@@ -213,19 +213,19 @@ class Catalog:
         return None if record is None else record.mod_revision
 
     def prune_tombstones(self, changes: Iterable[Change], floor: int) -> None:
-        """Drop what is gone since ``floor`` or before: ``changes`` have just left the change log."""
+        """Drop the tombstones at or below ``floor`` for ``changes``, which have just left the change log."""
         for change in changes:
             if change.kind == "delete" and change.resource != "key":
-                for thing in _tombstone_keys(change):
-                    if self.tombstones.get(thing, floor + 1) <= floor:
-                        del self.tombstones[thing]
+                for key in _tombstone_keys(change):
+                    if self.tombstones.get(key, floor + 1) <= floor:
+                        del self.tombstones[key]
 
     def restore_tombstones(self, changes: Iterable[Change], revision: int) -> None:
-        """Note deletions of the change log again, after a snapshot was loaded (oldest first)."""
+        """Rebuild tombstones from the change log after loading a snapshot. Call this in revision order."""
         for change in changes:
             if change.kind == "delete" and change.resource != "key":
-                for thing in _tombstone_keys(change):
-                    self.tombstones[thing] = revision
+                for key in _tombstone_keys(change):
+                    self.tombstones[key] = revision
 
 
 def _tombstone_keys(change: Change) -> tuple[tuple[Any, ...], ...]:

@@ -1,4 +1,4 @@
-"""What happened: the change log that followers resume from, and the events that people read. Both are bounded."""
+"""The bounded change log, from which watches and feeds resume, and the bounded event log."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from discovery.errors import Compacted, Unavailable
 from discovery.model import Change, Event, Group, InstanceRecord, KeyRecord
 
 _CHANGE_BYTES = 256
-_RETAINED_FRACTION = 7 / 8  # the floor moves in steps, so that those who wait on it do not wake at every write
+_RETAINED_FRACTION = 7 / 8  # compact in steps, so that waiters on the floor do not wake at every write
 
 
 def _estimated_size(change: Change) -> int:
-    """About the bytes that the change keeps alive; the same number on every node."""
+    """Estimate the memory that a change retains, in bytes. The result must be the same on every node."""
     record = change.record
     if isinstance(record, KeyRecord):
         return _CHANGE_BYTES + len(change.name) + len(record.value)
@@ -29,10 +29,10 @@ def _estimated_size(change: Change) -> int:
 
 
 class ChangeLog:
-    """The last groups of changes, one for each revision after ``floor``.
+    """The most recent change groups, one for each revision after ``floor``.
 
-    It holds at most ``limits.CHANGE_LOG_CHANGES_MAX`` changes of ``limits.CHANGE_LOG_BYTES_MAX`` bytes, or the newest
-    group alone.
+    It holds at most ``limits.CHANGE_LOG_CHANGES_MAX`` changes and ``limits.CHANGE_LOG_BYTES_MAX`` bytes, but always at
+    least the newest group.
     """
 
     __slots__ = ("bytes", "changes", "floor", "groups")
@@ -44,51 +44,51 @@ class ChangeLog:
         self.bytes = 0
 
     def append(self, group: Group) -> list[Group]:
-        """Add the next revision's group; return the groups that had to leave, oldest first."""
+        """Add the next revision's group, and return the groups that were compacted, oldest first."""
         self.restore(group)
         if self.changes <= limits.CHANGE_LOG_CHANGES_MAX and self.bytes <= limits.CHANGE_LOG_BYTES_MAX:
             return []
         return self._compact()
 
     def restore(self, group: Group) -> None:
-        """Add a group of a snapshot: it was within the bounds when it was saved."""
+        """Add a group without compacting. Groups from a snapshot were within the limits when it was saved."""
         self.groups.append(group)
         self.changes += len(group.changes)
         self.bytes += sum(map(_estimated_size, group.changes))
 
     def _compact(self) -> list[Group]:
-        most_changes = limits.CHANGE_LOG_CHANGES_MAX * _RETAINED_FRACTION
-        most_bytes = limits.CHANGE_LOG_BYTES_MAX * _RETAINED_FRACTION
+        changes_max = limits.CHANGE_LOG_CHANGES_MAX * _RETAINED_FRACTION
+        bytes_max = limits.CHANGE_LOG_BYTES_MAX * _RETAINED_FRACTION
         count = 0
-        while count < len(self.groups) - 1 and (self.changes > most_changes or self.bytes > most_bytes):
+        while count < len(self.groups) - 1 and (self.changes > changes_max or self.bytes > bytes_max):
             group = self.groups[count]
             self.changes -= len(group.changes)
             self.bytes -= sum(map(_estimated_size, group.changes))
             count += 1
-        gone = self.groups[:count]
+        compacted = self.groups[:count]
         del self.groups[:count]
-        self.floor = gone[-1].revision if gone else self.floor
-        return gone
+        self.floor = compacted[-1].revision if compacted else self.floor
+        return compacted
 
     def since(self, revision: int) -> list[Group]:
-        """The groups after ``revision``, oldest first.
+        """Return the groups after ``revision``, oldest first.
 
         Raises:
-            Compacted: changes after ``revision`` have left the log.
-            Unavailable: ``revision`` has not been reached here.
+            Compacted: some of them are no longer in the log.
+            Unavailable: this node has not reached ``revision``.
         """
         last = self.floor + len(self.groups)
         if revision < self.floor:
             raise Compacted(
-                f"revision {revision} was compacted, the log begins after {self.floor}: read the state anew"
+                f"revision {revision} was compacted, the log begins after {self.floor}: read the current state again"
             )
         if revision > last:
-            raise Unavailable(f"revision {revision} is ahead of this node, which stands at {last}")
+            raise Unavailable(f"revision {revision} is ahead of this node, which is at revision {last}")
         return self.groups[revision - self.floor :]
 
 
 class EventLog:
-    """The last ``limits.EVENTS_MAX`` events; all after revision ``floor`` are here."""
+    """The last ``limits.EVENTS_MAX`` events. It includes every event after revision ``floor``."""
 
     __slots__ = ("events", "floor")
 
@@ -103,13 +103,13 @@ class EventLog:
             self.floor = self.events.popleft().revision
 
     def find(self, since: int | None, namespace: str | None, service: str | None) -> list[Event]:
-        """Events after revision ``since`` (all when ``None``) of a namespace and service (all when ``None``).
+        """Return the events after revision ``since`` for a namespace and service. ``None`` disables a filter.
 
         Raises:
             Compacted: events after ``since`` have been dropped.
         """
         if since is not None and since < self.floor:
-            raise Compacted(f"events after revision {since} were dropped: ask from {self.floor} on, or without since")
+            raise Compacted(f"events after revision {since} were dropped: use since={self.floor} or later, or omit it")
         return [
             event
             for event in self.events

@@ -1,7 +1,7 @@
-"""Results of requests that carried an Idempotency-Key, so that a repeated one is answered and not applied again.
+"""The idempotency table: stored results by Idempotency-Key, so that a retried request is not applied twice.
 
-The table is replicated and ages by log time, so that every node forgets at the same entry of the log. Log time runs at
-most a quarter too fast: a result is kept for a quarter more than the ten minutes that are promised.
+The table is replicated and expires by log time, so every node drops an entry at the same log position. Log time can run
+up to 25% fast, so results are kept 25% longer than the guaranteed ten minutes.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _FULL: Final = Failure("overloaded", "too many Idempotency-Keys within ten minut
 
 
 class StoredResult(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A decided request: the digest of its body, log time in Unix ms, encoded result."""
+    """The stored result of a request: the request's digest, the log time in Unix ms, and the encoded result."""
 
     digest: bytes
     time_ms: int
@@ -49,16 +49,16 @@ _decoder: msgspec.msgpack.Decoder[Result] = msgspec.msgpack.Decoder(Result)
 
 
 def is_read_only(command: Command) -> bool:
-    """Whether it only looks, whatever the state is: then it may be done again, and nothing is kept of it.
+    """Return whether a command never writes, so that it can be repeated and its result need not be stored.
 
-    A transaction without operations does not: it stands in the log to keep others from using its key.
+    An empty transaction is not read-only: its purpose is to reserve its Idempotency-Key.
     """
     ops = (*command.then, *command.orelse) if isinstance(command, Txn) else ()
     return bool(ops) and all(isinstance(op, Get) for op in ops)
 
 
 def _has_large_result(command: Command) -> bool:
-    """Whether the result may be much larger than the command: a few small requests could take all the room."""
+    """Return whether the result may be much larger than the command, so that small requests could fill the table."""
     if isinstance(command, Txn):
         return any(isinstance(op, Get) for op in (*command.then, *command.orelse))
     return isinstance(command, SetStatus)
@@ -90,24 +90,24 @@ class IdempotencyTable:
         self.bytes = 0
 
     def find(self, request: Idempotency, now_ms: int, level: int) -> Result | None:
-        """The answer to a request seen before, the refusal of an invalid key, or ``None`` for a new request.
+        """Return the stored result of a repeated request, a failure for an invalid key, or ``None`` for a new request.
 
         Args:
-            level: the feature level in force: an older version forgets sooner, and all must do alike.
+            level: the feature level in force. Older versions expire entries sooner, and all nodes must agree.
         """
         self._expire(now_ms - (limits.IDEMPOTENCY_AGE_MS if level >= feature_levels.BOUNDED else _LEGACY_AGE_MS))
-        kept = self.results.get(request.key)
-        if kept is None:
+        stored = self.results.get(request.key)
+        if stored is None:
             return self._validate(request)
-        if kept.digest == request.digest:
-            return _decoder.decode(kept.result)
+        if stored.digest == request.digest:
+            return _decoder.decode(stored.result)
         text = "this Idempotency-Key was used for another request: take a new key for each new request"
         return Failure("idempotency_mismatch", text, "Idempotency-Key", "must be new for another request")
 
     def _validate(self, request: Idempotency) -> Failure | None:
-        most = limits.IDEMPOTENCY_KEY_CHARS_MAX
-        if not 1 <= len(request.key) <= most:
-            rule = f"must be 1..{most} characters"
+        limit = limits.IDEMPOTENCY_KEY_CHARS_MAX
+        if not 1 <= len(request.key) <= limit:
+            rule = f"must be 1..{limit} characters"
             return Failure("invalid_input", f"Idempotency-Key {rule}", "Idempotency-Key", rule)
         if len(request.digest) > limits.IDEMPOTENCY_DIGEST_BYTES_MAX:
             rule = f"must be at most {limits.IDEMPOTENCY_DIGEST_BYTES_MAX} bytes"
@@ -156,12 +156,12 @@ class IdempotencyTable:
             for resource, used in (("idempotency_keys", len(self.results)), ("idempotency_bytes", self.bytes))
         )
         owners = self._ledger.owners.get(IDEMPOTENCY_KEYS, {})
-        for key, kept in self.results.items():
-            if kept.time_ms > oldest:
+        for key, stored in self.results.items():
+            if stored.time_ms > oldest:
                 break
             owner = owners.get(key, "")
             counts[owner] -= 1
-            sizes[owner] -= len(kept.result)
+            sizes[owner] -= len(stored.result)
         return counts, sizes
 
     def store(self, request: Idempotency, now_ms: int, result: Result, owner: str) -> None:
@@ -170,16 +170,16 @@ class IdempotencyTable:
         self.add(request.key, StoredResult(request.digest, now_ms, encoded))
         self._ledger.add(IDEMPOTENCY_KEYS, request.key, owner, len(encoded))
 
-    def add(self, key: str, kept: StoredResult) -> None:
+    def add(self, key: str, stored: StoredResult) -> None:
         """Add the newest entry."""
-        self.results[key] = kept
+        self.results[key] = stored
         self.order.append(key)
-        self.bytes += len(kept.result)
+        self.bytes += len(stored.result)
 
     def load(self, entries: Iterable[tuple[str, StoredResult]]) -> None:
         """Add the entries of a snapshot, oldest first."""
-        for key, kept in entries:
-            self.add(key, kept)
+        for key, stored in entries:
+            self.add(key, stored)
 
     def _expire(self, oldest: int) -> None:
         while self.order and self.results[self.order[0]].time_ms <= oldest:

@@ -1,7 +1,7 @@
-"""Equal values kept once: most instances of a service have the same ports, tags and meta data.
+"""Interning of equal values, since most instances of a service have the same ports, tags and metadata.
 
-A record with shared tuples takes a quarter of the memory of one with its own. Sharing is invisible: values are
-immutable and compare equal, so what the table remembers or forgets never shows in the state.
+A record with interned tuples takes a quarter of the memory. Interning does not affect the replicated state, because the
+values are immutable and compare equal.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ T = TypeVar("T")
 
 
 class InternPool(Generic[T]):
-    """Values that keep their rules, each once; bounded by two generations, so that the unused are forgotten.
+    """A pool of validated values. It keeps two generations, so that unused values are eventually dropped.
 
     Args:
-        rules: names the rules that a value breaks; what is known already need not be judged again.
-        most: values of one generation.
-        large: characters above which a value is its instance's alone, or thousands of such would stay here after
-            their instances are gone; 0: none is that large.
+        validate: returns a value's errors. Values already in the pool are not validated again.
+        generation_size: number of values per generation.
+        chars_max: values with a longer ``repr`` are not pooled, because they would use much memory after their
+            instances are gone. 0 disables this check.
     """
 
     __slots__ = ("_chars_max", "_generation_size", "_old", "_validate", "_young")
@@ -37,27 +37,27 @@ class InternPool(Generic[T]):
         self._old: dict[T, T] = {}
 
     def intern(self, value: T, errors: list[FieldError]) -> T:
-        """The equal value kept, or ``value`` itself with the rules it breaks added to ``errors``."""
-        found = self._young.get(value)
-        return self._intern_slow(value, errors) if found is None else found
+        """Return the pooled copy of ``value``. If it is invalid, append to ``errors`` and return it unchanged."""
+        pooled = self._young.get(value)
+        return self._intern_slow(value, errors) if pooled is None else pooled
 
     def _intern_slow(self, value: T, errors: list[FieldError]) -> T:
-        found = self._old.get(value)
-        if found is None:
-            found = value
-            if broken := self._validate(value):
-                errors.extend(broken)
+        pooled = self._old.get(value)
+        if pooled is None:
+            pooled = value
+            if violations := self._validate(value):
+                errors.extend(violations)
                 return value
         if self._chars_max and len(repr(value)) > self._chars_max:
             return value
         if len(self._young) >= self._generation_size:
             self._old, self._young = self._young, {}
-        self._young[found] = found
-        return found
+        self._young[pooled] = pooled
+        return pooled
 
 
 class Interner:
-    """The lists (and TTLs) that instances share, and the instances made of them."""
+    """The pools for all instance fields and lease TTLs."""
 
     __slots__ = ("addresses", "checks", "meta", "networks", "ports", "tags", "ttls")
 
@@ -75,9 +75,9 @@ class Interner:
         self.ttls: InternPool[int] = InternPool(validation.ttl, limits.SHARED_ADDRESSES_MAX)
 
     def instance(self, spec: Instance, namespace: str, service: str, errors: list[FieldError]) -> Instance:
-        """``spec`` made of shared parts; rules that its lists break are added to ``errors``.
+        """Return ``spec`` with interned fields, and append the validation errors of its lists to ``errors``.
 
-        ``namespace`` and ``service`` equal those of ``spec``, but are the strings that the catalogue keeps.
+        ``namespace`` and ``service`` equal those in ``spec``, but are the string objects that the catalog holds.
         """
         return Instance(
             namespace,

@@ -1,4 +1,4 @@
-"""The public keys, with sorted reads by prefix."""
+"""The key-value table, with sorted reads by prefix."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ def key_scope(key: str) -> Scope:
 
 
 class Keyspace:
-    """Public keys and their records; ``bytes`` is the size of keys (in characters) and values together.
+    """Keys and their records. ``bytes`` is the total size of keys (in characters) and values.
 
-    The order holds every key once that lives or is gone (deleted, its index still known).
+    The sorted index contains each existing key and each key with a tombstone exactly once.
     """
 
     __slots__ = ("_sorted", "bytes", "changed", "consul_bytes", "consul_records", "records", "tombstones")
@@ -60,26 +60,26 @@ class Keyspace:
         return None if record is None else len(key) + len(record.value)
 
     def load(self, key: str, record: KeyRecord) -> None:
-        """Add a key of a snapshot, in any order of keys and revisions; :meth:`rebuild_index` must follow before any read."""
+        """Add a key from a snapshot, in any order. Call :meth:`rebuild_index` before the next read."""
         self._store(key, record)
 
     def rebuild_index(self) -> None:
-        """Put in order what was loaded and remembered."""
+        """Rebuild the sorted index after loading keys and tombstones."""
         self._sorted = SortedIndex(self._index, (*self.records, *self.tombstones))
 
     def remove(self, key: str, revision: int) -> None:
-        """Remove a key that is there."""
+        """Remove an existing key."""
         self._count(key, -1, -len(key) - len(self.records.pop(key).value))
         self.tombstones[key] = revision
         self.changed = revision
         self._sorted.touch(key, revision)
 
     def with_prefix(self, prefix: str, after: str | None = None) -> Iterator[str]:
-        """The living keys that begin with ``prefix`` and are greater than ``after``, sorted."""
+        """Yield the existing keys that start with ``prefix`` and sort after ``after``, in order."""
         return (key for key in self._sorted.names(prefix, after) if key in self.records)
 
     def index(self, key: str, floor: int) -> int:
-        """Last change of a key, deletion included, or the floor."""
+        """Return the revision of a key's last change or deletion, or the floor."""
         record = self.records.get(key)
         return self.tombstones.get(key, floor) if record is None else record.mod_revision
 
@@ -87,21 +87,21 @@ class Keyspace:
         return self.index(key, 0)
 
     def prefix_index(self, prefix: str, floor: int) -> int:
-        """Last change of any key that begins with ``prefix``, or the floor when that is later.
+        """Return the revision of the last change to any key that starts with ``prefix``, or the floor if that is later.
 
-        A deletion that the change log forgot may have been later than what lives; the floor covers it.
+        The floor covers compacted deletions, which may be newer than every existing key.
         """
         return max(self._sorted.last_change(prefix) if prefix else self.changed, floor)
 
     def prune_tombstones(self, changes: Iterable[Change], floor: int) -> None:
-        """Drop what is gone since ``floor`` or before: ``changes`` have just left the change log."""
+        """Drop the tombstones at or below ``floor`` for ``changes``, which have just left the change log."""
         for change in changes:
             if change.resource == "key" and self.tombstones.get(change.name, floor + 1) <= floor:
                 del self.tombstones[change.name]
                 self._sorted.discard(change.name)
 
     def restore_tombstones(self, changes: Iterable[Change], revision: int) -> None:
-        """Note deletions of the change log again, after a snapshot was loaded (oldest first); then :meth:`rebuild_index`."""
+        """Rebuild tombstones from the change log, in revision order. Call :meth:`rebuild_index` afterward."""
         for change in changes:
             if change.kind == "delete" and change.resource == "key" and change.name not in self.records:
                 self.tombstones[change.name] = revision

@@ -1,4 +1,4 @@
-"""The replicated part of leases: their TTL, version and what hangs on them. Deadlines are the leader's alone."""
+"""The replicated part of leases: TTL, version and attachments. Deadlines exist only on the leader."""
 
 from __future__ import annotations
 
@@ -8,16 +8,17 @@ import msgspec
 
 from discovery.model import Instance, Lease
 
-Attachment = tuple[str, str, str] | str  # an instance by its three names, or a key
+Attachment = tuple[str, str, str] | str  # an instance as (namespace, service, ID), or a key
 
 
 class LeaseRecord(msgspec.Struct, gc=False):
-    """A lease. A snapshot shares it with the running state: all but ``attached`` is replaced, never changed in place.
+    """A stored lease. Snapshots share it with the live state, so only ``attached`` may be modified in place.
 
     Args:
-        own: granted by a registration: it goes when nothing hangs on it any more. Others stay until they expire.
-        attached: nothing, one instance, one key, or several of both. Most leases hold one instance, and its
-            specification is there anyway; a dictionary for each would weigh as much as the record.
+        implicit: it was created by a registration or a batch and is removed with its last attachment. Other leases stay
+            until they expire.
+        attached: nothing, one instance, one key, or a dictionary of several. Most leases have one instance, whose
+            specification already exists; a dictionary for each would double the memory.
     """
 
     ttl_ms: int
@@ -40,78 +41,79 @@ class Leases:
         self.records: dict[int, LeaseRecord] = {}
 
     def replace(self, lease_id: int, ttl_ms: int, *, implicit: bool) -> LeaseRecord:
-        """Grant the lease, or move its version and begin its TTL anew, keeping what hangs on it."""
+        """Grant a lease, or increment its version and restart its TTL while keeping its attachments."""
         old = self.records.get(lease_id)
-        held = (
+        lease = (
             LeaseRecord(ttl_ms, 1, None, implicit)
             if old is None
             else LeaseRecord(ttl_ms, old.version + 1, None, old.implicit, old.attached)
         )
-        self.records[lease_id] = held
-        return held
+        self.records[lease_id] = lease
+        return lease
 
     def checkpoint(self, lease_id: int, remaining_ms: int) -> None:
-        """Note the remaining TTL of a lease that is there; its version stays."""
+        """Record the remaining TTL of an existing lease without changing its version."""
         old = self.records[lease_id]
         self.records[lease_id] = LeaseRecord(old.ttl_ms, old.version, remaining_ms, old.implicit, old.attached)
 
-    def attach(self, lease_id: int, what: Instance | str) -> None:
-        """Hang an instance or a key on a lease; again is no harm."""
-        held = self.records[lease_id]
-        attached = held.attached
-        thing = _attachment(what)
+    def attach(self, lease_id: int, item: Instance | str) -> None:
+        """Attach an instance or a key to a lease. Attaching it twice is harmless."""
+        lease = self.records[lease_id]
+        attached = lease.attached
+        attachment = _attachment(item)
         if isinstance(attached, dict):
-            attached[thing] = None
-        elif attached is None or _attachment(attached) == thing:
-            held.attached = what
+            attached[attachment] = None
+        elif attached is None or _attachment(attached) == attachment:
+            lease.attached = item
         else:
-            held.attached = {_attachment(attached): None, thing: None}
+            lease.attached = {_attachment(attached): None, attachment: None}
 
-    def detach(self, lease_id: int, what: Instance | str) -> None:
-        """Take an instance or a key off a lease, if it hangs there."""
-        held = self.records[lease_id]
-        attached = held.attached
+    def detach(self, lease_id: int, item: Instance | str) -> None:
+        """Detach an instance or a key from a lease, if it is attached."""
+        lease = self.records[lease_id]
+        attached = lease.attached
         if isinstance(attached, dict):
-            attached.pop(_attachment(what), None)
-            held.attached = attached or None  # one thing stays a dictionary here, not after a snapshot: never ask which
-        elif attached is not None and _attachment(attached) == _attachment(what):
-            held.attached = None
+            attached.pop(_attachment(item), None)
+            # A single attachment stays a dictionary here but not after a snapshot, so nothing may depend on the form.
+            lease.attached = attached or None
+        elif attached is not None and _attachment(attached) == _attachment(item):
+            lease.attached = None
 
-    def is_attached(self, lease_id: int, what: Instance | str) -> bool:
-        """Whether the instance or key hangs on the lease."""
+    def is_attached(self, lease_id: int, item: Instance | str) -> bool:
+        """Return whether an instance or a key is attached to the lease."""
         attached = self.records[lease_id].attached
         if isinstance(attached, dict):
-            return _attachment(what) in attached
-        return attached is not None and _attachment(attached) == _attachment(what)
+            return _attachment(item) in attached
+        return attached is not None and _attachment(attached) == _attachment(item)
 
     def count(self, lease_id: int) -> int:
-        """How many things hang on the lease."""
+        """Return the number of attachments of a lease."""
         attached = self.records[lease_id].attached
         return len(attached) if isinstance(attached, dict) else int(attached is not None)
 
     def brief(self, lease_id: int) -> Lease:
-        """The lease without what hangs on it: O(1), for results and clocks."""
-        held = self.records[lease_id]
-        return Lease(lease_id, held.ttl_ms, held.version, held.remaining_ms)
+        """Return a lease without its attachments, in O(1)."""
+        lease = self.records[lease_id]
+        return Lease(lease_id, lease.ttl_ms, lease.version, lease.remaining_ms)
 
     def full(self, lease_id: int) -> Lease:
-        """The lease with what hangs on it, sorted."""
+        """Return a lease with its sorted attachments."""
         lease = self.brief(lease_id)
         instances, keys = sorted_attachments(self.records[lease_id])
         lease.instances, lease.keys = tuple(instances), tuple(keys)
         return lease
 
     def all(self) -> Iterator[Lease]:
-        """Every lease, without what hangs on it."""
+        """Yield every lease, without its attachments."""
         for lease_id in self.records:
             yield self.brief(lease_id)
 
 
-def sorted_attachments(held: LeaseRecord) -> tuple[list[tuple[str, str, str]], list[str]]:
-    """What hangs on a lease: instances and keys, each sorted, since the order of arrival is no part of the state."""
-    attached = held.attached
+def sorted_attachments(lease: LeaseRecord) -> tuple[list[tuple[str, str, str]], list[str]]:
+    """Return a lease's instances and keys, sorted, because the order of attachment is not replicated state."""
+    attached = lease.attached
     if attached is None:
         return [], []
-    things = attached if isinstance(attached, dict) else (_attachment(attached),)
-    instances = sorted(thing for thing in things if isinstance(thing, tuple))
-    return instances, sorted(thing for thing in things if isinstance(thing, str))
+    items = attached if isinstance(attached, dict) else (_attachment(attached),)
+    instances = sorted(item for item in items if isinstance(item, tuple))
+    return instances, sorted(item for item in items if isinstance(item, str))

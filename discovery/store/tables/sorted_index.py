@@ -1,8 +1,8 @@
-"""Names in order, for reads by prefix that begin anywhere and stop early.
+"""A sorted index of names, for paginated reads by prefix.
 
-The names stand in blocks of at most ``BLOCK_MAX``; each block knows the last revision at which one of its names
-changed. So among a million names a page costs what it returns, the last change below a prefix a look at each block,
-and a name that comes or goes two binary searches.
+Names are stored in blocks of at most ``BLOCK_MAX``, and each block records the last revision at which one of its names
+changed. A page costs time proportional to its size, the last change under a prefix costs one step per block, and adding
+or removing a name costs two binary searches.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from typing import Final
 BLOCK_MAX: Final = 1024
 
 Index = Callable[[str], int]
-"""Revision of a name's last change, 0 when nobody remembers it."""
+"""A function that returns the revision of a name's last change, or 0 if it is unknown."""
 
 
 class SortedIndex:
-    """The names; ``index`` tells the last change of each."""
+    """Sorted names. ``index`` returns the last change of each."""
 
     __slots__ = ("_blocks", "_changed", "_index", "_lasts")
 
@@ -37,11 +37,11 @@ class SortedIndex:
         return max(map(self._index, block))
 
     def _block_of(self, name: str) -> int:
-        """Position of the block where ``name`` stands or belongs; there must be one."""
+        """Return the position of the block that contains ``name`` or should. At least one block must exist."""
         return min(bisect_left(self._lasts, name), len(self._lasts) - 1)
 
     def add(self, name: str, revision: int) -> None:
-        """A new name, which changed at ``revision``, the newest."""
+        """Add a new name. ``revision`` must be the newest revision."""
         if not self._blocks:
             self._blocks, self._lasts, self._changed = [[name]], [name], [revision]
             return
@@ -62,11 +62,11 @@ class SortedIndex:
         self._changed[position : position + 1] = [self._last_change(half) for half in halves]
 
     def touch(self, name: str, revision: int) -> None:
-        """A name that is there changed at ``revision``, the newest."""
+        """Record a change to an existing name. ``revision`` must be the newest revision."""
         self._changed[self._block_of(name)] = revision
 
     def discard(self, name: str) -> None:
-        """Drop a name that is there. Its block goes on counting its last change; let nobody ask for one so old."""
+        """Remove an existing name. Its block keeps its last change, so that must be at or below the floor."""
         position = self._block_of(name)
         block = self._blocks[position]
         del block[bisect_left(block, name)]
@@ -76,28 +76,28 @@ class SortedIndex:
             del self._blocks[position], self._lasts[position], self._changed[position]
 
     def names(self, prefix: str, after: str | None = None) -> Iterator[str]:
-        """The names that begin with ``prefix`` and are greater than ``after``; nothing may come or go meanwhile."""
+        """Yield the names that start with ``prefix`` and sort after ``after``. Do not add or remove names meanwhile."""
         beyond = after is not None and after >= prefix
         start = after if after is not None and beyond else prefix
         find = bisect_right if beyond else bisect_left
         for position in range(bisect_left(self._lasts, start), len(self._blocks)):
             block = self._blocks[position]
-            for place in range(find(block, start), len(block)):
-                if not block[place].startswith(prefix):
+            for offset in range(find(block, start), len(block)):
+                if not block[offset].startswith(prefix):
                     return
-                yield block[place]
+                yield block[offset]
 
     def last_change(self, prefix: str) -> int:
-        """The last change of any name that begins with ``prefix``; 0 when there is none."""
+        """Return the revision of the last change to any name that starts with ``prefix``, or 0."""
         last = 0
         for position in range(bisect_left(self._lasts, prefix), len(self._blocks)):
             block = self._blocks[position]
             if block[0].startswith(prefix) and block[-1].startswith(prefix):
                 last = max(last, self._changed[position])
                 continue
-            found = block[bisect_left(block, prefix) :]
-            inside = [name for name in found if name.startswith(prefix)]
-            last = max(last, *map(self._index, inside)) if inside else last
-            if len(inside) < len(found):
+            candidates = block[bisect_left(block, prefix) :]
+            matches = [name for name in candidates if name.startswith(prefix)]
+            last = max(last, *map(self._index, matches)) if matches else last
+            if len(matches) < len(candidates):
                 break
         return last

@@ -1,4 +1,4 @@
-"""The whole replicated state, as data: every field of it is in the snapshot or follows from what is."""
+"""The complete replicated state. Every field is stored in a snapshot or derived from one."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
 
 
 class StagedRestore:
-    """A backup on its way into an empty cluster.
+    """A backup that is being restored.
 
-    Args:
-        time_ms: log time of its last part.
-        parts: as they came; that is what a snapshot holds.
-        size: bytes of all parts.
-        loaded: the state that they make so far; follows from ``parts``, ``None`` when it must be made again.
+    Attributes:
+        time_ms: log time of the latest part.
+        parts: the raw parts. Snapshots store these.
+        size: total bytes of all parts.
+        loader: the tables decoded from ``parts`` so far, or ``None`` if they must be rebuilt.
     """
 
     __slots__ = ("id", "loader", "parts", "size", "time_ms")
@@ -39,7 +39,7 @@ class StagedRestore:
         self.loader: ValidatingLoader | None = None
 
     def add(self, part: bytes, time_ms: int) -> None:
-        """Keep the next part."""
+        """Append the next part."""
         self.parts.append(part)
         self.size += len(part)
         self.time_ms = time_ms
@@ -48,9 +48,8 @@ class StagedRestore:
 class Tables:
     """The tables of one state machine.
 
-    Only :class:`discovery.store.apply.context.ApplyContext` changes them; on an edge, which applies no commands,
-    :mod:`discovery.store.replica`.
-    ``base`` is the revision at which a backup was restored: everything that can be asked for has changed then.
+    Only :class:`discovery.store.apply.context.ApplyContext` modifies them, or :mod:`discovery.store.replica` on an
+    edge. ``base`` is the revision at which a backup was restored; everything counts as changed at that revision.
     """
 
     __slots__ = (
@@ -93,7 +92,7 @@ class Tables:
         self.tokens: dict[str, Token] = {}
 
     def commit(self, group: Group) -> None:
-        """The changes of ``group`` were made: its revision holds, and followers find them in the log."""
+        """Advance to the revision of ``group``, whose changes have been made, and append it to the change log."""
         self.revision, self.serial = group.revision, group.serial
         for old in self.log.append(group):
             self.catalog.prune_tombstones(old.changes, self.log.floor)

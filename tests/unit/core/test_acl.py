@@ -1,4 +1,4 @@
-"""A rule covers what it names and nothing beside it; each right has those before it."""
+"""Access rules cover exactly their scope, and each permission includes the lower ones."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ LABEL = st.from_regex(r"[a-z]([a-z-]{0,4}[a-z])?", fullmatch=True)
 
 
 def access(*texts: str) -> Access:
-    found = [one for one in map(parse_rule, texts) if one is not None]
-    assert len(found) == len(texts)
-    return Access(found)
+    rules = [rule for rule in map(parse_rule, texts) if rule is not None]
+    assert len(rules) == len(texts)
+    return Access(rules)
 
 
 @pytest.mark.parametrize(
@@ -60,11 +60,11 @@ def access(*texts: str) -> Access:
         ),
     ],
 )
-def test_a_rule_covers_what_it_names(text: str, inside: list[AccessTarget], outside: list[AccessTarget]) -> None:
-    given = access(text)
-    assert [one for one in inside if not given.allows("read", one)] == []
-    assert [one for one in outside if given.allows("read", one)] == []
-    assert not any(given.allows("register", one) for one in inside)
+def test_rule_covers_exactly_its_scope(text: str, inside: list[AccessTarget], outside: list[AccessTarget]) -> None:
+    client = access(text)
+    assert [target for target in inside if not client.allows("read", target)] == []
+    assert [target for target in outside if client.allows("read", target)] == []
+    assert not any(client.allows("register", target) for target in inside)
 
 
 @pytest.mark.parametrize(
@@ -84,21 +84,25 @@ def test_a_rule_covers_what_it_names(text: str, inside: list[AccessTarget], outs
         "read:a/b/c",
     ],
 )
-def test_what_is_no_rule_is_none(text: str) -> None:
+def test_parse_rule_rejects_invalid_text(text: str) -> None:
     assert parse_rule(text) is None
 
 
-def test_each_right_has_those_before_it() -> None:
-    may = [
-        [access(one).allows(right) for right in ("read", "register", "operate")]
-        for one in ("read", "register", "operate")
+def test_permission_includes_lower_permissions() -> None:
+    allowed = [
+        [access(granted).allows(permission) for permission in ("read", "register", "operate")]
+        for granted in ("read", "register", "operate")
     ]
-    assert may == [[True, False, False], [True, True, False], [True, True, True]]
+    assert allowed == [[True, False, False], [True, True, False], [True, True, True]]
     assert not acl.global_access("none").allows_any("read")
 
 
 @given(LABEL, LABEL, LABEL, LABEL)
-def test_a_namespace_is_never_another(mine: str, service: str, other: str, its: str) -> None:
-    given = access(f"operate:{mine}/{service}*")
-    assert given.allows("operate", AccessTarget(other, its)) == (mine == other and its.startswith(service))
-    assert given.allows_any_in("read", other) == (mine == other)
+def test_rule_does_not_cover_other_namespaces(
+    namespace: str, service: str, other_namespace: str, other_service: str
+) -> None:
+    client = access(f"operate:{namespace}/{service}*")
+    assert client.allows("operate", AccessTarget(other_namespace, other_service)) == (
+        namespace == other_namespace and other_service.startswith(service)
+    )
+    assert client.allows_any_in("read", other_namespace) == (namespace == other_namespace)

@@ -1,4 +1,4 @@
-"""The rules of names, addresses, ports, keys and TTLs, one row a case."""
+"""Validation of names, addresses, ports, keys and TTLs."""
 
 from __future__ import annotations
 
@@ -64,20 +64,20 @@ def test_addresses(text, rule):
         ("nonsense", "nonsense"),
     ],
 )
-def test_a_canonical_address_is_found_where_there_is_one(text, canonical):
+def test_canonical_address(text, canonical):
     assert validation.canonical_address(text) == canonical
 
 
 @given(st.ip_addresses())
-def test_our_verdict_is_that_of_the_standard_library(ip):
+def test_address_rule_agrees_with_ipaddress_module(ip):
     mapped = ip.version == 6 and ip.ipv4_mapped is not None
-    good = not (ip.is_unspecified or ip.is_multicast or mapped)
-    assert (validation.address_rule(str(ip)) is None) is good
+    valid = not (ip.is_unspecified or ip.is_multicast or mapped)
+    assert (validation.address_rule(str(ip)) is None) is valid
     assert mapped or validation.canonical_address(str(ip)) == str(ip)
 
 
 @given(st.text(alphabet="0123456789.:abf%", max_size=20))
-def test_what_is_no_address_is_refused(text):
+def test_address_rule_rejects_non_addresses(text):
     try:
         ipaddress.ip_address(text)
     except ValueError:
@@ -115,7 +115,7 @@ def test_what_is_no_address_is_refused(text):
         ({"meta": tuple((f"{n:02}", "") for n in range(65))}, "meta", "must be at most 64 entries"),
     ],
 )
-def test_an_instance_names_the_field_and_the_rule(fields, field, rule):
+def test_invalid_instance_reports_field_and_rule(fields, field, rule):
     assert broken(validation.instance(instance(**fields))) == [(field, rule)]
 
 
@@ -129,17 +129,17 @@ def test_an_instance_names_the_field_and_the_rule(fields, field, rule):
         {"tags": ("x" * 255,), "meta": (("a", ""), ("b", "v" * 1024))},
     ],
 )
-def test_what_keeps_the_rules_passes(fields):
+def test_valid_instance_has_no_errors(fields):
     assert validation.instance(instance(**fields)) == []
 
 
-def test_every_broken_rule_is_named_at_once():
+def test_invalid_instance_reports_all_errors():
     errors = validation.instance(instance(namespace="A", id="", addresses=("x",), weight=-1))
     assert [error.field for error in errors] == ["namespace", "id", "weight", "addresses[0]"]
     assert validation.summary(errors).count(";") == 3 + validation.LABEL_RULE.count(";")
 
 
-def test_a_long_value_is_shown_shortened():
+def test_long_value_is_truncated_in_error():
     assert len(validation.label("x" * 100_000, "service")[0].value) < 200
 
 
@@ -171,14 +171,14 @@ def test_service_settings(fields, expected):
 
 
 @pytest.mark.parametrize(("ttl_ms", "good"), [(999, False), (1_000, True), (86_400_000, True), (86_400_001, False)])
-def test_a_ttl_is_a_second_to_a_day(ttl_ms, good):
+def test_ttl_range_is_one_second_to_one_day(ttl_ms, good):
     errors = validation.ttl(ttl_ms)
     assert broken(errors) == ([] if good else [("ttl", "must be 1 s to 24 h")])
     assert good or errors[0].value == ttl_ms / 1000
 
 
 @pytest.mark.parametrize(("number", "good"), [(0, False), (-1, False), (1, True), (2**63 - 1, True), (2**63, False)])
-def test_a_lease_id_has_63_bits(number, good):
+def test_lease_id_has_63_bits(number, good):
     assert (validation.lease_id(number) == []) is good
 
 
@@ -203,7 +203,7 @@ def test_keys(key, good):
     assert (validation.key(key) == []) is good
 
 
-def test_only_a_prefix_may_be_empty():
+def test_only_key_prefix_may_be_empty():
     assert validation.key("", prefix=True) == []
     assert validation.key("a/..", prefix=True) != []
 

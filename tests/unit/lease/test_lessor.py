@@ -1,4 +1,4 @@
-"""Lease clocks in virtual time: never early, late by two slots at most, full TTL after an election."""
+"""Lease clocks in virtual time: expiry is never early, at most two slots late, and restarts after an election."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ def by_id(leases: Iterable[Lease]) -> dict[int, Lease]:
 
 
 def lessor(*leases: Lease, now: float = 0.0) -> Lessor:
-    made = Lessor()
-    made.promote(now, by_id(leases))
-    return made
+    clocks = Lessor()
+    clocks.promote(now, by_id(leases))
+    return clocks
 
 
-def ids(found: list[ExpiredLease]) -> list[int]:
-    return sorted(due.id for due in found)
+def ids(expired: list[ExpiredLease]) -> list[int]:
+    return sorted(due.id for due in expired)
 
 
 class LessorAgainstNaiveModel(RuleBasedStateMachine):
-    """The model is a dictionary id -> (version, ttl, last renewal) that is scanned whole."""
+    """A comparison with a naive model: a dictionary id -> (version, ttl, last renewal) that is fully scanned."""
 
     @initialize()
     def begin(self):
@@ -39,7 +39,7 @@ class LessorAgainstNaiveModel(RuleBasedStateMachine):
         self.lessor = Lessor()
         self.model: dict[int, tuple[int, float, float]] = {}
         self.taken: set[int] = set()
-        self.released = 0.0  # when evictions last did not take place: what is overdue then is due again two slots later
+        self.released = 0.0  # time of the last release; released leases are due again within two slots
         self.leading = False
 
     @rule(ttls=st.lists(st.integers(1_000, 90_000), max_size=5))
@@ -77,7 +77,7 @@ class LessorAgainstNaiveModel(RuleBasedStateMachine):
             self.model[id] = (version, ttl_s, self.now)
 
     @rule()
-    def evictions_that_did_not_take_place(self):
+    def evictions_not_applied(self):
         self.lessor.hold(self.taken)
         assert self.lessor.held == self.taken
         self.lessor.release(list(self.taken), self.now)
@@ -99,22 +99,22 @@ class LessorAgainstNaiveModel(RuleBasedStateMachine):
             assert due.version == version
             assert renewed + ttl_s <= self.now, "early"
             self.taken.add(due.id)
-        self.nothing_is_left()
+        self.assert_nothing_overdue()
 
-    def nothing_is_left(self):
+    def assert_nothing_overdue(self):
         for id, (_, ttl_s, renewed) in self.model.items():
             if id not in self.taken:
                 assert self.now - max(renewed + ttl_s, self.released) < 2 * SLOT_S + EPSILON_S, "late"
 
     @precondition(lambda self: self.leading)
     @invariant()
-    def the_next_wake_up_is_not_later_than_the_first_deadline(self):
+    def next_due_is_not_after_first_deadline(self):
         waiting = [renewed + ttl_s for id, (_, ttl_s, renewed) in self.model.items() if id not in self.taken]
         if waiting:
             assert self.lessor.next_due() <= max(min(waiting), self.now) + 2 * SLOT_S + EPSILON_S
 
     @invariant()
-    def remaining_is_what_the_model_says(self):
+    def remaining_matches_model(self):
         for id in range(8):
             left = self.lessor.remaining_ms(id, self.now)
             if id in self.model:
@@ -133,20 +133,20 @@ TestLessorAgainstNaiveModel = LessorAgainstNaiveModel.TestCase
     ttl_ms=st.integers(limits.LEASE_TTL_MS_MIN, limits.LEASE_TTL_MS_MAX),
     beats=st.lists(st.floats(0, 0.99), max_size=5),
 )
-def test_woken_when_it_asks_a_lease_is_never_early_and_at_most_two_slots_late(start_s, ttl_ms, beats):
+def test_lease_expires_never_early_and_at_most_two_slots_late(start_s, ttl_ms, beats):
     clocks, now, ttl_s = lessor(Lease(1, ttl_ms), now=start_s), start_s, ttl_ms / 1000
     for share in beats:
         now += share * ttl_s
         assert clocks.due(now) == []
         assert clocks.heartbeat(1, now)
     renewed = now
-    while not (found := clocks.due(now)):
+    while not (expired := clocks.due(now)):
         now = clocks.next_due()
-    assert ids(found) == [1]
+    assert ids(expired) == [1]
     assert ttl_s - EPSILON_S <= now - renewed <= ttl_s + 2 * SLOT_S + EPSILON_S
 
 
-def test_promote_gives_every_lease_its_full_ttl_whatever_was_before():
+def test_promote_restarts_full_ttl():
     clocks = lessor(Lease(1, 2_000), now=0.0)
     assert ids(clocks.due(1.9)) == []
     clocks.promote(1.9, by_id([Lease(1, 2_000)]))
@@ -155,7 +155,7 @@ def test_promote_gives_every_lease_its_full_ttl_whatever_was_before():
     assert ids(clocks.due(3.95)) == [1]
 
 
-def test_a_node_that_does_not_lead_has_no_clocks():
+def test_demoted_lessor_has_no_clocks():
     clocks = lessor(Lease(1, 1_000))
     clocks.demote()
     clocks.start(2, 1, 1_000, 0.0)
@@ -165,12 +165,12 @@ def test_a_node_that_does_not_lead_has_no_clocks():
     assert len(clocks) == 0
 
 
-def test_thousands_that_die_at_once_are_due_at_once():
+def test_due_returns_thousands_of_simultaneous_expiries():
     clocks = lessor(*(Lease(number, 10_000) for number in range(5_000)))
     assert len(clocks.due(10.04)) == 5_000
 
 
-def test_a_call_does_bounded_work_and_says_that_more_is_left():
+def test_due_limits_work_per_call():
     clocks = lessor(*(Lease(number, 10_000) for number in range(25)))
     sizes = []
     while clocks.next_due() is not None and clocks.next_due() <= 10.04:
@@ -178,24 +178,24 @@ def test_a_call_does_bounded_work_and_says_that_more_is_left():
     assert sizes == [10, 10, 5]
 
 
-def test_renewed_between_due_and_decision_goes_back_on_the_wheel():
+def test_still_due_drops_renewed_lease():
     clocks = lessor(Lease(1, 1_000), Lease(2, 1_000))
-    found = clocks.due(1.1)
+    candidates = clocks.due(1.1)
     clocks.heartbeat(1, 1.15)
-    assert ids(clocks.still_due(found, 1.2)) == [2]
+    assert ids(clocks.still_due(candidates, 1.2)) == [2]
     assert clocks.due(2.1) == []
     assert ids(clocks.due(2.2)) == [1]
 
 
-def test_registered_anew_between_due_and_decision_is_not_due():
+def test_still_due_drops_restarted_lease():
     clocks = lessor(Lease(1, 1_000))
-    found = clocks.due(1.1)
+    candidates = clocks.due(1.1)
     clocks.start(1, 2, 5_000, 1.1)
-    assert clocks.still_due(found, 1.2) == []
+    assert clocks.still_due(candidates, 1.2) == []
     assert ids(clocks.due(6.2)) == [1]
 
 
-def test_a_held_lease_notes_heartbeats_and_uses_them_once_released():
+def test_held_lease_keeps_heartbeats_after_release():
     clocks = lessor(Lease(1, 1_000))
     assert ids(clocks.due(1.1)) == [1]
     clocks.hold([1, 99])
@@ -207,14 +207,14 @@ def test_a_held_lease_notes_heartbeats_and_uses_them_once_released():
     assert ids(clocks.due(2.25)) == [1]
 
 
-def test_released_without_a_heartbeat_is_due_again_with_the_next_slot():
+def test_released_lease_is_due_again_in_next_slot():
     clocks = lessor(Lease(1, 1_000))
     clocks.hold([due.id for due in clocks.due(1.1)])
     clocks.release([1], 1.1)
     assert ids(clocks.due(1.12)) == [1]
 
 
-def test_a_shorter_ttl_takes_effect_at_once_and_a_longer_one_too():
+def test_ttl_change_takes_effect_immediately():
     clocks = lessor(Lease(1, 60_000), Lease(2, 1_000))
     clocks.start(1, 2, 1_000, 0.5)
     clocks.start(2, 2, 60_000, 0.5)
@@ -223,7 +223,7 @@ def test_a_shorter_ttl_takes_effect_at_once_and_a_longer_one_too():
     assert ids(clocks.due(60.6)) == [2]
 
 
-def test_the_last_heartbeat_is_known_only_since_the_election():
+def test_last_heartbeat_is_unknown_before_first_renewal():
     clocks = lessor(Lease(1, 2_000), Lease(2, 2_000), now=5.0)
     clocks.heartbeat(1, 6.0)
     assert clocks.last_heartbeat(1) == 6.0
@@ -231,7 +231,7 @@ def test_the_last_heartbeat_is_known_only_since_the_election():
     assert sorted(clocks.due(9.0), key=lambda due: due.id) == [ExpiredLease(1, 1, 6.0), ExpiredLease(2, 1, None)]
 
 
-def test_slots_that_became_empty_do_not_pile_up():
+def test_wheel_discards_empty_slots():
     clocks = lessor()
     for number in range(50_000):
         now = number * 0.02
@@ -241,7 +241,7 @@ def test_slots_that_became_empty_do_not_pile_up():
     assert len(clocks._wheel._slots) == 0
 
 
-def test_a_long_lease_that_fell_silent_is_checkpointed_and_the_next_leader_goes_on_from_there():
+def test_idle_long_lease_is_checkpointed_for_next_leader():
     clocks = lessor(Lease(1, 60_000))
     assert clocks.take_checkpoints(29.0, 10) == []
     assert clocks.take_checkpoints(31.0, 10) == [(1, 1, 29_000)]
@@ -253,7 +253,7 @@ def test_a_long_lease_that_fell_silent_is_checkpointed_and_the_next_leader_goes_
     assert ids(clocks.due(113.1)) == [1]
 
 
-def test_elections_more_often_than_the_ttl_cannot_keep_the_dead_alive():
+def test_checkpoints_let_lease_expire_despite_frequent_elections():
     lease, now, clocks = Lease(1, 3_600_000), 0.0, Lessor()
     while now < 10_800:
         clocks.promote(now, by_id([lease]))
@@ -264,10 +264,10 @@ def test_elections_more_often_than_the_ttl_cannot_keep_the_dead_alive():
             if clocks.due(now):
                 assert 3_600 <= now <= 3_600 + 10 * (CHECKPOINT_STEP_S + 300)
                 return
-    pytest.fail("the dead lived on")
+    pytest.fail("the lease never expired")
 
 
-def test_a_holder_that_renews_every_third_of_its_ttl_is_never_checkpointed():
+def test_regularly_renewed_lease_is_never_checkpointed():
     clocks = lessor(Lease(1, 90_000))
     for second in range(1_000):
         if second % 30 == 0:
@@ -275,13 +275,13 @@ def test_a_holder_that_renews_every_third_of_its_ttl_is_never_checkpointed():
         assert clocks.take_checkpoints(float(second), 10) == []
 
 
-def test_a_short_lease_is_never_checkpointed_and_ignores_a_checkpoint():
+def test_short_lease_ignores_checkpoints():
     clocks = lessor(Lease(1, 59_000, 1, 5_000))
     assert clocks.take_checkpoints(58.0, 10) == []
     assert clocks.remaining_ms(1, 0.0) == 59_000
 
 
-def test_a_checkpoint_is_outstanding_until_cleared_for_the_same_version():
+def test_checkpoint_is_cleared_only_for_same_version():
     clocks = lessor(Lease(1, 60_000, 4, 5_000))
     assert clocks.checkpointed == {1}
     clocks.mark_checkpoint_cleared(1, 3)
@@ -290,50 +290,50 @@ def test_a_checkpoint_is_outstanding_until_cleared_for_the_same_version():
     assert not clocks.checkpointed
 
 
-def test_a_registration_voids_the_checkpoint():
+def test_registration_discards_checkpoint():
     clocks = lessor(Lease(1, 60_000, 1, 5_000))
     clocks.start(1, 2, 60_000, 1.0)
     assert not clocks.checkpointed
     assert clocks.due(60.9) == []
 
 
-def test_checkpoints_come_in_batches():
+def test_checkpoints_are_batched():
     clocks = lessor(*(Lease(number, 60_000) for number in range(25)))
     assert [len(clocks.take_checkpoints(40.0, 10)) for _ in range(4)] == [10, 10, 5, 0]
 
 
-def test_a_look_at_many_long_leases_that_are_well_is_made_in_slices():
-    """A hundred thousand at once would keep everybody waiting for a tenth of a second."""
+def test_checkpoint_scan_is_sliced():
+    """Scanning 100,000 leases at once would block the event loop for a tenth of a second."""
     clocks = Lessor()
     clocks.promote(0.0, {id: Lease(id, 60_000) for id in range(1, 1_001)})
     for id in range(1, 1_001):
         clocks.heartbeat(id, 25.0)
-    looks = 0
+    slices = 0
     while clocks.has_due_checkpoints(40.0):
         assert clocks.take_checkpoints(40.0, 10, work_max=100) == []
-        looks += 1
-    assert looks == 10
+        slices += 1
+    assert slices == 10
     assert not clocks.has_due_checkpoints(54.9)
     assert clocks.has_due_checkpoints(55.0)
 
 
-def test_after_an_election_the_dead_are_found_together_without_a_walk_over_all_the_living():
+def test_expiry_after_election_does_not_scan_all_renewed_leases():
     clocks = lessor(*(Lease(id, 10_000) for id in range(1, 20_001)))
-    dead = list(range(1, 20_001, 100))
-    for id in set(range(1, 20_001)).difference(dead):
+    idle = list(range(1, 20_001, 100))
+    for id in set(range(1, 20_001)).difference(idle):
         clocks.heartbeat(id, 3.0)
-    clocks.forget(dead.pop())
-    found = []
-    while not found:
+    clocks.forget(idle.pop())
+    expired = []
+    while not expired:
         now = clocks.next_due()
-        found = clocks.due(now, work_max=SLOT_LEASES + len(dead))
-        assert clocks.next_due() > now, "one slot is little work"
-    assert ids(found) == dead
+        expired = clocks.due(now, work_max=SLOT_LEASES + len(idle))
+        assert clocks.next_due() > now, "one call must finish the slot"
+    assert ids(expired) == idle
     assert 10.0 <= now <= 10.0 + 2 * SLOT_S + EPSILON_S
 
 
 @pytest.mark.parametrize("unsettled", ["held", "checkpointed", "braked"])
-def test_many_are_renewed_at_once_unless_something_is_open_about_one_of_them(unsettled):
+def test_renew_all_declines_batch_with_pending_lease(unsettled):
     clocks = lessor(Lease(1, 10_000), Lease(2, 20_000), Lease(3, 30_000))
     getattr(clocks, unsettled).add(3)
     assert clocks.renew_all([2, 1], 5.0) == [20_000, 10_000]
@@ -342,13 +342,13 @@ def test_many_are_renewed_at_once_unless_something_is_open_about_one_of_them(uns
     assert clocks.renew_all([1, 4], 5.0) is None
 
 
-def test_lease_time_runs_with_the_clock_while_someone_looks():
+def test_lease_clock_follows_monotonic_time():
     clock = LeaseClock(10.0)
     assert [clock.now(10.1), clock.now(10.2)] == [pytest.approx(10.1), pytest.approx(10.2)]
     assert clock.stalls == 0
 
 
-def test_a_stall_is_counted_against_nobody():
+def test_lease_clock_excludes_stalls():
     clock = LeaseClock(10.0)
     before = clock.now(10.1)
     assert clock.now(70.1) == pytest.approx(before)
@@ -356,14 +356,14 @@ def test_a_stall_is_counted_against_nobody():
     assert clock.stalls == 1
 
 
-def test_a_clock_that_jumps_back_stands_still():
+def test_lease_clock_ignores_backward_jump():
     clock = LeaseClock(10.0)
     assert clock.now(9.0) == pytest.approx(10.0)
     assert clock.now(9.1) == pytest.approx(10.1)
 
 
 @given(st.lists(st.floats(-5, 100), max_size=30))
-def test_lease_time_never_falls_and_never_runs_ahead(steps):
+def test_lease_clock_never_decreases_or_runs_ahead(steps):
     clock, monotonic, last = LeaseClock(100.0), 100.0, 100.0
     for step in steps:
         monotonic += step

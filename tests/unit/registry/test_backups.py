@@ -110,9 +110,9 @@ async def test_backup_without_quorum_becomes_overdue(schedule, monkeypatch):
 
 
 @given(st.sets(st.integers(0, 2**32)), st.lists(st.text()))
-def test_file_names_give_back_their_times_in_order(times, other_names):
-    found = own_backups([*other_names, *(file_name("n1", "h", time_s) for time_s in times)], "n1", "h", 2**32)
-    assert [time_s for time_s, _ in found] == sorted(times)
+def test_own_backups_sorts_by_time_in_file_name(times, other_names):
+    backups = own_backups([*other_names, *(file_name("n1", "h", time_s) for time_s in times)], "n1", "h", 2**32)
+    assert [time_s for time_s, _ in backups] == sorted(times)
 
 
 @pytest.mark.parametrize(

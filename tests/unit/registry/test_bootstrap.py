@@ -1,4 +1,4 @@
-"""The choice of a new cluster's first state, and the verification of a backup file."""
+"""Selection of a new cluster's initial state, and verification of a backup file."""
 
 from __future__ import annotations
 

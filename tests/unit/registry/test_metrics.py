@@ -1,4 +1,4 @@
-"""What ``/metrics`` shows: names by Prometheus practice, bounded labels, histograms that add up."""
+"""``/metrics``: Prometheus naming, bounded labels and consistent histograms."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ WORKER = (
 )
 
 
-def shown(
+def scrape(
     http: HttpCounters,
     certificate: CertificateStatus | None = None,
     served: CertificateStatus | None = None,
-    **changed: Any,
+    **overrides: Any,
 ) -> dict[str, list[Any]]:
     member = SimpleNamespace(id="n2", alive=False, applied=None, level=2)
     disk = DiskStatus("the disk is full: log", 4096, 512, 20, 1.5, 2)
@@ -47,22 +47,20 @@ def shown(
         samples=[lambda: [Sample("checks_tried_total", (("type", "tcp"),), 8)]],
         lead=SimpleNamespace(stalls=4),
         hub=SimpleNamespace(killed=1, stats=lambda: {0: WORKER, 1: WORKER[:1]}, children=[("dns-0", 4, 0.8)]),
-        **changed,
+        **overrides,
     )
     reads = SimpleNamespace(queued=1, shared=2, rejected=3)
-    following = SimpleNamespace(reads=reads, waiting_count=4, watch_count=3, watches_ended={"slow_reader": 2})
+    watches = SimpleNamespace(reads=reads, waiting_count=4, watch_count=3, watches_ended={"slow_reader": 2})
     text = (
-        Exposition(
-            registry, http, SimpleNamespace(connection_count=5, refused=2, certificate=lambda: served), following
-        )
+        Exposition(registry, http, SimpleNamespace(connection_count=5, refused=2, certificate=lambda: served), watches)
         .text()
         .decode()
     )
     return {family.name: family.samples for family in text_string_to_metric_families(text)}
 
 
-def test_the_nodes_numbers_are_shown() -> None:
-    families = shown(HttpCounters())
+def test_node_metrics_are_exported() -> None:
+    families = scrape(HttpCounters())
     values = {name: samples[0].value for name, samples in families.items() if samples}
     assert values["discovery_registry_revision"] == 44
     assert values["discovery_feature_level"] == 1
@@ -76,17 +74,21 @@ def test_the_nodes_numbers_are_shown() -> None:
     assert values["discovery_disk_sync_seconds"] == 1.5
     assert values["discovery_registry_floor_revision"] == 3
     assert values["discovery_registry_staleness_seconds"] == 1.5
-    held = ("instances", "services", "keys", "keys_bytes", "leases")
-    assert [values[f"discovery_registry_{what}"] for what in held] == [5, 4, 3, 2, 1]
+    resources = ("instances", "services", "keys", "keys_bytes", "leases")
+    assert [values[f"discovery_registry_{resource}"] for resource in resources] == [5, 4, 3, 2, 1]
     assert values["discovery_raft_term"] == 7
     assert values["discovery_raft_applied_index"] == 11
     assert values["discovery_lease_evictions"] == 6
     assert values["discovery_lease_clock_stalls"] == 4
     assert values["discovery_lease_braked"] == 2
-    assert [values[f"discovery_quota_{what}"] for what in ("used", "limit", "token_usage_ratio")] == [30, 100, 0.25]
-    assert [values[f"discovery_http_reads_{what}"] for what in ("queued", "shared", "rejected")] == [1, 2, 3]
-    [tried] = families["discovery_checks_tried"]
-    assert (tried.labels, tried.value) == ({"type": "tcp"}, 8)
+    assert [values[f"discovery_quota_{resource}"] for resource in ("used", "limit", "token_usage_ratio")] == [
+        30,
+        100,
+        0.25,
+    ]
+    assert [values[f"discovery_http_reads_{resource}"] for resource in ("queued", "shared", "rejected")] == [1, 2, 3]
+    [checks] = families["discovery_checks_tried"]
+    assert (checks.labels, checks.value) == ({"type": "tcp"}, 8)
     assert values["discovery_raft_leader_known"] == 0
     assert values["discovery_raft_leader"] == 0
     assert values["discovery_http_connections"] == 5
@@ -97,17 +99,17 @@ def test_the_nodes_numbers_are_shown() -> None:
     assert families["discovery_raft_member_alive"][0].labels == {"member": "n2"}
 
 
-def test_the_end_of_a_certificate_is_shown_where_there_is_one() -> None:
-    assert not [name for name in shown(HttpCounters()) if "certificate" in name]
+def test_certificate_metrics_exist_only_with_certificate() -> None:
+    assert not [name for name in scrape(HttpCounters()) if "certificate" in name]
     peers, clients = CertificateStatus(1_800_000_000.0, "n1.pem is not the key of"), CertificateStatus(1_900_000_000.0)
-    families = shown(HttpCounters(), peers, clients)
-    told = {
+    families = scrape(HttpCounters(), peers, clients)
+    values = {
         (name.removeprefix("discovery_tls_certificate_"), sample.labels["shown_to"]): sample.value
         for name in families
         for sample in families[name]
         if "certificate" in name
     }
-    assert told == {
+    assert values == {
         ("expiry_timestamp_seconds", "peers"): 1_800_000_000,
         ("expiry_timestamp_seconds", "clients"): 1_900_000_000,
         ("unfit", "peers"): 1,
@@ -115,8 +117,8 @@ def test_the_end_of_a_certificate_is_shown_where_there_is_one() -> None:
     }
 
 
-def test_each_dns_worker_is_shown_under_its_index() -> None:
-    families = shown(HttpCounters())
+def test_worker_metrics_are_labeled_by_index() -> None:
+    families = scrape(HttpCounters())
     assert families["discovery_dns_workers_killed"][0].value == 1
     queries = {sample.labels["worker"]: sample.value for sample in families["discovery_dns_queries"]}
     assert queries == {"0": 5, "1": 5}
@@ -125,12 +127,12 @@ def test_each_dns_worker_is_shown_under_its_index() -> None:
     assert families["discovery_dns_stale"][0].value == 1
 
 
-def test_requests_and_durations_add_up() -> None:
+def test_request_counts_match_duration_histogram() -> None:
     http = HttpCounters()
     for seconds in (0.0001, 0.003, 100.0):
         http.count("instance", "PUT", 200, seconds)
     http.count("instance", "SPY", 405, 0.1)
-    families = shown(http)
+    families = scrape(http)
     requests = {(s.labels["method"], s.labels["status"]): s.value for s in families["discovery_http_requests"]}
     assert requests == {("PUT", "200"): 3, ("other", "405"): 1}
     samples = families["discovery_http_request_duration_seconds"]
@@ -142,7 +144,7 @@ def test_requests_and_durations_add_up() -> None:
     assert round(total, 4) == 100.1031
 
 
-def test_every_name_has_a_unit_or_a_meaning_of_its_own() -> None:
-    names = [name for name in shown(HttpCounters()) if name.startswith("discovery_")]
+def test_metric_names_follow_prometheus_conventions() -> None:
+    names = [name for name in scrape(HttpCounters()) if name.startswith("discovery_")]
     assert names
     assert all(name == name.lower() and not name.endswith(("_ms", "_millis", "_count")) for name in names)

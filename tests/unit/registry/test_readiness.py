@@ -1,4 +1,4 @@
-"""How fresh a node says it is, and what it says is missing."""
+"""Readiness problems and staleness."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def status(
 
 
 @pytest.mark.parametrize(
-    ("seen", "founded", "behind", "names", "areas"),
+    ("raft_status", "bootstrapped", "behind", "names", "areas"),
     [
         (status(ready=True), True, [], [], set()),
         (status("n2"), True, [], [], set()),
@@ -43,22 +43,22 @@ def status(
         "leads",
         "follows",
         "no leader",
-        "elected only",
-        "not founded",
+        "elected but not ready",
+        "not bootstrapped",
         "disk full",
         "disk hangs",
         "not applied",
         "worker behind",
     ],
 )
-def test_each_thing_that_is_missing_is_named_with_what_it_hinders(seen, founded, behind, names, areas):
-    found = problems(seen, founded, behind)
-    assert [problem.name for problem in found] == names
-    assert set().union(*(problem.areas for problem in found)) == areas
+def test_problems_report_name_and_affected_areas(raft_status, bootstrapped, behind, names, areas):
+    reasons = problems(raft_status, bootstrapped, behind)
+    assert [problem.name for problem in reasons] == names
+    assert set().union(*(problem.areas for problem in reasons)) == areas
 
 
 @pytest.mark.parametrize(
-    ("seen", "stale_ms", "leaderless_ms"),
+    ("raft_status", "stale_ms", "leaderless_ms"),
     [
         (status("n2", contacts=(40, 7)), 40, 0),
         (status("n1", ready=True, contacts=(40, 7)), 7, 0),
@@ -66,28 +66,28 @@ def test_each_thing_that_is_missing_is_named_with_what_it_hinders(seen, founded,
         (status("n1", ready=True, contacts=()), 0, 0),
         (status(None, leaderless_s=3.0), 3_000, 3_000),
     ],
-    ids=["follower: its leader", "leader of 3: one other", "leader of 5: two others", "alone", "nobody leads"],
+    ids=["follower: its leader", "leader of 3: one other", "leader of 5: two others", "alone", "no leader"],
 )
-def test_staleness_is_the_time_since_the_last_contact_that_counts(seen, stale_ms, leaderless_ms):
-    fresh = Freshness(lambda: seen, lambda: 100.0)
+def test_staleness_is_time_since_last_leader_or_quorum_contact(raft_status, stale_ms, leaderless_ms):
+    fresh = Freshness(lambda: raft_status, lambda: 100.0)
     assert (fresh.staleness_ms(), fresh.leaderless_ms()) == (stale_ms, leaderless_ms)
 
 
-def test_between_two_looks_at_raft_time_goes_on():
-    now, asked = [100.0], []
-    fresh = Freshness(lambda: asked.append(now[0]) or status("n2", contacts=(40, 7)), lambda: now[0])
+def test_staleness_advances_between_refreshes():
+    now, refreshes = [100.0], []
+    fresh = Freshness(lambda: refreshes.append(now[0]) or status("n2", contacts=(40, 7)), lambda: now[0])
     assert fresh.staleness_ms() == 40
     now[0] += CACHE_S / 2
     assert fresh.staleness_ms() == 40 + round(CACHE_S * 500)
-    assert len(asked) == 1
+    assert len(refreshes) == 1
     fresh.invalidate()
     assert fresh.staleness_ms() == 40
-    assert len(asked) == 2
+    assert len(refreshes) == 2
 
 
-async def test_a_background_task_that_dies_is_fatal_and_one_that_is_cancelled_is_not():
-    died = []
-    tasks = BackgroundTasks(lambda what, error: died.append((what, str(error))))
+async def test_background_task_failure_is_fatal_but_cancellation_is_not():
+    failures = []
+    tasks = BackgroundTasks(lambda name, error: failures.append((name, str(error))))
 
     async def fail():
         raise ValueError("a bug")
@@ -97,10 +97,10 @@ async def test_a_background_task_that_dies_is_fatal_and_one_that_is_cancelled_is
     await asyncio.sleep(0.01)
     tasks.cancel()
     await asyncio.sleep(0.01)
-    assert died == [("evictions", "a bug")]
+    assert failures == [("evictions", "a bug")]
 
 
 @pytest.mark.parametrize(("leader", "name", "dns"), [("n2", "applied", False), (None, "leader", True)])
-def test_who_has_not_caught_up_is_ready_for_dns_only_when_nobody_leads(leader, name, dns):
-    [found] = problems(msgspec.structs.replace(status(leader), caught_up=False), True, [])
-    assert (found.name, "dns" not in found.areas) == (name, dns)
+def test_node_that_is_catching_up_is_ready_for_dns_only_without_leader(leader, name, dns):
+    [problem] = problems(msgspec.structs.replace(status(leader), caught_up=False), True, [])
+    assert (problem.name, "dns" not in problem.areas) == (name, dns)

@@ -174,7 +174,7 @@ def test_every_write_route_has_a_request():
         for method, endpoint in route.methods.items()
         if method != "GET" and endpoint.permission in ("register", "operate")
     ]
-    assert [pattern for pattern in patterns if not any(re.fullmatch(pattern, one) for one in samples)] == []
+    assert [pattern for pattern in patterns if not any(re.fullmatch(pattern, sample) for sample in samples)] == []
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 8))])

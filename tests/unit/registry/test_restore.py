@@ -1,4 +1,4 @@
-"""A restore on real Raft members: every node, its workers and the leader's clocks change over in one step."""
+"""A restore on real Raft members switches every node, its workers and the lease clocks in one step."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from discovery.store.snapshot import backup
 
 @pytest.fixture
 def saved(register):
-    """A state to restore: two instances, a key on one of their leases, a lease on its own."""
+    """Return a state to restore: two instances, a key on one of their leases, and an empty lease."""
     store = Store()
     commands = [StartHistory("old"), register("a", 1_000, lease=7), register("b", 60_000, lease=8), Put("k", b"v", 8),
                 Grant(9, 1_000)]  # fmt: skip
@@ -38,7 +38,7 @@ async def restore(node, store):
     return await node.registry.write(Switch(1, len(parts), "new", store.revision, store.serial))
 
 
-async def test_every_node_changes_over_and_goes_on(cluster, saved, until, register, followers):
+async def test_restore_switches_every_node(cluster, saved, until, register, followers):
     nodes = await cluster(3)
     result = await restore(followers(nodes)[0], saved)
     assert result.revision == saved.revision + STEP
@@ -48,7 +48,7 @@ async def test_every_node_changes_over_and_goes_on(cluster, saved, until, regist
     assert (await nodes[2].registry.write(Put("k", b"w"))).revision == result.revision + 1
 
 
-async def test_restored_leases_begin_with_their_full_ttl_and_expire_after_it(node, saved, until):
+async def test_restored_leases_start_with_full_ttl(node, saved, until):
     begin = asyncio.get_running_loop().time()
     await restore(node, saved)
     left = await node.registry.remaining([7, 8, 9])
@@ -60,15 +60,15 @@ async def test_restored_leases_begin_with_their_full_ttl_and_expire_after_it(nod
     assert node.registry.store.lease(9) is None
 
 
-async def test_workers_read_the_whole_anew_and_the_write_waits_for_them(node, saved, worker, until):
-    one = await worker(node)
-    await until(lambda: one.history == node.registry.store.history)
+async def test_restore_sends_workers_full_view_and_waits_for_them(node, saved, worker, until):
+    dns_worker = await worker(node)
+    await until(lambda: dns_worker.history == node.registry.store.history)
     result = await restore(node, saved)
     assert await node.registry.visible(result) == (True, [])
-    assert (one.history, one.revision, one.ids) == ("new", result.revision, {"a", "b"})
+    assert (dns_worker.history, dns_worker.revision, dns_worker.ids) == ("new", result.revision, {"a", "b"})
 
 
-async def test_what_came_in_between_wins(node, saved):
+async def test_write_during_staging_fails_restore(node, saved):
     parts = parts_of(saved)
     for position, part in enumerate(parts):
         await node.registry.write(Stage(1, position, part))

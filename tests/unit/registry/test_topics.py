@@ -1,4 +1,4 @@
-"""Topics: who waits for what a change touches, against a naive search; and that no index ever falls."""
+"""Topics: the subscribers that a change affects, compared with a naive search, and monotonic indexes."""
 
 from __future__ import annotations
 
@@ -38,57 +38,59 @@ COMMANDS = st.one_of(
 
 
 def concerns(topic: Topic, change: Change) -> bool:
-    """Whether the change is one of what the topic names, as the contract says it."""
+    """Return whether a change affects a topic, by the plain definition."""
     kind, *names = topic
     if kind == "anything":
         return True
     if change.resource == "key":
         return (kind == "key" and change.name == names[0]) or (kind == "prefix" and change.name.startswith(names[0]))
-    place = [change.namespace, change.service, change.name]
+    location = [change.namespace, change.service, change.name]
     if kind == "instance":
-        return change.resource == "instance" and place == names
-    return kind in ("catalog", "namespace", "service") and place[: len(names)] == names
+        return change.resource == "instance" and location == names
+    return kind in ("catalog", "namespace", "service") and location[: len(names)] == names
 
 
 @given(st.lists(TOPICS, max_size=12), st.lists(TOPICS, max_size=6), st.lists(CHANGES, max_size=4))
-def test_a_change_touches_exactly_the_topics_that_it_concerns(
+def test_touched_returns_exactly_the_affected_topics(
     added: list[Topic], removed: list[Topic], changes: list[Change]
 ) -> None:
-    interested: TopicIndex[str] = TopicIndex()
+    index: TopicIndex[str] = TopicIndex()
     for topic in added:
-        interested.add(topic, "somebody")
+        index.add(topic, "subscriber")
     for topic in removed:
-        interested.discard(topic, "somebody")
-    left = set(added) - set(removed)
-    wanted = {topic for topic in left if topic == topics.ANYTHING or any(concerns(topic, one) for one in changes)}
-    found = interested.touched(changes)
-    assert set(found) == wanted
-    for topic, its in found.items():
-        assert list(its) == [one for one in changes if concerns(topic, one)]
+        index.discard(topic, "subscriber")
+    subscribed = set(added) - set(removed)
+    expected = {
+        topic for topic in subscribed if topic == topics.ANYTHING or any(concerns(topic, change) for change in changes)
+    }
+    touched = index.touched(changes)
+    assert set(touched) == expected
+    for topic, topic_changes in touched.items():
+        assert list(topic_changes) == [change for change in changes if concerns(topic, change)]
 
 
 @given(st.lists(TOPICS, max_size=8))
-def test_a_topic_without_members_is_forgotten(added: list[Topic]) -> None:
-    interested: TopicIndex[int] = TopicIndex()
+def test_topic_without_members_is_removed(added: list[Topic]) -> None:
+    index: TopicIndex[int] = TopicIndex()
     for number, topic in enumerate(added):
-        interested.add(topic, number)
+        index.add(topic, number)
     for topic in set(added):
-        assert set(interested.pop(topic)) == {number for number, one in enumerate(added) if one == topic}
-        assert interested.pop(topic) == {}
-    assert not interested
-    assert interested.touched([Change("delete", "key", "", "", "k/1", None)]) == {}
+        assert set(index.pop(topic)) == {number for number, other in enumerate(added) if other == topic}
+        assert index.pop(topic) == {}
+    assert not index
+    assert index.touched([Change("delete", "key", "", "", "k/1", None)]) == {}
 
 
 @given(st.lists(COMMANDS, max_size=12), TOPICS)
-def test_an_index_moves_with_each_change_of_its_topic_and_never_falls(commands: list[Command], topic: Topic) -> None:
+def test_index_advances_with_its_topic_and_never_decreases(commands: list[Command], topic: Topic) -> None:
     store = Store()
     store.apply(encode(StartHistory("h")), Meta(1, 1, 1_000))
-    seen = [index_of(store, topic)]
+    indexes = [index_of(store, topic)]
     for number, command in enumerate(commands, 2):
         group = store.apply(encode(command), Meta(number, 1, 1_000)).group
-        seen.append(index_of(store, topic))
+        indexes.append(index_of(store, topic))
         if group is not None and any(concerns(topic, change) for change in group.changes):
-            assert seen[-1] == group.revision
+            assert indexes[-1] == group.revision
         else:
-            assert seen[-1] == (store.revision if topic == topics.ANYTHING else seen[-2])
-    assert all(before <= after for before, after in pairwise(seen))
+            assert indexes[-1] == (store.revision if topic == topics.ANYTHING else indexes[-2])
+    assert all(before <= after for before, after in pairwise(indexes))

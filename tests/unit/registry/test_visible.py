@@ -1,4 +1,4 @@
-"""``?visible=cluster`` on writes that touch no name: the other nodes have applied them, whatever their workers do."""
+"""``?visible=cluster`` for writes that do not affect DNS waits for other nodes to apply them, not for workers."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ WRITES = {
 
 
 @pytest.mark.parametrize("name", WRITES)
-async def test_every_node_has_applied_it_and_no_worker_is_waited_for(cluster, worker, until, name):
+async def test_non_dns_write_waits_for_nodes_but_not_workers(cluster, worker, until, name):
     nodes = await cluster(3)
     silent = await worker(nodes[1])
-    await until(silent.in_step)
+    await until(silent.has_view)
     silent.silent = True
     result = await nodes[0].registry.write(WRITES[name])
     assert await nodes[0].registry.visible(result, cluster=True) == (True, [])
     assert {node.registry.store.revision for node in nodes} == {result.revision}
 
 
-async def test_a_node_that_lags_is_waited_for_and_then_named(cluster):
+async def test_lagging_node_is_awaited_then_reported(cluster):
     nodes = await cluster(3)
     result = await nodes[0].registry.write(WRITES["key"])
     ahead = type(result)(result.revision + 1, True)
@@ -39,6 +39,6 @@ async def test_a_node_that_lags_is_waited_for_and_then_named(cluster):
 
 
 @pytest.mark.parametrize("payload", [b"", b"\xc1", b"\x01", b"\x91\x01", b"\x92\x01\xa1x"])
-async def test_a_question_that_is_garbled_is_an_error_of_the_asker(node, payload):
+async def test_malformed_visibility_request_is_rejected(node, payload):
     with pytest.raises(RegistryError):
         await node.registry._handle_visible("n2", payload)

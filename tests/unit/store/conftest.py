@@ -1,4 +1,4 @@
-"""A state machine at the end of a log: tests append commands and look at what they came to."""
+"""Fixtures that apply commands to a store as a log would."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ START_MS = 1_700_000_000_000
 
 
 class Log:
-    """Applies commands one after the other, as the log of one node would."""
+    """A store with a fake log that applies commands in order."""
 
     def __init__(self, store: Store | None = None) -> None:
         self.store = Store() if store is None else store
@@ -45,7 +45,7 @@ class Log:
         return self._leases
 
     def registration(self, instance_id: str = "web-0", **fields: Any) -> Register:
-        """A registration of ``default/web``; fields of the instance and of the command by name."""
+        """Return a registration of ``default/web``. ``fields`` override fields of the instance or the command."""
         command: dict[str, Any] = {
             "status_given": "status" in fields,
             "ttl_ms": 10_000,
@@ -83,7 +83,7 @@ def new_log() -> type[Log]:
 
 @pytest.fixture(scope="session")
 def naive() -> ModuleType:
-    """The module beside this one, however the tests are started."""
+    """Load ``naive.py`` by path, so that it works however the tests are started."""
     spec = importlib.util.spec_from_file_location("naive_store", Path(__file__).with_name("naive.py"))
     assert spec is not None
     assert spec.loader is not None
@@ -99,7 +99,7 @@ def log() -> Log:
 
 @pytest.fixture(name="refused")
 def _refused(log: Log) -> Callable[..., Failure]:
-    """Applies a command that must be refused, and checks that it changed nothing and says what to do."""
+    """Return a function that asserts that a command fails with the given code and text, and changes nothing."""
 
     def refused(command: Command | bytes, code: str, text: str = "") -> Failure:
         before = log.store.digest()

@@ -1,7 +1,7 @@
-"""A naive model of the store, and how to compare the two.
+"""A naive reference model of the store, and helpers that compare the two.
 
-Plain dictionaries; what hangs on a lease is found by looking at everything; a refused command is undone by going back
-to a copy. Slow, and too simple to be wrong in the same way.
+It uses plain dictionaries, finds a lease's attachments by scanning everything, and undoes a failed command by restoring
+a copy. It is slow, but too simple to share the store's bugs.
 """
 
 from __future__ import annotations
@@ -25,49 +25,54 @@ class Naive:
         self.drains = {}  # instance -> (the operator's status, the holder's)
 
     def apply(self, command):
-        """(code, None, None, None) of a refusal, or ("", changed, created, deleted)."""
+        """Return (code, None, None, None) for a failure, or ("", changed, created, deleted)."""
         before = copy.deepcopy(self.__dict__)
-        self.touched, self.loose, self.created, self.deleted = set(), set(), False, 0
+        self.touched, self.detached, self.created, self.deleted = set(), set(), False, 0
         try:
             getattr(self, type(command).__name__.lower())(command)
         except Refused as refusal:
             self.__dict__.update(before)
             return str(refusal), None, None, None
-        for lease in self.loose & set(self.leases):
-            if self.leases[lease]["own"] and not any(self.attached(lease)):
+        for lease in self.detached & set(self.leases):
+            if self.leases[lease]["implicit"] and not any(self.attached(lease)):
                 del self.leases[lease]
         if self.touched:
             self.revision += 1
-            self.serial += any(len(thing) > 1 for thing in self.touched)
-            for thing in self.touched:
-                self.last.update(dict.fromkeys([thing[:length] for length in range(1, len(thing) + 1)], self.revision))
+            self.serial += any(len(topic) > 1 for topic in self.touched)
+            for topic in self.touched:
+                self.last.update(dict.fromkeys([topic[:length] for length in range(1, len(topic) + 1)], self.revision))
         return "", bool(self.touched), self.created, self.deleted
 
     def attached(self, lease):
         instances = sorted(key for key, (_, held, *_) in self.instances.items() if held == lease)
         return tuple(instances), tuple(sorted(key for key, (_, held, *_) in self.keys.items() if held == lease))
 
-    def store_row(self, table, key, value, lease, thing):
+    def store_row(self, table, key, value, lease, topic):
         old = table.get(key)
         now = self.revision + 1
         table[key] = (value, lease, old[2] if old else now, now, old[4] + 1 if old else 1)
         if old and old[1] != lease:
-            self.loose.add(old[1])
-        self.touched.add(thing)
+            self.detached.add(old[1])
+        self.touched.add(topic)
 
-    def drop_row(self, table, key, thing):
-        self.loose.add(table.pop(key)[1])
-        self.touched.add(thing)
+    def drop_row(self, table, key, topic):
+        self.detached.add(table.pop(key)[1])
+        self.touched.add(topic)
 
     @staticmethod
     def check(condition, table, key):
         if condition is not None and condition != (table[key][3] if key in table else 0):
             raise Refused("precondition_failed")
 
-    def grant_lease(self, lease, ttl, own):
+    def grant_lease(self, lease, ttl, implicit):
         old = self.leases.get(lease)
         version = old["version"] + 1 if old else 1
-        self.leases[lease] = {"ttl": ttl, "version": version, "remaining": None, "own": old["own"] if old else own}
+        self.leases[lease] = {
+            "ttl": ttl,
+            "version": version,
+            "remaining": None,
+            "implicit": old["implicit"] if old else implicit,
+        }
 
     def register(self, command):
         spec = command.instance
@@ -92,7 +97,7 @@ class Naive:
             lease, ttl = command.join, self.leases[command.join]["ttl"]
         elif ttl is None:
             lease = 0
-        elif old and old[1] and old[1] == command.holder and self.leases[old[1]]["own"]:
+        elif old and old[1] and old[1] == command.holder and self.leases[old[1]]["implicit"]:
             lease = old[1]
         elif command.new_lease in self.leases:
             raise Refused("conflict")
@@ -110,7 +115,7 @@ class Naive:
             self.created = old is None
             self.store_row(self.instances, key, spec, lease, key)
 
-    def held(self, command):
+    def check_holder(self, command):
         key = (command.namespace, command.service, command.id)
         if key in self.instances and command.holder not in (0, self.instances[key][1]):
             raise Refused("holder_conflict")
@@ -120,7 +125,7 @@ class Naive:
         key = (command.namespace, command.service, command.id)
         self.check(command.if_revision, self.instances, key)
         self.drains.pop(key, None)
-        if self.held(command) in self.instances:
+        if self.check_holder(command) in self.instances:
             self.drop_row(self.instances, key, key)
             self.deleted = 1
 
@@ -128,7 +133,7 @@ class Naive:
         key = (command.namespace, command.service, command.id)
         if key not in self.instances:
             raise Refused("not_found")
-        self.held(command)
+        self.check_holder(command)
         spec, lease, *_ = self.instances[key]
         status = command.status
         drained, reported = self.drains.pop(key, (None, "ready"))
@@ -197,8 +202,8 @@ class Naive:
         self.store_row(self.keys, command.key, command.value, command.lease, (command.key,))
 
     def matching(self, op):
-        found = sorted(key for key in self.keys if (key.startswith(op.key) if op.prefix else key == op.key))
-        return found[: getattr(op, "limit", 0) or None]
+        keys = sorted(key for key in self.keys if (key.startswith(op.key) if op.prefix else key == op.key))
+        return keys[: getattr(op, "limit", 0) or None]
 
     def delete(self, command):
         self.check(command.if_revision, self.keys, command.key)
@@ -273,54 +278,54 @@ def assert_equal_listings(store, naive):
         assert store.services(namespace) == sorted(key[1] for key in services if key[0] == namespace)
         assert store.index_of_namespace(namespace) == naive.last.get((namespace,), 0)
         for service in ("web", "db"):
-            living = {key[2]: row[0] for key, row in naive.instances.items() if key[:2] == (namespace, service)}
-            ready = sum(spec.status == "ready" for spec in living.values())
-            assert store.instance_ids(namespace, service) == sorted(living)
-            assert store.counts(namespace, service) == (len(living), ready)
+            instances = {key[2]: row[0] for key, row in naive.instances.items() if key[:2] == (namespace, service)}
+            ready = sum(spec.status == "ready" for spec in instances.values())
+            assert store.instance_ids(namespace, service) == sorted(instances)
+            assert store.counts(namespace, service) == (len(instances), ready)
             assert store.index_of_service(namespace, service) == naive.last.get((namespace, service), 0)
             for name in ("a", "b", "c"):
                 index = store.index_of_instance(namespace, service, name)
                 assert index == naive.last.get((namespace, service, name), 0)
     for prefix in ("", "k", "k/"):
-        touched = [thing[0] for thing in naive.last if len(thing) == 1 and thing[0] not in ("default", "prod")]
+        touched = [topic[0] for topic in naive.last if len(topic) == 1 and topic[0] not in ("default", "prod")]
         assert store.index_of_prefix(prefix) == max(
             (naive.last[(key,)] for key in touched if key.startswith(prefix)), default=0
         )
 
 
 def replayed(groups):
-    """The state that a follower of the groups holds."""
+    """Return the state that results from replaying the groups."""
     state = {}
     for group in groups:
         for change in group.changes:
-            thing = (change.resource, change.namespace, change.service, change.name)
+            topic = (change.resource, change.namespace, change.service, change.name)
             if change.kind == "put":
                 assert change.record.mod_revision == group.revision
-                state[thing] = change.record
+                state[topic] = change.record
             else:
-                del state[thing]
+                del state[topic]
     return state
 
 
-def held(store):
-    found = {("key", "", "", key): record for key, record in store.keys("")}
+def contents(store):
+    records = {("key", "", "", key): record for key, record in store.keys("")}
     for record in store.all_instances():
-        found[("instance", record.spec.namespace, record.spec.service, record.spec.id)] = record
+        records[("instance", record.spec.namespace, record.spec.service, record.spec.id)] = record
     for record in store.all_services():
-        found[("service", record.spec.namespace, record.spec.name, "")] = record
-    return found
+        records[("service", record.spec.namespace, record.spec.name, "")] = record
+    return records
 
 
 def indexes(store):
-    """The index of every thing that tests touch, by what it is."""
-    found = {"catalog": store.index_of_catalog()}
+    """Return the index of every topic that the tests touch."""
+    by_topic = {"catalog": store.index_of_catalog()}
     for namespace in ("default", "prod"):
-        found[namespace] = store.index_of_namespace(namespace)
+        by_topic[namespace] = store.index_of_namespace(namespace)
         for service in ("web", "db"):
-            found[namespace, service] = store.index_of_service(namespace, service)
+            by_topic[namespace, service] = store.index_of_service(namespace, service)
             for name in "abcd":
-                found[namespace, service, name] = store.index_of_instance(namespace, service, name)
+                by_topic[namespace, service, name] = store.index_of_instance(namespace, service, name)
     for key in ("k", "k/", "l/", "k/1", "k1", "k/2", "l", ""):
-        found["key", key] = store.index_of_key(key)
-        found["prefix", key] = store.index_of_prefix(key)
-    return found
+        by_topic["key", key] = store.index_of_key(key)
+        by_topic["prefix", key] = store.index_of_prefix(key)
+    return by_topic

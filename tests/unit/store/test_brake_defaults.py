@@ -48,7 +48,11 @@ def test_default_is_ignored_below_its_feature_level(log):
 
 def test_default_covers_failing_checks(log):
     records = log.store.instances("default", "web").values()
-    log(ReportChecks(tuple(Verdict("default", "web", one.spec.id, one.mod_revision, "not_ready") for one in records)))
+    log(
+        ReportChecks(
+            tuple(Verdict("default", "web", record.spec.id, record.mod_revision, "not_ready") for record in records)
+        )
+    )
     assert log.store.counts("default", "web") == (6, 3)
 
 

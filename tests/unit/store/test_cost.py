@@ -1,7 +1,6 @@
-"""What the store costs: bytes an instance, and that nothing is quadratic.
+"""The store's memory per instance, and checks that no operation is quadratic.
 
-Times, the processor's, are printed (``pytest -s``) and bounded loosely: they catch a wrong order of growth, not a slow
-machine.
+CPU times are printed (``pytest -s``) and loosely bounded. They catch a wrong order of growth, not a slow machine.
 """
 
 from __future__ import annotations
@@ -43,31 +42,31 @@ def apply_all(commands):
 
 
 @pytest.fixture(scope="module")
-def crowd(new_log):
+def commands(new_log):
     return list(registrations(new_log(), INSTANCES))
 
 
 class Timed:
-    def __init__(self, what, most_s):
-        self.what, self.most_s = what, most_s
+    def __init__(self, label, limit_s):
+        self.label, self.limit_s = label, limit_s
 
     def __enter__(self):
         gc.collect()
         self.start = time.process_time()
 
     def __exit__(self, *_):
-        took = time.process_time() - self.start
-        print(f"{self.what}: {took * 1e3:.1f} ms")
-        assert took < self.most_s
+        elapsed = time.process_time() - self.start
+        print(f"{self.label}: {elapsed * 1e3:.1f} ms")
+        assert elapsed < self.limit_s
 
 
-def test_an_instance_takes_about_600_bytes_all_included(crowd):
-    """Record, lease and indexes; beside them the bounded logs, which weigh more here than among 100,000 instances."""
+def test_instance_takes_at_most_600_bytes(commands):
+    """This covers record, lease and indexes. The bounded logs are measured separately, since they do not scale."""
     gc.collect()
     tracemalloc.start()
     try:
         before = tracemalloc.get_traced_memory()[0]
-        store = apply_all(crowd)
+        store = apply_all(commands)
         gc.collect()
         total = tracemalloc.get_traced_memory()[0] - before
         tables = store._tables
@@ -77,14 +76,14 @@ def test_an_instance_takes_about_600_bytes_all_included(crowd):
         bare = tracemalloc.get_traced_memory()[0] - before
     finally:
         tracemalloc.stop()
-    print(f"bytes an instance: {bare / INSTANCES:.0f}, with the full logs {total / INSTANCES:.0f}")
+    print(f"bytes per instance: {bare / INSTANCES:.0f}, with the full logs {total / INSTANCES:.0f}")
     assert bare / INSTANCES <= 600
     assert (total - bare) <= 8 * 1024 * 1024
 
 
-def test_registering_copying_and_loading_are_linear(crowd):
+def test_registering_copying_and_loading_are_linear(commands):
     with Timed(f"apply of {INSTANCES} registrations", 5.0):
-        store = apply_all(crowd)
+        store = apply_all(commands)
     with Timed("copy", 0.5):
         snapshot = store.snapshot()
     with Timed("chunks", 2.0):
@@ -93,32 +92,32 @@ def test_registering_copying_and_loading_are_linear(crowd):
         Store.load(chunks)
 
 
-def test_twenty_thousand_leases_expire_at_once(crowd):
-    store = apply_all(crowd)
+def test_twenty_thousand_leases_expire_at_once(commands):
+    store = apply_all(commands)
     command = encode(Evict(1, tuple((lease.id, lease.version, None) for lease in store.leases())))
     with Timed(f"eviction of {INSTANCES}", 1.0):
         outcome = store.apply(command, Meta(1, 1, 0))
     assert outcome.result.deleted == INSTANCES
 
 
-def test_a_page_among_many_keys_costs_what_it_returns():
+def test_key_page_cost_is_independent_of_key_count():
     store = apply_all(encode(Put(f"k/{number * 7919 % 100_000:05}", b"")) for number in range(100_000))
-    for what, one in (("stands", store), ("was loaded", Store.load(store.snapshot().chunks()))):
-        with Timed(f"page of a state that {what}", 0.02):
-            page = one.keys("k/", "k/50000", 1000)
+    for label, state in (("is live", store), ("was loaded", Store.load(store.snapshot().chunks()))):
+        with Timed(f"page of a state that {label}", 0.02):
+            page = state.keys("k/", "k/50000", 1000)
         assert [page[0][0], page[-1][0]] == ["k/50001", "k/51000"]
-        with Timed(f"index of a prefix of a state that {what}", 0.02):
-            assert one.index_of_prefix("k/") == 100_000
+        with Timed(f"index of a prefix of a state that {label}", 0.02):
+            assert state.index_of_prefix("k/") == 100_000
 
 
-def test_a_transaction_that_reads_too_much_is_refused_before_it_was_counted():
+def test_oversized_transaction_read_is_rejected_quickly():
     store = apply_all(encode(Put(f"{number}/{'k' * 400}", b"")) for number in range(5_000))
     with Timed("refusal", 0.1):
         outcome = store.apply(encode(Txn((), (Get("", prefix=True),) * 128, ())), Meta(1, 1, 0))
     assert outcome.result.code == "too_large"
 
 
-def test_a_lease_with_many_keys_is_not_quadratic(log):
+def test_lease_with_many_keys_is_not_quadratic(log):
     log(Grant(5, 10_000))
     with Timed("10,000 keys on one lease", 5.0):
         for number in range(10_000):
@@ -130,8 +129,8 @@ def test_a_lease_with_many_keys_is_not_quadratic(log):
     assert log.store.keys("") == []
 
 
-def test_what_an_instance_said_before_is_forgotten():
-    """Nobody's meta data pile up in what instances share, however often he changes them."""
+def test_large_metadata_is_not_retained_by_interner():
+    """Old metadata must not accumulate in the interner, however often a client changes it."""
     shared = Interner()
     tracemalloc.start()
     try:

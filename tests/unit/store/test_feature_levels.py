@@ -1,4 +1,4 @@
-"""A kind of command that not every version knows: nothing at all below its level, on every node alike."""
+"""A command has no effect below its feature level, on every node and version alike."""
 
 from __future__ import annotations
 
@@ -35,23 +35,23 @@ def _put_is_new(monkeypatch):
 
 
 @pytest.mark.usefixtures("_put_is_new")
-def test_below_its_level_a_new_kind_changes_nothing_as_with_a_version_that_does_not_know_it():
-    knows, does_not = Store(), Store()
+def test_command_below_its_level_is_a_no_op_like_an_unknown_one():
+    newer, older = Store(), Store()
     unknown = msgspec.msgpack.encode([commands.COMMAND_VERSION, ["from the future", "k"], ["once", b"d"], ""])
-    assert isinstance(knows.apply(PUT, Meta(2, 1, 5_000, NEW - 1)).result, Failure)
-    assert isinstance(does_not.apply(unknown, Meta(2, 1, 5_000, NEW - 1)).result, Failure)
-    assert knows.digest() == does_not.digest() == Store().digest()
+    assert isinstance(newer.apply(PUT, Meta(2, 1, 5_000, NEW - 1)).result, Failure)
+    assert isinstance(older.apply(unknown, Meta(2, 1, 5_000, NEW - 1)).result, Failure)
+    assert newer.digest() == older.digest() == Store().digest()
 
 
 @pytest.mark.usefixtures("_put_is_new")
-def test_a_refusal_for_the_level_is_not_kept_for_the_idempotency_key():
+def test_level_failure_is_not_stored_for_idempotency_key():
     store = Store()
     store.apply(PUT, Meta(2, 1, 5_000, NEW - 1))
     assert isinstance(store.apply(PUT, Meta(3, 1, 5_000, NEW)).result, Written)
 
 
-def test_every_kind_has_a_level_that_this_version_knows():
-    assert all(level <= commands.levels.LEVEL for level in commands.SINCE.values())
+def test_every_command_level_is_supported():
+    assert all(level <= feature_levels.LEVEL for level in commands.SINCE.values())
 
 
 def apply_at(store, command, index, level, *, time_ms=5_000, key=None):
@@ -59,7 +59,7 @@ def apply_at(store, command, index, level, *, time_ms=5_000, key=None):
     return store.apply(encode(command, request), Meta(index, 1, time_ms, level)).result
 
 
-def test_below_its_level_a_delete_has_no_bound_as_older_versions_have_none(monkeypatch):
+def test_delete_is_unbounded_below_bounded_level(monkeypatch):
     monkeypatch.setattr(limits, "DELETIONS_PER_COMMAND_MAX", 1)
     store = Store()
     for index, key in enumerate(("p/1", "p/2"), 2):
@@ -68,7 +68,7 @@ def test_below_its_level_a_delete_has_no_bound_as_older_versions_have_none(monke
     assert apply_at(store, Delete("p/", prefix=True), 5, feature_levels.BASE).deleted == 2
 
 
-def test_a_delete_in_steps_waits_for_the_level():
+def test_delete_limit_requires_bounded_level():
     assert isinstance(apply_at(Store(), Delete("p/", prefix=True, limit=1), 2, feature_levels.BASE), Failure)
     assert commands.level_of(Delete("p/", prefix=True, limit=1)) == feature_levels.BOUNDED
     assert commands.level_of(Delete("p/", prefix=True)) == feature_levels.BASE
@@ -81,18 +81,18 @@ def registered(instance):
     return Register(instance, True, None, True, 0, 0, 0)
 
 
-def test_an_address_on_a_network_waits_for_the_level_that_older_versions_would_take_without_it():
-    nowhere = msgspec.structs.replace(ON_BLUE, networks=())
+def test_address_network_requires_networks_level():
+    plain = msgspec.structs.replace(ON_BLUE, networks=())
     assert commands.level_of(registered(ON_BLUE)) == feature_levels.NETWORKS
-    assert commands.level_of(registered(nowhere)) == feature_levels.BASE
+    assert commands.level_of(registered(plain)) == feature_levels.BASE
     store = Store()
     assert "feature level 3" in apply_at(store, registered(ON_BLUE), 2, feature_levels.NETWORKS - 1).detail
-    assert isinstance(apply_at(store, registered(nowhere), 3, feature_levels.NETWORKS - 1), Written)
+    assert isinstance(apply_at(store, registered(plain), 3, feature_levels.NETWORKS - 1), Written)
     assert isinstance(apply_at(store, registered(ON_BLUE), 4, feature_levels.NETWORKS), Written)
     assert store.instance("default", "web", "a").spec == ON_BLUE
 
 
-def test_checks_wait_for_their_level_and_so_does_a_backup_of_them():
+def test_checks_and_their_backup_require_checks_level():
     checked = msgspec.structs.replace(ON_BLUE, checks=Checks("n1", (Check("tcp", 80),)))
     assert commands.level_of(registered(checked)) == commands.level_of(ReportChecks(())) == feature_levels.CHECKS
     store = Store()
@@ -103,7 +103,7 @@ def test_checks_wait_for_their_level_and_so_does_a_backup_of_them():
 
 
 class InstanceBefore(msgspec.Struct, array_like=True):
-    """As versions before networks read it."""
+    """An instance as versions without networks decode it."""
 
     namespace: str
     service: str
@@ -119,14 +119,14 @@ class InstanceBefore(msgspec.Struct, array_like=True):
     status: str = "ready"
 
 
-def test_older_versions_read_what_names_no_network_and_we_read_theirs():
+def test_instance_without_networks_is_wire_compatible_with_older_versions():
     plain = msgspec.structs.replace(ON_BLUE, networks=())
     before = msgspec.msgpack.decode(msgspec.msgpack.encode(plain), type=InstanceBefore)
     assert (before.addresses, before.status) == (plain.addresses, "ready")
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(before), type=Instance) == plain
 
 
-def test_a_part_of_a_backup_has_the_level_of_the_whole():
+def test_stage_requires_level_of_backup():
     assert commands.level_of(Stage(1, 0, b"")) == feature_levels.BASE
     assert commands.level_of(Stage(1, 0, b"", feature_levels.NETWORKS)) == feature_levels.NETWORKS
 
@@ -134,16 +134,16 @@ def test_a_part_of_a_backup_has_the_level_of_the_whole():
 @pytest.mark.parametrize(
     ("level", "kept_ms"), [(feature_levels.BASE, 600_000), (feature_levels.BOUNDED, limits.IDEMPOTENCY_AGE_MS)]
 )
-def test_all_versions_forget_an_idempotency_key_at_the_same_entry(level, kept_ms):
+def test_idempotency_key_expiry_depends_on_level(level, kept_ms):
     store = Store()
     first = apply_at(store, Put("k", b"1"), 2, level, key="once")
-    again = apply_at(store, Put("k", b"1"), 3, level, key="once", time_ms=5_000 + kept_ms - 1)
-    assert again.revision == first.revision
+    retry = apply_at(store, Put("k", b"1"), 3, level, key="once", time_ms=5_000 + kept_ms - 1)
+    assert retry.revision == first.revision
     late = apply_at(store, Put("k", b"1"), 4, level, key="once", time_ms=5_000 + kept_ms)
     assert late.revision == first.revision + 1
 
 
-def test_results_of_reading_are_kept_below_the_level_as_older_versions_keep_them():
+def test_read_only_results_are_stored_only_below_exact_level():
     for level, revision in ((feature_levels.EXACT - 1, 1), (feature_levels.EXACT, 2)):
         store, read = Store(), Txn((), (Get("k"),), ())
         apply_at(store, Put("k", b"1"), 2, level)

@@ -1,6 +1,6 @@
-"""Properties over whole logs: against a naive model, replay, snapshot and replay, hostile bytes.
+"""Properties of whole logs: agreement with a naive model, replay, snapshots, and malformed input.
 
-Logs are drawn by hypothesis: short, and shrunk to the shortest that fails. ``test_walks.py`` has the long ones.
+Hypothesis generates short logs and shrinks failures. ``test_random_walks.py`` covers long logs.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from discovery.store import Store
 
 
 def mostly(common, rare):
-    """A strategy for the common case, one in eight for the rare one."""
+    """Return a strategy that draws from ``rare`` one time in eight, and otherwise from ``common``."""
     return st.integers(0, 7).flatmap(lambda dice: rare if dice == 7 else common)
 
 
@@ -33,7 +33,7 @@ TTLS = st.sampled_from([1_000, 60_000])
 STATUSES = st.sampled_from(["ready", "not_ready", "draining"])
 TERMS = st.sampled_from([1, 1, 1, 2])
 
-PLACES = st.sampled_from(
+ADDRESSES = st.sampled_from(
     [
         (("10.0.0.2", "fd00::1"), ()),
         (("10.0.0.1",), ("blue",)),
@@ -50,7 +50,7 @@ INSTANCES = st.builds(
     NAMESPACES,
     SERVICES,
     IDS,
-    mostly(st.just((("10.0.0.1",), ())), PLACES),
+    mostly(st.just((("10.0.0.1",), ())), ADDRESSES),
     st.sampled_from([(), (Port("http", 80),)]),
     weight=st.integers(0, 1),
     status=STATUSES,
@@ -117,7 +117,7 @@ MANY = settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow, H
 
 @MANY
 @given(LOGS)
-def test_the_store_does_what_the_naive_model_does(new_log, naive, commands):
+def test_store_matches_naive_model(new_log, naive, commands):
     log, model = new_log(), naive.Naive()
     for command in commands:
         before = log.store.digest()
@@ -127,12 +127,12 @@ def test_the_store_does_what_the_naive_model_does(new_log, naive, commands):
             assert (log.store.digest(), outcome.group, outcome.leases) == (before, None, ())
         naive.assert_equal_state(log.store, model)
     assert [group.revision for group in log.groups] == list(range(1, log.store.revision + 1))
-    assert naive.replayed(log.groups) == naive.held(log.store)
+    assert naive.replayed(log.groups) == naive.contents(log.store)
 
 
 @MANY
 @given(LOGS)
-def test_clocks_that_follow_the_effects_know_every_lease(new_log, commands):
+def test_lease_effects_track_every_lease(new_log, commands):
     log, known = new_log(), {}
     for command in commands:
         for effect in log.outcome(command).leases:
@@ -146,28 +146,28 @@ def test_clocks_that_follow_the_effects_know_every_lease(new_log, commands):
 
 @MANY
 @given(st.lists(st.tuples(COMMANDS, st.sampled_from(["", "", "1", "2"]), st.booleans()), min_size=8, max_size=50))
-def test_replay_and_snapshot_and_replay_agree(new_log, naive, steps):
-    """With small bounds, so that log, events and idempotency keys overflow; indexes never fall."""
+def test_replay_agrees_with_snapshot_reload(new_log, naive, steps):
+    """Small limits make the change log, events and idempotency table overflow. Indexes must never decrease."""
     small = {"CHANGE_LOG_CHANGES_MAX": 8, "EVENTS_MAX": 5, "IDEMPOTENCY_KEYS_MAX": 1, "IDEMPOTENCY_AGE_MS": 3}
     with mock.patch.multiple(limits, **small):
-        one, other = new_log(), new_log()
-        last = naive.indexes(one.store)
+        original, reloaded = new_log(), new_log()
+        last = naive.indexes(original.store)
         for command, key, reload in steps:
-            one.time_ms = other.time_ms = one.time_ms + 1
+            original.time_ms = reloaded.time_ms = original.time_ms + 1
             if reload:
-                other.store = Store.load(other.store.snapshot().chunks())
-            assert one.outcome(command, key or None) == other.outcome(command, key or None)
-            assert one.store.digest() == other.store.digest()
-            now = naive.indexes(one.store)
-            assert now == naive.indexes(other.store)
-            assert all(now[thing] >= last[thing] for thing in now)
+                reloaded.store = Store.load(reloaded.store.snapshot().chunks())
+            assert original.outcome(command, key or None) == reloaded.outcome(command, key or None)
+            assert original.store.digest() == reloaded.store.digest()
+            now = naive.indexes(original.store)
+            assert now == naive.indexes(reloaded.store)
+            assert all(now[topic] >= last[topic] for topic in now)
             last = now
-        assert one.store.changes_since(one.store.floor) == one.groups[one.store.floor :]
+        assert original.store.changes_since(original.store.floor) == original.groups[original.store.floor :]
 
 
 @MANY
 @given(LOGS, st.binary(max_size=200))
-def test_any_bytes_are_a_refusal_and_change_nothing(new_log, commands, data):
+def test_random_bytes_fail_and_change_nothing(new_log, commands, data):
     log = new_log()
     for command in commands[:5]:
         log(command)
@@ -178,7 +178,7 @@ def test_any_bytes_are_a_refusal_and_change_nothing(new_log, commands, data):
 
 @MANY
 @given(LOGS, st.data())
-def test_damaged_commands_are_applied_whole_or_not_at_all(new_log, commands, data):
+def test_corrupted_commands_are_applied_atomically(new_log, commands, data):
     log = new_log()
     for command in commands:
         damaged = bytearray(c.encode(command, None, "tester"))

@@ -42,7 +42,7 @@ def test_batch_takes_one_revision(log):
     result = log(BATCH)
     assert (result.revision, result.dns) == (5, 5)
     assert [key for key, _ in log.store.keys("")] == ["a", "b", "old/2"]
-    statuses = {one.spec.service: one.spec.status for one in log.store.all_instances()}
+    statuses = {record.spec.service: record.spec.status for record in log.store.all_instances()}
     assert statuses == {"web": "not_ready", "db": "ready", "cache": "ready"}
     assert Store.load(log.store.snapshot().chunks()).digest() == log.store.digest()
 

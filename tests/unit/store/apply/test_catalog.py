@@ -1,4 +1,4 @@
-"""Register, deregister, status and service settings, as CONTRACT section 2 says."""
+"""Catalog commands: register, deregister, set status, and service settings."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from discovery.command import DeleteService, Deregister, Guarded, Put, Register,
 from discovery.model import Port, Service
 
 
-def test_a_registration_creates_instance_and_lease_in_one_revision(log):
+def test_register_creates_instance_and_lease_in_one_revision(log):
     outcome = log.outcome(log.registration("web-0", new_lease=7, ttl_ms=10_000))
     written = outcome.result
     assert (written.revision, written.changed, written.created, written.dns) == (1, True, True, 1)
@@ -21,32 +21,32 @@ def test_a_registration_creates_instance_and_lease_in_one_revision(log):
     assert log.store.counts("default", "web") == (1, 1)
 
 
-def test_the_same_body_from_the_same_holder_renews_and_moves_no_revision(log):
+def test_identical_registration_renews_without_new_revision(log):
     first = log.register("web-0")
     log(Put("elsewhere", b""))
     outcome = log.outcome(log.registration("web-0", holder=first.lease.id))
     assert (outcome.result.changed, outcome.result.revision, outcome.group) == (False, 2, None)
-    assert outcome.result.dns == first.revision, "a retry waits for DNS as the first request did"
+    assert outcome.result.dns == first.revision, "a retry must wait for DNS like the first request"
     assert outcome.result.instance == first.instance
     assert outcome.result.lease.version == first.lease.version + 1
     assert [(effect.kind, effect.id, effect.version) for effect in outcome.leases] == [("started", first.lease.id, 2)]
 
 
-def test_another_body_from_the_same_holder_keeps_the_lease(log):
+def test_changed_registration_from_same_holder_keeps_lease(log):
     first = log.register("web-0")
     second = log.register("web-0", holder=first.lease.id, weight=10)
     assert (second.created, second.changed, second.lease.id) == (False, True, first.lease.id)
     assert (second.instance.create_revision, second.instance.mod_revision, second.instance.version) == (1, 2, 2)
 
 
-def test_another_ttl_from_the_same_holder_moves_revision_and_lease(log):
+def test_ttl_change_advances_revision_and_lease_version(log):
     first = log.register("web-0", ttl_ms=10_000)
     second = log.register("web-0", holder=first.lease.id, ttl_ms=20_000)
     assert (second.changed, second.lease.ttl_ms, second.lease.version) == (True, 20_000, 2)
 
 
 @pytest.mark.parametrize("holder", [0, 4711])
-def test_another_holder_replaces_the_instance_and_gets_a_new_lease(log, holder):
+def test_other_holder_replaces_instance_and_gets_new_lease(log, holder):
     first = log.register("web-0")
     outcome = log.outcome(log.registration("web-0", holder=holder, new_lease=99))
     assert (outcome.result.changed, outcome.result.lease.id) == (True, 99)
@@ -55,35 +55,35 @@ def test_another_holder_replaces_the_instance_and_gets_a_new_lease(log, holder):
     assert log.store.events()[-1].detail == "replaced by another holder"
 
 
-def test_a_permanent_instance_has_no_lease_and_repeats_quietly(log):
+def test_permanent_instance_has_no_lease_and_repeats_are_no_ops(log):
     first = log.register("web-0", ttl_ms=None)
     assert (first.lease, first.instance.lease, list(log.store.leases())) == (None, 0, [])
     again = log.register("web-0", ttl_ms=None)
     assert (again.changed, again.instance) == (False, first.instance)
 
 
-def test_an_instance_that_becomes_permanent_drops_its_own_lease(log):
+def test_becoming_permanent_drops_implicit_lease(log):
     first = log.register("web-0")
     outcome = log.outcome(log.registration("web-0", holder=first.lease.id, ttl_ms=None))
     assert [(effect.kind, effect.id) for effect in outcome.leases] == [("gone", first.lease.id)]
     assert outcome.result.instance.lease == 0
 
 
-def test_without_a_ttl_the_services_default_holds_and_else_the_general_one(log):
+def test_missing_ttl_uses_service_default_then_global_default(log):
     assert log.register("a", ttl_ms=None, ttl_given=False).lease.ttl_ms == limits.LEASE_TTL_MS_DEFAULT
     log(SetService(Service("default", "web", default_ttl_ms=30_000)))
     assert log.register("b", ttl_ms=None, ttl_given=False).lease.ttl_ms == 30_000
     assert log.register("c", ttl_ms=5_000).lease.ttl_ms == 5_000
 
 
-def test_a_status_that_is_not_given_stays_on_a_replace(log):
+def test_omitted_status_is_preserved_on_replace(log):
     log.register("web-0")
     log(SetStatus("default", "web", "web-0", "draining"))
     assert log.register("web-0", weight=3).instance.spec.status == "draining"
     assert log.register("web-0", status="ready").instance.spec.status == "ready"
 
 
-def test_a_condition_on_the_revision_is_kept(log, refused):
+def test_register_checks_if_revision(log, refused):
     refused(log.registration("web-0", if_revision=3), "precondition_failed", "does not exist")
     log.register("web-0", if_revision=0)
     refused(log.registration("web-0", if_revision=0), "precondition_failed", "stands at 1")
@@ -113,26 +113,26 @@ def test_a_condition_on_the_revision_is_kept(log, refused):
         ({"if_revision": -1}, "if_revision"),
     ],
 )
-def test_what_breaks_a_rule_is_refused_by_field(log, refused, fields, field):
+def test_invalid_registration_reports_field(log, refused, fields, field):
     assert refused(log.registration(**fields), "invalid_input").field == field
 
 
-def test_bad_lists_are_refused_again_and_again(log, refused):
+def test_invalid_lists_are_not_cached_as_valid(log, refused):
     for _ in range(3):
         refused(log.registration(tags=("x" * 256,)), "invalid_input", "tags[0]")
 
 
-def test_ttl_and_lease_exclude_each_other(log, refused):
+def test_ttl_and_lease_are_mutually_exclusive(log, refused):
     command = log.registration()
     refused(Register(command.instance, False, 10_000, True, 5, 0, 6), "invalid_input", "together with ttl")
 
 
-def test_a_lease_id_that_is_taken_is_refused(log, refused):
+def test_duplicate_lease_id_is_rejected(log, refused):
     log.register("a", new_lease=50)
     refused(log.registration("b", new_lease=50), "conflict", "exists already")
 
 
-def test_an_instance_joins_a_lease_and_goes_with_it(log, refused):
+def test_instance_joins_existing_lease(log, refused):
     refused(log.registration("b", join=4), "not_found", "does not exist")
     lease = log.register("a").lease.id
     joined = log.register("b", join=lease)
@@ -142,7 +142,7 @@ def test_an_instance_joins_a_lease_and_goes_with_it(log, refused):
     assert (again.changed, again.lease.version) == (False, joined.lease.version + 1)
 
 
-def test_a_lease_of_its_own_goes_when_nothing_hangs_on_it_any_more(log):
+def test_implicit_lease_ends_with_last_attachment(log):
     lease = log.register("a").lease.id
     log.register("b", join=lease)
     log.deregister("a")
@@ -152,12 +152,12 @@ def test_a_lease_of_its_own_goes_when_nothing_hangs_on_it_any_more(log):
     assert log.store.lease(lease) is None
 
 
-def test_a_lease_carries_a_limited_number_of_things(log, refused, monkeypatch):
+def test_lease_attachments_are_limited(log, refused, monkeypatch):
     monkeypatch.setattr(limits, "LEASE_ATTACHMENTS_MAX", 2)
     lease = log.register("a").lease.id
     log.register("b", join=lease)
     refused(log.registration("c", join=lease), "conflict", "more than 2")
-    assert log.register("b", join=lease, weight=2).changed, "what hangs on it already may change"
+    assert log.register("b", join=lease, weight=2).changed, "existing attachments can still be updated"
 
 
 def test_deregistration_removes_instance_and_lease(log):
@@ -170,7 +170,7 @@ def test_deregistration_removes_instance_and_lease(log):
     assert (log.store.namespaces(), log.store.services("default")) == ([], [])
 
 
-def test_deregistering_what_is_gone_succeeds_and_names_the_revision_dns_must_have_seen(log):
+def test_repeated_deregistration_succeeds_with_dns_revision(log):
     log.register("web-0")
     log.deregister("web-0")
     log(Put("elsewhere", b""))
@@ -178,7 +178,7 @@ def test_deregistering_what_is_gone_succeeds_and_names_the_revision_dns_must_hav
     assert (again.changed, again.deleted, again.dns, again.revision) == (False, 0, 2, 3)
 
 
-def test_an_old_holder_cannot_remove_or_change_its_successor(log, refused):
+def test_old_holder_cannot_modify_successor(log, refused):
     old = log.register("web-0").lease.id
     log.register("web-0")
     refused(Deregister("default", "web", "web-0", holder=old), "holder_conflict", "another lease")
@@ -187,14 +187,14 @@ def test_an_old_holder_cannot_remove_or_change_its_successor(log, refused):
     assert log(Deregister("default", "web", "web-0", holder=new)).deleted == 1
 
 
-def test_deregistration_under_a_condition(log, refused):
+def test_deregister_checks_if_revision(log, refused):
     log.register("web-0")
     refused(Deregister("default", "web", "web-0", if_revision=9), "precondition_failed")
     assert log(Deregister("default", "web", "web-0", if_revision=1)).deleted == 1
 
 
 @pytest.mark.parametrize(
-    ("place", "stops"),
+    ("location", "fails"),
     [
         (("default", "web", "web-1"), True),
         (("default", "web", "web-2"), False),
@@ -205,31 +205,31 @@ def test_deregistration_under_a_condition(log, refused):
         (("", "", ""), True),
     ],
 )
-@pytest.mark.parametrize("comes", [True, False], ids=["comes", "goes"])
-def test_what_was_decided_by_something_that_has_changed_since_is_not_done(log, refused, place, stops, comes):
+@pytest.mark.parametrize("added", [True, False], ids=["added", "removed"])
+def test_guarded_command_fails_if_location_changed(log, refused, location, fails, added):
     log(log.registration("web-2"))
-    if not comes:
+    if not added:
         log(log.registration("web-1"))
-    command = Guarded(log.registration("web-0"), log.store.revision, (("default", "none", ""), place))
-    log(log.registration("web-1") if comes else Deregister("default", "web", "web-1"))
-    if stops:
+    command = Guarded(log.registration("web-0"), log.store.revision, (("default", "none", ""), location))
+    log(log.registration("web-1") if added else Deregister("default", "web", "web-1"))
+    if fails:
         refused(command, "precondition_failed")
     else:
         assert log(command).created
-    removal = Guarded(Deregister("default", "web", "web-2"), log.store.revision, (place,))
+    removal = Guarded(Deregister("default", "web", "web-2"), log.store.revision, (location,))
     assert log(removal).deleted == 1
 
 
-def test_what_was_decided_by_an_instance_depends_on_the_settings_of_its_service_too(log, refused):
+def test_instance_guard_covers_service_settings(log, refused):
     log(log.registration("web-1"))
-    revision, place = log.store.revision, ("default", "web", "web-1")
+    revision, location = log.store.revision, ("default", "web", "web-1")
     log(log.registration("web-2"))
-    assert log(Guarded(log.registration("web-3"), revision, (place,))).created
+    assert log(Guarded(log.registration("web-3"), revision, (location,))).created
     log(SetService(Service("default", "web", publish_not_ready=True)))
-    refused(Guarded(log.registration("web-4"), revision, (place,)), "precondition_failed")
+    refused(Guarded(log.registration("web-4"), revision, (location,)), "precondition_failed")
 
 
-def test_what_was_decided_by_what_nobody_remembers_is_not_done(log, refused, monkeypatch):
+def test_guard_on_compacted_revision_fails(log, refused, monkeypatch):
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 2)
     revision = log.store.revision
     for number in range(4):
@@ -239,7 +239,7 @@ def test_what_was_decided_by_what_nobody_remembers_is_not_done(log, refused, mon
     refused(command, "precondition_failed")
 
 
-def test_a_status_changes_alone_and_leaves_the_lease(log, refused):
+def test_set_status_leaves_lease_unchanged(log, refused):
     refused(SetStatus("default", "web", "web-0", "draining"), "not_found", "register it first")
     before = log.register("web-0")
     outcome = log.outcome(SetStatus("default", "web", "web-0", "draining"))
@@ -250,14 +250,14 @@ def test_a_status_changes_alone_and_leaves_the_lease(log, refused):
     assert log.store.events()[-1].detail == "status ready -> draining"
 
 
-def test_names_are_judged_by_every_command(refused):
+def test_every_command_validates_names(refused):
     assert refused(Deregister("No", "web", "a"), "invalid_input").field == "namespace"
     assert refused(SetStatus("default", "web", "", "ready"), "invalid_input").field == "id"
     assert refused(SetService(Service("default", "No")), "invalid_input").field == "service"
     assert refused(DeleteService("default", "No"), "invalid_input").field == "service"
 
 
-def test_service_settings_are_put_compared_and_removed(log, refused):
+def test_service_settings_lifecycle(log, refused):
     spec = Service("default", "web", dns_ttl=2)
     written = log(SetService(spec))
     assert (written.created, written.service.spec, written.dns) == (True, spec, 1)
@@ -270,19 +270,19 @@ def test_service_settings_are_put_compared_and_removed(log, refused):
     assert log(DeleteService("default", "web")).changed is False
 
 
-def test_a_service_with_instances_is_neither_removed_nor_external(log, refused):
+def test_service_with_instances_cannot_be_deleted_or_made_external(log, refused):
     log(SetService(Service("default", "web")))
     log.register("web-0")
     refused(DeleteService("default", "web"), "conflict", "deregister them first")
     refused(SetService(Service("default", "web", "external", external_name="example.org")), "conflict")
 
 
-def test_an_external_service_takes_no_instance(log, refused):
+def test_external_service_rejects_instances(log, refused):
     log(SetService(Service("default", "web", "external", external_name="example.org")))
     refused(log.registration("web-0"), "conflict", "is external")
 
 
-def test_a_service_lives_while_it_has_settings_or_instances(log):
+def test_service_exists_while_it_has_settings_or_instances(log):
     log.register("web-0")
     log(SetService(Service("default", "web")))
     log.deregister("web-0")
@@ -290,7 +290,7 @@ def test_a_service_lives_while_it_has_settings_or_instances(log):
     assert log.store.service("default", "web") is not None
 
 
-def test_the_state_as_a_whole_is_bounded(log, refused, monkeypatch):
+def test_instance_service_and_lease_counts_are_limited(log, refused, monkeypatch):
     monkeypatch.setattr(limits, "INSTANCES_MAX", 1)
     monkeypatch.setattr(limits, "SERVICES_MAX", 1)
     log.register("a")
@@ -300,7 +300,7 @@ def test_the_state_as_a_whole_is_bounded(log, refused, monkeypatch):
     refused(log.registration("b", service="other"), "overloaded", "holds 1 services")
     monkeypatch.setattr(limits, "LEASES_MAX", 1)
     refused(log.registration("b"), "overloaded", "holds 1 leases")
-    assert isinstance(log(log.registration("a", weight=4, holder=1)), Written), "what is there may still change"
+    assert isinstance(log(log.registration("a", weight=4, holder=1)), Written), "existing records can still be updated"
 
 
 def test_listings_are_sorted(log):
@@ -317,7 +317,7 @@ def test_listings_are_sorted(log):
     assert dict(log.store.instances("default", "none")) == {}
 
 
-def test_only_the_catalogue_moves_the_serial(log):
+def test_only_catalog_changes_advance_serial(log):
     log.register("a")
     log(Put("k", b""))
     assert (log.store.revision, log.store.serial) == (2, 1)

@@ -1,4 +1,4 @@
-"""What checks found out of instances, in the state."""
+"""The effect of health check results on the state."""
 
 from __future__ import annotations
 
@@ -20,19 +20,21 @@ def log(new_log):
     return new_log()
 
 
-def test_many_change_in_one_revision_each_with_its_event(log):
+def test_results_apply_in_one_revision_with_one_event_each(log):
     revisions = {id: log.register(id, checks=CHECKED).revision for id in "abc"}
-    said = tuple(Verdict("default", "web", id, revision, "not_ready", "refused") for id, revision in revisions.items())
-    outcome = log.outcome(ReportChecks(said))
+    verdicts = tuple(
+        Verdict("default", "web", id, revision, "not_ready", "refused") for id, revision in revisions.items()
+    )
+    outcome = log.outcome(ReportChecks(verdicts))
     assert outcome.group.revision == 4
     assert [change.record.spec.status for change in outcome.group.changes] == ["not_ready"] * 3
-    assert [(one.kind, one.detail, one.actor) for one in log.store.events(since=3)] == [
+    assert [(event.kind, event.detail, event.actor) for event in log.store.events(since=3)] == [
         ("check_failed", "refused", "tester")
     ] * 3
     assert log.store.counts("default", "web") == (3, 0)
 
 
-def test_one_that_was_changed_meanwhile_is_passed_over(log):
+def test_result_for_changed_instance_is_skipped(log):
     revision = log.register("a", checks=CHECKED).revision
     now = log.register("a", checks=CHECKED, tags=("v2",)).revision
     assert not log(verdict("a", revision)).changed
@@ -52,29 +54,29 @@ def test_one_that_was_changed_meanwhile_is_passed_over(log):
         ("maintenance", "gone", "maintenance"),
     ],
 )
-def test_checks_say_ready_and_not_ready_and_leave_what_somebody_said(log, status, to, after):
+def test_results_do_not_override_drain_or_maintenance(log, status, to, after):
     revision = log.register("a", checks=CHECKED, status=status).revision
     log(verdict("a", revision, to))
-    found = log.store.instance("default", "web", "a")
-    assert (found and found.spec.status) == after
-    assert len(list(log.store.leases())) == (found is not None)
+    record = log.store.instance("default", "web", "a")
+    assert (record and record.spec.status) == after
+    assert len(list(log.store.leases())) == (record is not None)
 
 
-def test_the_same_registration_by_another_node_changes_nothing(log):
+def test_registration_through_other_node_keeps_checking_node(log):
     first = log.register("a", checks=CHECKED)
     again = log.register("a", checks=Checks("n2", CHECKED.items), holder=first.lease.id)
     assert not again.changed
     assert again.instance.spec.checks.node == "n1"
 
 
-def test_the_brake_of_a_service_holds_for_checks_until_its_time_is_over(log):
+def test_brake_applies_to_checks_until_overdue(log):
     log(SetService(Service("default", "web", min_healthy_ppm=500_000)))
     revisions = {id: log.register(id, checks=CHECKED).revision for id in "abcd"}
-    gone = [id for id, revision in revisions.items() if log(verdict(id, revision)).changed]
-    assert gone == ["a", "b"]
+    failed = [id for id, revision in revisions.items() if log(verdict(id, revision)).changed]
+    assert failed == ["a", "b"]
     assert log(verdict("c", revisions["c"], overdue=True)).changed
 
 
-def test_too_many_at_once_are_refused(log):
+def test_too_many_results_are_rejected(log):
     many = (Verdict("default", "web", "a", 1, "ready"),) * (limits.VERDICTS_PER_COMMAND_MAX + 1)
     assert log(ReportChecks(many)).code == "invalid_input"

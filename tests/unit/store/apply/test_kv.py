@@ -1,4 +1,4 @@
-"""Public keys: put, delete, prefix reads and transactions in etcd's model."""
+"""Key-value commands: put, delete, prefix reads and transactions."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from discovery.command import Compare, Delete, Get, Grant, OpResult, Put, Txn, e
 from discovery.model import KeyRecord
 
 
-def test_a_key_counts_its_versions(log):
+def test_key_version_counts_writes(log):
     assert log(Put("a", b"1")).created is True
     assert log(Put("a", b"2")).created is False
     assert log.store.key("a") == KeyRecord(b"2", 0, 1, 2, 2)
@@ -18,7 +18,7 @@ def test_a_key_counts_its_versions(log):
     assert log.store.key("a") == KeyRecord(b"3", 0, 4, 4, 1)
 
 
-def test_a_key_is_written_under_a_condition(log, refused):
+def test_put_and_delete_check_if_revision(log, refused):
     refused(Put("a", b"", if_revision=1), "precondition_failed", "does not exist")
     log(Put("a", b"", if_revision=0))
     refused(Put("a", b"", if_revision=0), "precondition_failed", "stands at 1")
@@ -28,12 +28,12 @@ def test_a_key_is_written_under_a_condition(log, refused):
     refused(Delete("a", prefix=True, if_revision=2), "invalid_input", "together with prefix")
 
 
-def test_deleting_what_is_absent_moves_nothing(log):
+def test_deleting_missing_key_changes_nothing(log):
     written = log(Delete("a"))
     assert (written.deleted, written.changed, written.revision) == (0, False, 0)
 
 
-def test_a_prefix_of_too_many_keys_is_deleted_in_steps_only(log, refused, monkeypatch):
+def test_large_prefix_delete_requires_limit(log, refused, monkeypatch):
     monkeypatch.setattr(limits, "DELETIONS_PER_COMMAND_MAX", 3)
     for key in ("a", "p/1", "p/2", "p/3", "p/4"):
         log(Put(key, b""))
@@ -47,13 +47,13 @@ def test_a_prefix_of_too_many_keys_is_deleted_in_steps_only(log, refused, monkey
 
 
 @pytest.mark.parametrize("limit", [-1, limits.DELETIONS_PER_COMMAND_MAX + 1])
-def test_a_limit_of_a_deletion_is_kept(refused, limit):
+def test_delete_limit_is_validated(refused, limit):
     refused(Delete("a", prefix=True, limit=limit), "invalid_input", "limit")
     refused(Delete("a", limit=1), "invalid_input", "limit")
     refused(Txn((), (Delete("a", prefix=True, limit=1),), ()), "invalid_input", "in a transaction")
 
 
-def test_a_prefix_is_read_and_deleted_in_order(log):
+def test_prefix_is_read_and_deleted_in_order(log):
     for key in ("b/2", "a", "b/1", "b", "c", "b0"):
         log(Put(key, key.encode()))
     assert [key for key, _ in log.store.keys("b/")] == ["b/1", "b/2"]
@@ -64,17 +64,17 @@ def test_a_prefix_is_read_and_deleted_in_order(log):
 
 
 @pytest.mark.parametrize("key", ["", "a/../b", "./a", "..", "a\0", "ä" * 257])
-def test_a_bad_key_is_refused(refused, key):
+def test_invalid_key_is_rejected(refused, key):
     assert refused(Put(key, b""), "invalid_input").field == "key"
     assert refused(Delete(key), "invalid_input").field == "key"
 
 
-def test_a_value_is_bounded(log, refused):
+def test_value_size_is_limited(log, refused):
     refused(Put("a", bytes(limits.VALUE_BYTES_MAX + 1)), "invalid_input", "value")
     assert log(Put("a", bytes(limits.VALUE_BYTES_MAX))).changed
 
 
-def test_keys_are_bounded_as_a_whole(log, refused, monkeypatch):
+def test_key_count_and_total_size_are_limited(log, refused, monkeypatch):
     log(Put("a", b"12345678"))
     monkeypatch.setattr(limits, "KEYS_MAX", 1)
     refused(Put("b", b""), "overloaded", "holds 1 keys")
@@ -83,12 +83,12 @@ def test_keys_are_bounded_as_a_whole(log, refused, monkeypatch):
     refused(Put("b", b"12"), "overloaded")
     assert log(Put("b", b"")).changed
     refused(Put("a", b"123456789"), "overloaded")
-    for value in (b"87654321", b"1"):  # what is there may be changed and made smaller, however full it is
+    for value in (b"87654321", b"1"):  # existing keys can be rewritten or shrunk even at the limit
         assert log(Put("a", value)).changed
     assert log(Txn((), (Put("a", b"7654321"), Put("b", b"1")), ())).changed
 
 
-def test_a_key_hangs_on_a_lease_until_another_takes_it(log, refused):
+def test_put_moves_key_between_leases(log, refused):
     refused(Put("a", b"", 5), "not_found", "0000000000000005")
     log(Grant(5, 10_000))
     log(Grant(6, 10_000))
@@ -100,7 +100,7 @@ def test_a_key_hangs_on_a_lease_until_another_takes_it(log, refused):
     assert log.store.lease(6).keys == ()
 
 
-def test_a_key_keeps_an_instances_lease_alive_after_the_instance(log):
+def test_key_keeps_implicit_lease_after_deregistration(log):
     lease = log.register("web-0").lease.id
     log(Put("a", b"", lease))
     log.deregister("web-0")
@@ -109,31 +109,31 @@ def test_a_key_keeps_an_instances_lease_alive_after_the_instance(log):
     assert [(effect.kind, effect.id) for effect in outcome.leases] == [("gone", lease)]
 
 
-def test_a_transaction_can_move_the_last_thing_of_a_lease(log):
+def test_transaction_can_replace_last_attachment_of_lease(log):
     lease = log.register("web-0").lease.id
     log(Put("a", b"", lease))
     log.deregister("web-0")
-    done = log(Txn((), (Delete("a"), Put("b", b"", lease)), ()))
-    assert (done.changed, log.store.lease(lease).keys) == (True, ("b",))
+    result = log(Txn((), (Delete("a"), Put("b", b"", lease)), ()))
+    assert (result.changed, log.store.lease(lease).keys) == (True, ("b",))
 
 
-def test_a_transaction_takes_one_branch_in_one_revision(log):
+def test_transaction_runs_one_branch_in_one_revision(log):
     log(Put("a", b"1"))
     command = Txn((Compare("a", "value", "==", b"1"),), (Put("a", b"2"), Get("a"), Delete("x")), (Put("lost", b""),))
-    done = log(command)
+    result = log(command)
     record = KeyRecord(b"2", 0, 1, 2, 2)
-    assert (done.revision, done.changed, done.succeeded) == (2, True, True)
-    assert done.results == (OpResult("put"), OpResult("get", 0, (("a", record),)), OpResult("delete"))
+    assert (result.revision, result.changed, result.succeeded) == (2, True, True)
+    assert result.results == (OpResult("put"), OpResult("get", 0, (("a", record),)), OpResult("delete"))
     again = log(command)
     assert (again.succeeded, log.store.key("lost").value) == (False, b"")
 
 
-def test_a_transaction_that_only_reads_moves_nothing(log):
+def test_read_only_transaction_keeps_revision(log):
     log(Put("p/b", b"2"))
     log(Put("p/a", b"1"))
-    done = log(Txn((), (Get("p/", prefix=True), Get("none")), ()))
-    assert (done.changed, done.revision) == (False, 2)
-    assert [[key for key, _ in result.items] for result in done.results] == [["p/a", "p/b"], []]
+    txn = log(Txn((), (Get("p/", prefix=True), Get("none")), ()))
+    assert (txn.changed, txn.revision) == (False, 2)
+    assert [[key for key, _ in result.items] for result in txn.results] == [["p/a", "p/b"], []]
 
 
 @pytest.mark.parametrize(
@@ -155,12 +155,12 @@ def test_comparisons(log, target, op, value, holds):
 
 
 @pytest.mark.parametrize("target", ["revision", "create_revision", "version", "lease"])
-def test_an_absent_key_has_only_zeros(log, target):
+def test_missing_key_compares_as_zero(log, target):
     assert log(Txn((Compare("a", target, "==", 0),), (), ())).succeeded is True
 
 
 @pytest.mark.parametrize("op", ["==", "!=", "<", ">"])
-def test_an_absent_key_has_no_value_to_compare(log, op):
+def test_missing_key_fails_every_value_comparison(log, op):
     assert log(Txn((Compare("a", "value", op, b"x"),), (), ())).succeeded is False
 
 
@@ -179,11 +179,11 @@ def test_an_absent_key_has_no_value_to_compare(log, op):
         (Txn((), (Get("a"),) * (limits.TXN_OPS_MAX + 1), ()), "then"),
     ],
 )
-def test_a_bad_transaction_names_its_field(refused, command, field):
+def test_invalid_transaction_reports_field(refused, command, field):
     assert refused(command, "invalid_input").field == field
 
 
-def test_a_transaction_is_refused_whole(log, refused, monkeypatch):
+def test_transaction_fails_atomically(log, refused, monkeypatch):
     log(Grant(5, 10_000))
     refused(Txn((), (Put("a", b""), Put("b", b"", 6)), ()), "not_found")
     monkeypatch.setattr(limits, "LEASE_ATTACHMENTS_MAX", 1)
@@ -191,7 +191,7 @@ def test_a_transaction_is_refused_whole(log, refused, monkeypatch):
     assert log.store.keys("") == []
 
 
-def test_a_transaction_answers_a_bounded_number_of_bytes(log, refused):
+def test_transaction_result_size_is_limited(log, refused):
     for key in ("a", "b"):
         log(Put(key, bytes(limits.VALUE_BYTES_MAX)))
     refused(Txn((), (Put("c", b""), Get("", prefix=True)), ()), "too_large", "read fewer keys")
@@ -201,6 +201,6 @@ def test_a_transaction_answers_a_bounded_number_of_bytes(log, refused):
     assert len(log(Txn((), (Get("a"),), ())).results) == 1
 
 
-def test_a_command_is_bounded(log, refused):
+def test_command_size_is_limited(log, refused):
     big = encode(Txn((), (Put("a", bytes(500_000)), Put("b", bytes(500_000))), ()))
     refused(big, "too_large", "split it")

@@ -1,4 +1,4 @@
-"""Leases in the log: grant, revoke, the leader's evictions and checkpoints, and the founding of a history."""
+"""Lease commands (grant, revoke, evict, checkpoint) and StartHistory."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def effects(outcome):
     return [(effect.kind, effect.id) for effect in outcome.leases]
 
 
-def test_a_grant_starts_a_lease_and_moves_no_revision(log, refused):
+def test_grant_starts_lease_without_new_revision(log, refused):
     outcome = log.outcome(Grant(5, 10_000))
     assert (outcome.result.created, outcome.result.changed, outcome.result.lease.id) == (True, False, 5)
     assert effects(outcome) == [("started", 5)]
@@ -21,13 +21,13 @@ def test_a_grant_starts_a_lease_and_moves_no_revision(log, refused):
     assert refused(Grant(-6, 10_000), "invalid_input").field == "id"
 
 
-def test_grants_are_bounded(log, refused, monkeypatch):
+def test_lease_count_is_limited(log, refused, monkeypatch):
     monkeypatch.setattr(limits, "LEASES_MAX", 1)
     log(Grant(5, 10_000))
     refused(Grant(6, 10_000), "overloaded")
 
 
-def test_revoking_removes_all_that_hangs_on_the_lease_in_order(log):
+def test_revoke_removes_attachments_in_sorted_order(log):
     log(Grant(5, 10_000))
     log(Put("b", b"", 5))
     log.register("web-1", join=5)
@@ -46,7 +46,7 @@ def test_revoking_removes_all_that_hangs_on_the_lease_in_order(log):
     assert log(Revoke(5)).deleted == 0
 
 
-def test_a_granted_lease_stays_when_nothing_hangs_on_it(log):
+def test_granted_lease_survives_without_attachments(log):
     log(Grant(5, 10_000))
     log.register("web-0", join=5)
     log.deregister("web-0")
@@ -63,14 +63,14 @@ def test_thousands_expire_in_one_revision(log):
     assert log.store.counts("default", "web") == (0, 0)
 
 
-def test_an_eviction_of_another_term_is_skipped_whole(log):
+def test_eviction_from_other_term_is_skipped(log):
     lease = log.register("web-0").lease
     outcome = log.outcome(Evict(2, ((lease.id, lease.version, None),)))
     assert (outcome.result.changed, effects(outcome)) == (False, [("kept", lease.id)])
     assert log.store.instance("default", "web", "web-0") is not None
 
 
-def test_a_lease_that_moved_is_kept_and_the_others_go(log):
+def test_eviction_skips_lease_with_new_version(log):
     moved, other = log.register("a").lease, log.register("b").lease
     log.register("a", holder=moved.id)
     outcome = log.outcome(Evict(1, ((moved.id, moved.version, None), (other.id, other.version, None), (999, 1, None))))
@@ -79,30 +79,30 @@ def test_a_lease_that_moved_is_kept_and_the_others_go(log):
     assert log.store.instance_ids("default", "web") == ["a"]
 
 
-def test_a_lease_named_twice_expires_once(log):
+def test_duplicate_lease_in_eviction_expires_once(log):
     lease = log.register("a").lease
     outcome = log.outcome(Evict(1, ((lease.id, 1, None), (lease.id, 1, None))))
     assert (outcome.result.deleted, effects(outcome)) == (1, [("gone", lease.id)])
 
 
-def test_an_eviction_takes_a_limited_number(log, refused, monkeypatch):
+def test_eviction_and_checkpoint_size_is_limited(log, refused, monkeypatch):
     monkeypatch.setattr(limits, "EVICTIONS_PER_COMMAND_MAX", 1)
     refused(Evict(1, ((1, 1, None), (2, 1, None))), "invalid_input", "several commands")
     refused(Checkpoint(1, ((1, 1, 1), (2, 1, 1))), "invalid_input", "several commands")
 
 
 @pytest.mark.parametrize(
-    ("term", "version", "remaining_ms", "noted"),
+    ("term", "version", "remaining_ms", "expected"),
     [(1, 1, 30_000, 30_000), (2, 1, 30_000, None), (1, 2, 30_000, None), (1, 1, -1, None), (1, 1, 60_001, None)],
 )
-def test_a_checkpoint_notes_what_fits_and_moves_nothing_else(log, term, version, remaining_ms, noted):
+def test_checkpoint_records_only_valid_entries(log, term, version, remaining_ms, expected):
     log(Grant(5, 60_000))
     written = log(Checkpoint(term, ((5, version, remaining_ms), (6, 1, 1))))
     assert written.changed is False
-    assert (log.store.lease(5).remaining_ms, log.store.lease(5).version) == (noted, 1)
+    assert (log.store.lease(5).remaining_ms, log.store.lease(5).version) == (expected, 1)
 
 
-def test_short_leases_have_no_checkpoint_and_a_registration_forgets_one(log):
+def test_checkpoint_skips_short_leases_and_is_reset_by_registration(log):
     log(Grant(5, 59_999))
     log(Checkpoint(1, ((5, 1, 100),)))
     assert log.store.lease(5).remaining_ms is None
@@ -113,7 +113,7 @@ def test_short_leases_have_no_checkpoint_and_a_registration_forgets_one(log):
     assert log.store.lease(lease.id).remaining_ms is None
 
 
-def test_a_history_is_founded_once(log, refused):
+def test_history_starts_only_once(log, refused):
     assert refused(StartHistory(""), "invalid_input").field == "history"
     assert log(StartHistory("h1")).created is True
     assert log(StartHistory("h2")).created is False

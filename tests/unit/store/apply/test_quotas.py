@@ -41,7 +41,7 @@ from discovery.store.snapshot.writer import CONTENT, NODE_ONLY
 from discovery.store.tables.drains import Drain
 
 LEASE_IDS = count(1)
-FORMER = feature_levels.QUOTAS - 1
+LEGACY = feature_levels.QUOTAS - 1
 
 
 class Machine:
@@ -73,7 +73,7 @@ class Machine:
         self.store = Store.load(self.store.snapshot().chunks())
 
     def usage(self):
-        return {one.resource: one for one in self.store.usage(self.time_ms, self.level)}
+        return {usage.resource: usage for usage in self.store.usage(self.time_ms, self.level)}
 
     def restore(self, source):
         frames = list(source.store.snapshot().content())
@@ -92,7 +92,7 @@ def put(name):
     return Put(name, b"")
 
 
-# A limit, a value with room for 16 records, and a write that adds one.
+# A limit, a value that allows 16 records, and a write that adds one.
 RESOURCES = [
     ("INSTANCES_MAX", 16, register),
     ("SERVICES_MAX", 16, lambda name: register("0", name)),
@@ -143,9 +143,9 @@ def test_state_above_a_limit_opens_and_restores(monkeypatch, limit, value, make)
 def test_backup_too_large_for_level_6_restores_at_level_7(monkeypatch):
     monkeypatch.setattr(restore, "_LEGACY_BYTES_MAX", 1_000)
     monkeypatch.setattr(limits, "CATALOG_BYTES_MAX", 250)
-    source, target = Machine(FORMER), Machine()
+    source, target = Machine(LEGACY), Machine()
     assert source.accepts(register("0", size=1_000), "a")
-    assert Machine(FORMER).restore(source).code == "too_large"
+    assert Machine(LEGACY).restore(source).code == "too_large"
     assert target.restore(source).changed
     assert target.accepts(register("0", size=500), "a")
 
@@ -154,17 +154,17 @@ def test_level_6_has_no_shares_and_keeps_its_limits(monkeypatch):
     monkeypatch.setattr(limits, "KEYS_MAX", 16)
     monkeypatch.setattr(limits, "IDEMPOTENCY_KEYS_MAX", 16)
     monkeypatch.setattr(limits, "CATALOG_BYTES_MAX", 0)
-    machine = Machine(FORMER)
+    machine = Machine(LEGACY)
     assert machine.fill(put, "a", keyed=True) == 16
     assert machine.accepts(register("0"), "a")
     assert not machine.accepts(put("consul/session/1"))
     assert not machine.accepts(DropToken("a"), key="new")
     assert b"owners" not in b"".join(machine.store.snapshot().chunks())
     monkeypatch.setattr(limits, "KEYS_MAX", 15)
-    assert "more than 15 keys" in Machine(FORMER).restore(machine).detail
+    assert "more than 15 keys" in Machine(LEGACY).restore(machine).detail
 
 
-@pytest.mark.parametrize("level", [FORMER, feature_levels.QUOTAS])
+@pytest.mark.parametrize("level", [LEGACY, feature_levels.QUOTAS])
 def test_writes_without_growth_pass_above_every_limit(monkeypatch, level):
     machine = Machine(level)
     for command in (register("0", size=100, ttl_ms=1_000), Put("key", bytes(100))):
@@ -295,9 +295,9 @@ def random_command(rng, store):
 def test_accounting_is_the_same_across_restarts_and_the_rise_to_level_7(monkeypatch, seed):
     for limit in {"IDEMPOTENCY_KEYS_MAX", *(row[0] for row in RESOURCES)}:
         monkeypatch.setattr(limits, limit, 600 if "BYTES" in limit else 8)
-    rng, running, restarted = random.Random(seed), Machine(FORMER), Machine(FORMER)
+    rng, running, restarted = random.Random(seed), Machine(LEGACY), Machine(LEGACY)
     for step in range(300):
-        running.level = restarted.level = FORMER if step < 50 else feature_levels.QUOTAS
+        running.level = restarted.level = LEGACY if step < 50 else feature_levels.QUOTAS
         running.time_ms = restarted.time_ms = running.time_ms + 40_000
         request = random_command(rng, running.store), rng.choice(("a", "b", "")), rng.choice((None, str(step)))
         before = running.usage()

@@ -1,4 +1,4 @@
-"""A backup is restored in parts that nobody sees, becomes the state in one step, or leaves the cluster as it was."""
+"""A restore stages a backup invisibly, then either switches to it in one step or leaves the cluster unchanged."""
 
 from __future__ import annotations
 
@@ -36,16 +36,16 @@ from discovery.store.snapshot.writer import LENGTH
 ID = 5
 
 
-def own(node="n1", lease=901, address="127.0.0.1"):
-    """A node's place in the catalogue."""
+def node_registration(node="n1", lease=901, address="127.0.0.1"):
+    """Return a node's own registration."""
     spec = Instance("system", "discovery", node, (address,), hostname=node)
     return Register(spec, True, 15_000, True, 0, 0, lease)
 
 
 def fill(log):
     log(StartHistory("h1"))
-    log(own("n1", 700, "10.0.0.1"))
-    log(own("n9", 701, "10.0.0.9"))
+    log(node_registration("n1", 700, "10.0.0.1"))
+    log(node_registration("n9", 701, "10.0.0.9"))
     for number in range(1_500):
         log.register(f"web-{number}", tags=("v2",), meta=(("a", "b" * 700),), new_lease=1_000 + number)
         log(Put(f"k/{number % 50}", b"value", 1_000 + number))
@@ -64,11 +64,11 @@ def saved(new_log):
 
 @pytest.fixture
 def empty(new_log):
-    """A new cluster with nothing but its own nodes' places."""
+    """Return a new cluster that contains only its nodes' own registrations."""
     log = new_log()
     log(StartHistory("h2"))
-    log(own("n1", 901))
-    log(own("n2", 902))
+    log(node_registration("n1", 901))
+    log(node_registration("n2", 902))
     return log
 
 
@@ -79,11 +79,11 @@ def file_of(store, **fields):
 
 
 def parts_of(store):
-    """As a node cuts them."""
+    """Split a backup into parts as a node does."""
     reader, parts, pending = backup.Reader(), [], b""
-    whole = file_of(store)
-    for start in range(0, len(whole), 65_536):
-        for frame in reader.push(whole[start : start + 65_536]):
+    data = file_of(store)
+    for start in range(0, len(data), 65_536):
+        for frame in reader.push(data[start : start + 65_536]):
             if len(pending) + len(frame) > limits.RESTORE_PART_BYTES:
                 parts, pending = [*parts, pending], b""
             pending += frame
@@ -114,42 +114,42 @@ def instances(store):
     return {(r.spec.namespace, r.spec.service, r.spec.id): r.spec for r in store.all_instances()}
 
 
-def test_what_was_saved_is_there_after_the_switch_and_not_before(saved, empty):
+def test_staged_data_appears_only_after_switch(saved, empty):
     parts = parts_of(saved)
     assert len(parts) > 2
     before = (empty.store.revision, instances(empty.store), empty.store.keys(""))
     staged(empty, parts)
     assert (empty.store.revision, instances(empty.store), empty.store.keys("")) == before
     empty(switch_of(saved, parts))
-    now = empty.store
+    store = empty.store
     expected = instances(saved)
-    expected["system", "discovery", "n1"] = own("n1").instance
-    expected["system", "discovery", "n2"] = own("n2").instance
-    assert instances(now) == expected
-    assert now.keys("") == saved.keys("")
-    assert now.service("default", "db") == saved.service("default", "db")
-    assert now.lease(777).instances == saved.lease(777).instances
-    assert now.namespaces() == saved.namespaces()
+    expected["system", "discovery", "n1"] = node_registration("n1").instance
+    expected["system", "discovery", "n2"] = node_registration("n2").instance
+    assert instances(store) == expected
+    assert store.keys("") == saved.keys("")
+    assert store.service("default", "db") == saved.service("default", "db")
+    assert store.lease(777).instances == saved.lease(777).instances
+    assert store.namespaces() == saved.namespaces()
 
 
-def test_it_is_a_new_history_far_above_the_old_with_all_before_compacted(saved, empty):
+def test_restore_starts_new_history_with_older_revisions_compacted(saved, empty):
     result = restored(empty, saved)
-    now = empty.store
-    assert (result.revision, result.dns, result.changed) == (now.revision, now.revision, True)
-    assert (now.history, now.revision, now.floor) == ("h3", saved.revision + STEP, saved.revision + STEP)
-    assert now.serial == saved.serial + STEP
-    assert now.events() == []
-    assert now.changes_since(now.revision) == []
-    for revision in (0, saved.revision, now.revision - 1):
+    store = empty.store
+    assert (result.revision, result.dns, result.changed) == (store.revision, store.revision, True)
+    assert (store.history, store.revision, store.floor) == ("h3", saved.revision + STEP, saved.revision + STEP)
+    assert store.serial == saved.serial + STEP
+    assert store.events() == []
+    assert store.changes_since(store.revision) == []
+    for revision in (0, saved.revision, store.revision - 1):
         with pytest.raises(Compacted):
-            now.changes_since(revision)
-    indexes = [now.index_of_catalog(), now.index_of_prefix(""), now.index_of_prefix("k/"), now.index_of_key("k/1"),
-               now.index_of_namespace("default"), now.index_of_service("default", "web"),
-               now.index_of_instance("default", "web", "web-1")]  # fmt: skip
-    assert indexes == [now.revision] * len(indexes)
+            store.changes_since(revision)
+    indexes = [store.index_of_catalog(), store.index_of_prefix(""), store.index_of_prefix("k/"), store.index_of_key("k/1"),
+               store.index_of_namespace("default"), store.index_of_service("default", "web"),
+               store.index_of_instance("default", "web", "web-1")]  # fmt: skip
+    assert indexes == [store.revision] * len(indexes)
 
 
-def test_life_goes_on_after_it(saved, empty):
+def test_writes_continue_after_restore(saved, empty):
     restored(empty, saved)
     revision = empty.store.revision
     assert empty.register("new").revision == revision + 1
@@ -157,7 +157,7 @@ def test_life_goes_on_after_it(saved, empty):
     assert [group.revision for group in empty.store.changes_since(revision)] == [revision + 1, revision + 2]
 
 
-def test_leases_come_back_with_their_full_ttl_and_carry_what_they_carried(saved, empty):
+def test_restored_leases_have_full_ttl_and_attachments(saved, empty):
     restored(empty, saved)
     assert {lease.id: lease.remaining_ms for lease in empty.store.leases()}[777] is None
     empty(Evict(1, tuple((id, empty.store.lease(id).version, None) for id in (777, 1_007))))
@@ -165,7 +165,7 @@ def test_leases_come_back_with_their_full_ttl_and_carry_what_they_carried(saved,
     assert empty.store.instance("default", "web", "web-7") is None
 
 
-def test_the_running_nodes_keep_their_places_and_the_dead_ones_run_out(saved, empty):
+def test_restore_keeps_registrations_of_running_nodes(saved, empty):
     restored(empty, saved)
     leases = {i: empty.store.instance("system", "discovery", i).lease for i in ("n1", "n2", "n9")}
     assert leases == {"n1": 901, "n2": 902, "n9": 701}
@@ -173,14 +173,14 @@ def test_the_running_nodes_keep_their_places_and_the_dead_ones_run_out(saved, em
     assert empty.store.lease(901).instances == (("system", "discovery", "n1"),)
 
 
-def test_a_snapshot_of_a_restored_state_is_that_state(saved, empty):
+def test_restored_state_survives_snapshot(saved, empty):
     restored(empty, saved)
     loaded = Store.load(empty.store.snapshot().chunks())
     assert loaded.digest() == empty.store.digest()
     assert loaded.index_of_key("k/1") == empty.store.index_of_key("k/1")
 
 
-def test_a_node_that_joins_half_way_by_a_snapshot_ends_with_the_same_state(saved, empty, new_log):
+def test_node_loaded_from_snapshot_during_staging_reaches_same_state(saved, empty, new_log):
     parts = parts_of(saved)
     staged(empty, parts[:2])
     other = new_log(Store.load(empty.store.snapshot().chunks()))
@@ -192,8 +192,8 @@ def test_a_node_that_joins_half_way_by_a_snapshot_ends_with_the_same_state(saved
     assert other.store.digest() == empty.store.digest()
 
 
-def test_what_hung_on_a_nodes_lease_for_a_while_makes_no_difference(saved, empty, new_log):
-    """A node that has read a snapshot since must judge alike, or it would be left in another history."""
+def test_former_attachment_on_node_lease_does_not_affect_restore(saved, empty, new_log):
+    """A node that has since loaded a snapshot must decide the same way, or it would stay in the old history."""
     empty(Put("k", b"", 901))
     empty(Delete("k"))
     other = new_log(Store.load(empty.store.snapshot().chunks()))
@@ -214,7 +214,7 @@ OCCUPANTS = [
 
 
 @pytest.mark.parametrize("occupant", OCCUPANTS)
-def test_only_an_empty_cluster_takes_a_backup(saved, empty, refused, occupant):
+def test_restore_requires_empty_cluster(saved, empty, refused, occupant):
     parts = parts_of(saved)
     staged(empty, parts)
     assert isinstance(empty(occupant(empty)), Written)
@@ -227,18 +227,18 @@ def test_only_an_empty_cluster_takes_a_backup(saved, empty, refused, occupant):
     assert empty.store.digest() == before
 
 
-def test_parts_out_of_order_of_another_restore_or_missing_are_refused(saved, empty):
+def test_unordered_foreign_or_missing_parts_are_rejected(saved, empty):
     parts = parts_of(saved)
     staged(empty, parts[:2])
     wrong = [Stage(ID, 1, parts[1]), Stage(ID, 3, parts[2]), Stage(6, 2, parts[2]), switch_of(saved, parts),
              switch_of(saved, parts[:2], id=6)]  # fmt: skip
     assert [empty(command).code for command in wrong] == ["conflict"] * len(wrong)
-    staged(empty, parts, id=6)  # one that begins anew takes the place
+    staged(empty, parts, id=6)  # a new restore replaces the staged one
     assert empty(Stage(ID, 2, parts[2])).code == "conflict"
     assert isinstance(empty(switch_of(saved, parts, id=6)), Written)
 
 
-def test_what_is_given_up_leaves_the_cluster_as_it_was(saved, empty):
+def test_unstage_leaves_cluster_unchanged(saved, empty):
     before = empty.store.digest()
     staged(empty, parts_of(saved)[:2])
     assert empty.store.digest() != before
@@ -247,15 +247,15 @@ def test_what_is_given_up_leaves_the_cluster_as_it_was(saved, empty):
     assert empty.store.digest() == before
 
 
-def test_what_nobody_continues_is_dropped_by_age(saved, empty):
+def test_stalled_restore_expires(saved, empty):
     parts = parts_of(saved)
     staged(empty, parts[:1])
     empty.time_ms += limits.RESTORE_AGE_MS + 1
-    empty(own("n3", 903))
+    empty(node_registration("n3", 903))
     assert empty(Stage(ID, 1, parts[1])).code == "conflict"
 
 
-def test_a_damaged_part_changes_nothing_and_the_restore_can_go_on(saved, empty):
+def test_corrupt_part_changes_nothing_and_restore_can_continue(saved, empty):
     parts = parts_of(saved)
     staged(empty, parts[:1])
     before = empty.store.digest()
@@ -271,8 +271,8 @@ def test_a_damaged_part_changes_nothing_and_the_restore_can_go_on(saved, empty):
 def frame(section, *rows):
     body = msgspec.msgpack.encode(section)
     items = b"".join(map(msgspec.msgpack.encode, rows))
-    whole = b"\x92" + body + b"\xdd" + len(rows).to_bytes(4, "big") + items
-    return LENGTH.pack(len(whole)) + whole
+    data = b"\x92" + body + b"\xdd" + len(rows).to_bytes(4, "big") + items
+    return LENGTH.pack(len(data)) + data
 
 
 def instance(**fields):
@@ -302,7 +302,7 @@ HOME = frame("namespaces", ["default", 1]) + frame("services", ["default", "web"
         (frame("keys", ["k", [b"", 0, 1, 1, 1]], ["k", [b"", 0, 1, 1, 1]]), "twice"),
     ],
 )
-def test_every_value_of_a_file_from_anywhere_is_judged(empty, part, text):
+def test_stage_validates_every_value(empty, part, text):
     failure = empty(Stage(ID, 0, part))
     assert isinstance(failure, Failure)
     assert text in failure.detail
@@ -312,27 +312,27 @@ def test_every_value_of_a_file_from_anywhere_is_judged(empty, part, text):
     ("part", "revision"),
     [(HOME, 9), (frame("namespaces", ["default", 1]), 9), (frame("keys", ["k", [b"", 0, 1, 10, 1]]), 9)],
 )
-def test_a_file_that_contradicts_itself_is_refused_at_the_switch(empty, part, revision):
+def test_inconsistent_backup_is_rejected_at_switch(empty, part, revision):
     assert isinstance(empty(Stage(ID, 0, part)), Written)
     failure = empty(Switch(ID, 1, "h3", revision, 0))
     assert failure.code == "invalid_input"
     assert "contradicts itself" in failure.detail
 
 
-def test_a_backup_above_its_limit_is_refused(empty, monkeypatch):
+def test_oversized_backup_is_rejected(empty, monkeypatch):
     monkeypatch.setattr(limits, "RESTORE_BYTES_MAX", len(HOME))
     assert isinstance(empty(Stage(ID, 0, HOME)), Written)
     assert empty(Stage(ID, 1, frame("keys", ["k", [b"", 0, 1, 1, 1]]))).code == "too_large"
 
 
 @pytest.mark.parametrize("fields", [{"history": ""}, {"history": "h2"}, {"revision": -1}, {"serial": 2**63 - 1}])
-def test_a_switch_must_make_sense(saved, empty, fields):
+def test_switch_validates_its_fields(saved, empty, fields):
     parts = parts_of(saved)
     staged(empty, parts)
     assert empty(switch_of(saved, parts, **fields)).code == "invalid_input"
 
 
-def test_a_repeated_switch_with_its_key_is_answered_and_not_applied_again(saved, empty):
+def test_switch_is_idempotent_with_key(saved, empty):
     parts = parts_of(saved)
     staged(empty, parts)
     first = empty(switch_of(saved, parts), "key")
@@ -341,14 +341,14 @@ def test_a_repeated_switch_with_its_key_is_answered_and_not_applied_again(saved,
 
 
 @given(st.integers(1, 100_000))
-def test_a_file_may_be_cut_anywhere_on_its_way(saved, size):
-    whole, reader = file_of(saved), backup.Reader()
-    frames = [frame for start in range(0, len(whole), size) for frame in reader.push(whole[start : start + size])]
+def test_backup_reader_accepts_any_chunk_size(saved, size):
+    data, reader = file_of(saved), backup.Reader()
+    frames = [frame for start in range(0, len(data), size) for frame in reader.push(data[start : start + size])]
     assert reader.finish().revision == saved.revision
     assert b"".join(frames) == b"".join(parts_of(saved))
 
 
-def test_the_header_says_what_is_in_it(saved):
+def test_backup_header_describes_content(saved):
     first, second = file_of(saved).split(b"\n")[:2]
     assert first == b"discovery-snapshot 1"
     head = msgspec.json.decode(second)
@@ -356,21 +356,21 @@ def test_the_header_says_what_is_in_it(saved):
     assert head["counts"] == {"namespaces": 2, "services": 3, "leases": 1_502, "instances": 1_503, "keys": 50}
 
 
-def test_a_backup_with_networks_says_the_level_it_needs_and_older_versions_refuse_it(new_log):
+def test_backup_with_networks_uses_format_2_and_records_level(new_log):
     log = new_log()
     log(StartHistory("h1"))
     log.register("a", addresses=("10.0.0.1", "10.1.0.1"), networks=(None, "blue"))
-    whole = file_of(log.store)
-    assert whole.startswith(b"discovery-snapshot 2\n"), "versions before networks read format 1 only"
-    assert read(whole).level == feature_levels.NETWORKS
+    data = file_of(log.store)
+    assert data.startswith(b"discovery-snapshot 2\n"), "versions before networks read format 1 only"
+    assert read(data).level == feature_levels.NETWORKS
     fresh = new_log()
     fresh(StartHistory("h2"))
     restored(fresh, log.store)
     assert fresh.store.instance("default", "web", "a").spec.networks == (None, "blue")
 
 
-def test_a_backup_beyond_what_this_version_knows_is_refused(saved):
-    with pytest.raises(CorruptData, match="needs feature level 99, this version knows up to"):
+def test_backup_with_unsupported_level_is_rejected(saved):
+    with pytest.raises(CorruptData, match="needs feature level 99, but this version supports only up to"):
         read(file_of(saved, level=99))
 
 
@@ -381,42 +381,42 @@ def read(data):
 
 
 @given(st.data())
-def test_a_file_with_any_byte_changed_lost_or_added_is_refused(saved, data):
-    whole = bytearray(file_of(saved))
-    place = data.draw(st.integers(0, len(whole) - 1))
+def test_backup_with_changed_missing_or_extra_byte_is_rejected(saved, data):
+    content = bytearray(file_of(saved))
+    offset = data.draw(st.integers(0, len(content) - 1))
     match data.draw(st.sampled_from(["change", "cut", "add"])):
         case "change":
-            whole[place] ^= data.draw(st.integers(1, 255))
+            content[offset] ^= data.draw(st.integers(1, 255))
         case "cut":
-            del whole[place:]
+            del content[offset:]
         case "add":
-            whole += b"\0"
+            content += b"\0"
     with pytest.raises(CorruptData, match="snapshot"):
-        read(bytes(whole))
+        read(bytes(content))
 
 
 @pytest.mark.parametrize(
     ("data", "text"),
     [
         (b"", "ends after 0 bytes"),
-        (b"PK\x03\x04", "no snapshot of discovery: it begins otherwise"),
+        (b"PK\x03\x04", "not a discovery snapshot: it does not start with the snapshot signature"),
         (b"discovery-snapshot 3\n{}\n", "format 3, this version reads 1 and 2"),
-        (b"discovery-snapshot 1\n{}\n", "header does not decode"),
-        (b"discovery-snapshot 1\n" + b"x" * 70_000, "no end"),
+        (b"discovery-snapshot 1\n{}\n", "cannot decode its header"),
+        (b"discovery-snapshot 1\n" + b"x" * 70_000, "header is too long"),
     ],
 )
-def test_a_foreign_file_is_refused_with_a_clear_text(data, text):
+def test_non_backup_file_is_rejected_with_clear_message(data, text):
     with pytest.raises(CorruptData, match=text):
         read(data)
 
 
-def test_counts_that_are_not_those_of_the_header_are_refused(saved):
-    with pytest.raises(CorruptData, match="its header says"):
+def test_row_counts_must_match_header(saved):
+    with pytest.raises(CorruptData, match="its header lists"):
         read(file_of(saved, counts={"keys": 1}))
 
 
 @given(st.binary(max_size=200))
-def test_no_bytes_do_worse_than_a_clear_refusal(data):
+def test_random_backup_bytes_raise_only_corrupt_data(data):
     with contextlib.suppress(CorruptData):
         read(b"discovery-snapshot 1\n" + data)
 
@@ -442,7 +442,7 @@ def test_forced_restore_replaces_the_state_and_raises_every_revision(empty):
     assert store.instance_ids("default", "web") == ["a"]
     assert store.instance_ids("system", "discovery") == ["n1", "n2"]
     assert not store.lease(902).keys
-    assert all(one.mod_revision > seen for one in (store.key("k"), *store.all_instances(), *store.all_services()))
+    assert all(item.mod_revision > seen for item in (store.key("k"), *store.all_instances(), *store.all_services()))
     assert min(store.index_of_prefix("k"), store.index_of_instance("default", "web", "b")) > seen
     assert Store.load(store.snapshot().chunks()).digest() == store.digest()
 

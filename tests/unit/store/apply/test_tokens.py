@@ -1,4 +1,4 @@
-"""Tokens in the state: one of each name, no revision for them, dropped when they expire, restored with a backup."""
+"""Tokens in the state: unique names, no revisions, expiry, and restores."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ def token(name="web", expires_ms=0, **fields):
     return Token(name, bytes(32), fields.get("rules", ("read",)), 0, expires_ms)
 
 
-def test_a_token_is_there_until_it_is_dropped_and_no_revision_moves(log):
+def test_put_and_drop_token_keep_revision(log):
     log(StartHistory("h1"))
     revision = log.store.revision
     assert log(PutToken(token())).created
     assert log.store.token("web").created_ms == log.store.time_ms
-    assert [one.name for one in log.store.tokens()] == ["web"]
+    assert [stored.name for stored in log.store.tokens()] == ["web"]
     assert log(DropToken("web")).deleted == 1
     assert log(DropToken("web")).deleted == 0
     assert (log.store.token("web"), log.store.revision) == (None, revision)
 
 
-def test_a_name_is_one_tokens_until_that_expires(log):
+def test_token_name_is_reserved_until_expiry(log):
     log(PutToken(token(expires_ms=log.time_ms + 1_000)))
-    taken = log(PutToken(token()))
-    assert isinstance(taken, Failure)
-    assert taken.code == "conflict"
+    duplicate = log(PutToken(token()))
+    assert isinstance(duplicate, Failure)
+    assert duplicate.code == "conflict"
     log.time_ms += 1_000
     assert isinstance(log(PutToken(token())), Written)
 
@@ -48,18 +48,18 @@ def test_a_name_is_one_tokens_until_that_expires(log):
         Token("web", b"short", ("read",)),
     ],
 )
-def test_what_breaks_a_rule_is_refused(bad, log):
+def test_invalid_token_is_rejected(bad, log):
     assert log(PutToken(bad)).code == "invalid_input"
     assert log.store.tokens() == []
 
 
-def test_they_are_full_at_their_limit(log, monkeypatch):
+def test_token_count_is_limited(log, monkeypatch):
     monkeypatch.setattr(limits, "TOKENS_MAX", 1)
     log(PutToken(token()))
     assert log(PutToken(token("b"))).code == "overloaded"
 
 
-def test_versions_before_tokens_take_them_for_nothing():
+def test_put_token_is_a_no_op_below_tokens_level():
     store = Store()
     result = store.apply(encode(PutToken(token())), Meta(1, 1, 5_000, feature_levels.TOKENS - 1)).result
     assert isinstance(result, Failure)
@@ -71,29 +71,23 @@ def head_of(store):
 
 
 @pytest.mark.parametrize(("level", "both"), [(feature_levels.EXACT, "read"), (feature_levels.CHECKS, "operate")])
-def test_a_restore_keeps_those_of_who_restores_but_for_names_that_the_backup_has(new_log, level, both):
-    """Many may hold the old one; older versions kept the new one."""
+def test_restore_merges_tokens_and_level_decides_name_clash(new_log, level, both):
+    """The backup's token wins because many clients may hold it. Older versions kept the restoring cluster's."""
     saved, fresh = new_log(), new_log()
     for log, names in ((saved, ("web", "both")), (fresh, ("operator", "both"))):
         log(StartHistory(f"h{len(names[0])}"))
         assert "tokens" not in head_of(log.store).counts, "older versions read a backup without tokens"
         for name in names:
-            log(
-                PutToken(
-                    token(
-                        name, rules=("read", names[0]) if name == "x" else (("read",) if log is saved else ("operate",))
-                    )
-                )
-            )
+            log(PutToken(token(name, rules=("read",) if log is saved else ("operate",))))
     head = head_of(saved.store)
     assert (head.level, head.counts["tokens"]) == (feature_levels.TOKENS, 2)
     reader = backup.Reader()
-    frames = b"".join(one for chunk in backup.write(saved.store.snapshot(), head) for one in reader.push(chunk))
+    frames = b"".join(frame for chunk in backup.write(saved.store.snapshot(), head) for frame in reader.push(chunk))
     assert reader.finish() == head
     assert isinstance(fresh(Stage(5, 0, frames, head.level)), Written)
     switch = encode(Switch(5, 1, "h9", head.revision, head.serial))
     assert isinstance(fresh.store.apply(switch, Meta(99, 1, fresh.time_ms, level)).result, Written)
-    assert {one.name: one.rules for one in fresh.store.tokens()} == {
+    assert {stored.name: stored.rules for stored in fresh.store.tokens()} == {
         "web": ("read",),
         "operator": ("operate",),
         "both": (both,),

@@ -1,4 +1,4 @@
-"""The zone's serial after a restore: secondaries must take it for newer than all that they have seen."""
+"""After a restore, secondaries must see the zone serial as newer than any that they have seen."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ DAY_S = 86_400
 NOW_S = 1_800_000_000
 
 
-def begun(serial: int, at_s: int) -> int:
-    """The serial of a cluster into which a backup with ``serial`` was restored."""
+def serial_after_restore(serial: int, at_s: int) -> int:
+    """Return the serial of a cluster after restoring a backup with ``serial``."""
     return restored_serial(serial, at_s * 1000) + STEP
 
 
 def newer(serial: int, than: int) -> bool:
-    """As secondaries judge (RFC 1982)."""
+    """Compare serials as secondaries do (RFC 1982)."""
     return 0 < (serial - than) % 2**32 < 2**31
 
 
 @given(st.integers(0, 2**33), st.integers(0, 2**33), st.integers(0, STEP - 1))
-def test_a_restore_is_newer_than_all_that_was_before(serial: int, at_s: int, changes_since: int) -> None:
-    assert newer(begun(serial, at_s), serial + changes_since)
+def test_restored_serial_is_newer_than_all_earlier_serials(serial: int, at_s: int, changes_since: int) -> None:
+    assert newer(serial_after_restore(serial, at_s), serial + changes_since)
 
 
 @given(
@@ -34,14 +34,14 @@ def test_a_restore_is_newer_than_all_that_was_before(serial: int, at_s: int, cha
     st.floats(0, 1),
     st.floats(0, 0.99),
 )
-def test_a_second_restore_is_newer_than_the_first_whichever_backup_each_takes(
+def test_second_restore_is_newer_than_first_for_any_backup_order(
     ahead_s: int, after_s: list[int], later_first: bool, busy: float, busy_again: float
 ) -> None:
-    """``ahead_s``: where the clock stands in its round, seen from the serial; it does not pass it meanwhile."""
+    """``ahead_s`` is the clock's offset from the serial within its period. It does not wrap during the test."""
     between_s, until_first_s, until_second_s = after_s
     serial = (NOW_S - ahead_s) * SERIALS_PER_S
     backups = [serial, serial + int(busy * between_s * SERIALS_PER_S)]
     first, second = reversed(backups) if later_first else backups
     first_s = NOW_S + between_s + until_first_s
-    seen = begun(first, first_s) + int(busy_again * until_second_s * SERIALS_PER_S)
-    assert newer(begun(second, first_s + until_second_s), seen)
+    seen = serial_after_restore(first, first_s) + int(busy_again * until_second_s * SERIALS_PER_S)
+    assert newer(serial_after_restore(second, first_s + until_second_s), seen)

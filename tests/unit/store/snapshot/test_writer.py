@@ -1,4 +1,4 @@
-"""Snapshots: a copy that stands still, bytes that come back whole, and nothing half-loaded."""
+"""Snapshots are immutable copies, round-trip exactly, and never load partially."""
 
 from __future__ import annotations
 
@@ -43,17 +43,17 @@ def filled(log):
 
 @pytest.fixture(scope="module")
 def saved(new_log):
-    """A state that no test changes."""
+    """Return a shared state that tests must not modify."""
     return fill(new_log()).store
 
 
 def contents(store):
-    things = [(record.spec.namespace, record.spec.service, record.spec.id) for record in store.all_instances()]
-    services = sorted({thing[:2] for thing in things} | {("default", "db"), ("gone", "gone")})
+    names = [(record.spec.namespace, record.spec.service, record.spec.id) for record in store.all_instances()]
+    services = sorted({key[:2] for key in names} | {("default", "db"), ("gone", "gone")})
     return {
         "scalars": (store.history, store.revision, store.serial, store.time_ms, store.floor),
         "names": (store.namespaces(), store.services("default"), store.instance_ids("default", "web")),
-        "instances": {thing: store.instance(*thing) for thing in things},
+        "instances": {key: store.instance(*key) for key in names},
         "services": {name: (store.service(*name), store.counts(*name)) for name in services},
         "keys": store.keys(""),
         "leases": {lease.id: store.lease(lease.id) for lease in store.leases()},
@@ -71,24 +71,24 @@ def contents(store):
     }
 
 
-def test_what_is_loaded_is_what_was_saved(saved):
+def test_snapshot_round_trips(saved):
     loaded = Store.load(saved.snapshot().chunks())
     assert contents(loaded) == contents(saved)
     assert loaded.digest() == saved.digest()
 
 
-def test_an_empty_state_survives():
+def test_empty_snapshot_round_trips():
     assert Store.load(Store().snapshot().chunks()).digest() == Store().digest()
 
 
 @given(st.integers(1, 5_000))
-def test_chunks_may_be_cut_anywhere(saved, size):
-    whole = b"".join(saved.snapshot().chunks())
-    pieces = (whole[start : start + size] for start in range(0, len(whole), size))
-    assert Store.load(pieces).digest() == saved.digest()
+def test_load_accepts_any_chunk_size(saved, size):
+    data = b"".join(saved.snapshot().chunks())
+    chunks = (data[start : start + size] for start in range(0, len(data), size))
+    assert Store.load(chunks).digest() == saved.digest()
 
 
-def test_a_snapshot_stands_still_while_the_state_goes_on(filled):
+def test_snapshot_is_unaffected_by_later_writes(filled):
     log = filled
     before, snapshot = log.store.digest(), log.store.snapshot()
     chunks = snapshot.chunks()
@@ -111,11 +111,11 @@ def test_chunks_are_bounded(log):
     assert Store.load(chunks).digest() == log.store.digest()
 
 
-def test_the_digest_tells_states_apart_and_forgives_the_order_of_arrival(new_log):
-    one, other = new_log(), new_log()
-    one(Put("a", b""))
-    other(Put("b", b""))
-    assert one.store.digest() != other.store.digest()
+def test_digest_distinguishes_states_but_ignores_insertion_order(new_log):
+    first, second = new_log(), new_log()
+    first(Put("a", b""))
+    second(Put("b", b""))
+    assert first.store.digest() != second.store.digest()
     original, loaded = fill(new_log()), fill(new_log())
     loaded.store = Store.load(loaded.store.snapshot().chunks())
     for log in (original, loaded):
@@ -125,20 +125,20 @@ def test_the_digest_tells_states_apart_and_forgives_the_order_of_arrival(new_log
 
 
 def frames(store):
-    whole = b"".join(store.snapshot().chunks())
-    found = []
-    while whole:
-        size = LENGTH.unpack_from(whole)[0] + LENGTH.size
-        found.append(whole[:size])
-        whole = whole[size:]
-    return found
+    data = b"".join(store.snapshot().chunks())
+    result = []
+    while data:
+        size = LENGTH.unpack_from(data)[0] + LENGTH.size
+        result.append(data[:size])
+        data = data[size:]
+    return result
 
 
-def test_a_snapshot_without_its_end_is_refused(saved):
-    whole = frames(saved)
-    for count in range(len(whole)):
+def test_truncated_snapshot_is_rejected(saved):
+    all_frames = frames(saved)
+    for count in range(len(all_frames)):
         with pytest.raises(CorruptData, match="take the snapshot of another node"):
-            Store.load(whole[:count])
+            Store.load(all_frames[:count])
 
 
 @pytest.mark.parametrize(
@@ -155,7 +155,7 @@ def test_a_snapshot_without_its_end_is_refused(saved):
         lambda frames: [frames[0][:4] + b"x" * len(frames[0][4:]), *frames[1:]],
     ],
 )
-def test_a_damaged_snapshot_is_refused(saved, damage):
+def test_corrupt_snapshot_is_rejected(saved, damage):
     with pytest.raises(CorruptData):
         Store.load(damage(frames(saved)))
 
@@ -166,7 +166,7 @@ def reframed(rows_by_section):
 
 
 @pytest.mark.parametrize("lost", [slice(0, 1), slice(3, 4), slice(-1, None), slice(0, None)])
-def test_a_change_log_with_a_gap_is_refused(saved, lost):
+def test_change_log_with_gap_is_rejected(saved, lost):
     sections = [msgspec.msgpack.decode(frame[LENGTH.size :]) for frame in frames(saved)]
     changes = next(rows for section, rows in sections if section == "changes")
     del changes[lost]
@@ -174,27 +174,27 @@ def test_a_change_log_with_a_gap_is_refused(saved, lost):
         Store.load(reframed(sections))
 
 
-def test_an_end_that_counts_otherwise_is_refused(saved):
+def test_wrong_frame_count_is_rejected(saved):
     sections = [msgspec.msgpack.decode(frame[LENGTH.size :]) for frame in frames(saved)]
     sections[-1][1][0] += 1
     with pytest.raises(CorruptData, match="before its end"):
         Store.load(reframed(sections))
 
 
-def test_another_format_is_refused_with_the_way_out(saved):
-    whole = frames(saved)
-    head = bytearray(whole[0])
+def test_unsupported_format_is_rejected(saved):
+    all_frames = frames(saved)
+    head = bytearray(all_frames[0])
     position = head.index(b"head") + 4
     assert head[position + 2] == 1, "the format is the head's first field"
     head[position + 2] = 2
     with pytest.raises(CorruptData, match="format 2, this version reads 1"):
-        Store.load([bytes(head), *whole[1:]])
+        Store.load([bytes(head), *all_frames[1:]])
 
 
 @given(st.data())
-def test_no_damage_does_worse_than_a_clear_refusal(saved, data):
-    whole = bytearray(b"".join(saved.snapshot().chunks()))
+def test_random_corruption_raises_only_corrupt_data(saved, data):
+    content = bytearray(b"".join(saved.snapshot().chunks()))
     for _ in range(data.draw(st.integers(1, 3))):
-        whole[data.draw(st.integers(0, len(whole) - 1))] = data.draw(st.integers(0, 255))
+        content[data.draw(st.integers(0, len(content) - 1))] = data.draw(st.integers(0, 255))
     with contextlib.suppress(CorruptData):
-        Store.load([bytes(whole)])
+        Store.load([bytes(content)])

@@ -1,4 +1,4 @@
-"""Following: the change log with its floor, events, and the index of every thing."""
+"""The change log and its floor, events, and indexes."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from discovery.errors import Compacted, Unavailable
 from discovery.model import Service
 
 
-def test_a_follower_resumes_from_any_revision_in_the_log(log):
+def test_changes_since_resumes_from_any_logged_revision(log):
     log.register("web-0")
     log(Put("a", b""))
     log(Delete("a"))
     assert log.store.changes_since(0) == log.groups
     assert log.store.changes_since(1) == log.groups[1:]
     assert log.store.changes_since(3) == []
-    with pytest.raises(Unavailable, match="ahead of this node, which stands at 3"):
+    with pytest.raises(Unavailable, match="ahead of this node, which is at revision 3"):
         log.store.changes_since(4)
 
 
-def test_the_log_is_bounded_and_its_floor_moves_in_steps(log, monkeypatch):
+def test_change_log_is_bounded_and_compacts_in_steps(log, monkeypatch):
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 80)
     floors = set()
     for number in range(200):
@@ -30,20 +30,20 @@ def test_the_log_is_bounded_and_its_floor_moves_in_steps(log, monkeypatch):
         assert log.store.changes_since(log.store.floor) == log.groups[log.store.floor :]
         assert log.store.revision - log.store.floor <= 80
     assert len(floors) < 20
-    with pytest.raises(Compacted, match="read the state anew"):
+    with pytest.raises(Compacted, match="read the current state again"):
         log.store.changes_since(log.store.floor - 1)
 
 
-def test_the_log_is_bounded_in_bytes(log, monkeypatch):
+def test_change_log_is_bounded_in_bytes(log, monkeypatch):
     monkeypatch.setattr(limits, "CHANGE_LOG_BYTES_MAX", 100_000)
     for number in range(100):
         log(Put(f"k{number}", bytes(10_000)))
         log.register("web-0", meta=tuple((f"{pair:02}", "x" * 1000) for pair in range(20)), weight=number)
-    kept = log.store.changes_since(log.store.floor)
-    assert 4 <= len(kept) <= 10
+    groups = log.store.changes_since(log.store.floor)
+    assert 4 <= len(groups) <= 10
 
 
-def test_a_group_larger_than_the_log_is_kept_alone(log, monkeypatch):
+def test_oversized_group_is_kept_alone(log, monkeypatch):
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 10)
     for number in range(20):
         log(Put(f"k{number}", b""))
@@ -52,7 +52,7 @@ def test_a_group_larger_than_the_log_is_kept_alone(log, monkeypatch):
     assert log.store.floor == 20
 
 
-def test_events_tell_what_happened_to_instances(log):
+def test_events_record_instance_lifecycle(log):
     log.register("web-0")
     log.register("web-0", weight=5)
     log(SetStatus("default", "web", "web-0", "maintenance"))
@@ -73,11 +73,11 @@ def test_events_are_bounded(log, monkeypatch):
         log.register(f"web-{number}")
     assert [event.revision for event in log.store.events()] == [3, 4, 5]
     assert [event.revision for event in log.store.events(since=2)] == [3, 4, 5]
-    with pytest.raises(Compacted, match="from 2 on"):
+    with pytest.raises(Compacted, match="use since=2 or later"):
         log.store.events(since=1)
 
 
-def test_actor_and_detail_are_cut(log):
+def test_event_detail_is_truncated(log):
     log.register("web-0")
     log.deregister("web-0", detail="x" * 5000)
     assert len(log.store.events()[-1].detail) == limits.EVENT_DETAIL_CHARS_MAX
@@ -113,7 +113,7 @@ KEYS = {"key", "prefix", "all keys"}
         (lambda log: Delete("a/b"), KEYS),
     ],
 )
-def test_a_change_moves_the_index_of_what_it_touches_only(log, command, moved):
+def test_change_advances_only_affected_indexes(log, command, moved):
     log.register("web-0")
     log(Put("a/b", b""))
     before = indexes(log.store)
@@ -123,7 +123,7 @@ def test_a_change_moves_the_index_of_what_it_touches_only(log, command, moved):
     assert {after[name] for name in moved} == {3}
 
 
-def test_deletions_count_for_the_index_of_what_is_gone(log):
+def test_deletion_advances_index(log):
     log.register("web-0")
     log(Put("a/b", b""))
     log.deregister("web-0")
@@ -132,13 +132,13 @@ def test_deletions_count_for_the_index_of_what_is_gone(log):
     assert indexes(log.store) == {**catalog, **dict.fromkeys(KEYS, 4)}
 
 
-def test_removing_settings_counts_for_the_service(log):
+def test_deleting_settings_advances_service_index(log):
     log(SetService(Service("default", "web")))
     log(DeleteService("default", "web"))
     assert log.store.index_of_service("default", "web") == 2
 
 
-def test_an_index_never_falls_when_the_log_forgets(log, monkeypatch):
+def test_index_never_decreases_on_compaction(log, monkeypatch):
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 16)
     log.register("web-0")
     log(Put("a/b", b""))
@@ -151,13 +151,13 @@ def test_an_index_never_falls_when_the_log_forgets(log, monkeypatch):
         now = indexes(log.store)
         assert all(now[name] >= last[name] for name in now)
         last = now
-    assert last["instance"] == last["key"] == log.store.floor, "what is gone and forgotten stands at the floor"
+    assert last["instance"] == last["key"] == log.store.floor, "a compacted deletion has the floor as its index"
     assert last["catalog"] == 4
     log.register("web-0")
     assert log.store.index_of_instance("default", "web", "web-0") == log.store.revision
 
 
-def test_what_lives_keeps_its_index_below_the_floor(log, monkeypatch):
+def test_existing_record_keeps_index_below_floor(log, monkeypatch):
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 16)
     log.register("web-0")
     for number in range(60):

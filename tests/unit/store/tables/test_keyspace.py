@@ -1,4 +1,4 @@
-"""The sorted keys against a plain dictionary, in blocks so small that they split and vanish."""
+"""The keyspace compared with a plain dictionary, using blocks small enough to split and disappear."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from discovery.store.tables import sorted_index
 from discovery.store.tables.keyspace import Keyspace
 
 KEYS = st.sampled_from([left + right for left in ("", "a", "b", "a/") for right in ("", "1", "2", "/")][1:])
-STEPS = st.lists(st.tuples(st.sampled_from(["put", "remove", "read", "forget", "arrange"]), KEYS), max_size=60)
+STEPS = st.lists(st.tuples(st.sampled_from(["put", "remove", "read", "compact", "rebuild_index"]), KEYS), max_size=60)
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -23,12 +23,12 @@ def _small_blocks() -> Iterator[None]:
         yield
 
 
-def gone(key):
+def deletion(key):
     return Change("delete", "key", "", "", key, None)
 
 
 @given(STEPS, KEYS)
-def test_reads_are_those_of_a_dictionary(steps, after):
+def test_keyspace_matches_dictionary(steps, after):
     keys, plain, last, floor = Keyspace(), set(), {}, 0
     for revision, (step, key) in enumerate(steps, 1):
         if step == "put":
@@ -39,15 +39,15 @@ def test_reads_are_those_of_a_dictionary(steps, after):
             keys.remove(key, revision)
             plain.remove(key)
             last[key] = revision
-        elif step == "forget":
+        elif step == "compact":
             floor = revision
-            keys.prune_tombstones([gone(name) for name in last if name not in plain], floor)
+            keys.prune_tombstones([deletion(name) for name in last if name not in plain], floor)
             last = {name: changed for name, changed in last.items() if name in plain}
-        elif step == "arrange":
+        elif step == "rebuild_index":
             keys.rebuild_index()
-        found = sorted(name for name in plain if name.startswith(key))
-        assert list(keys.with_prefix(key)) == found
-        assert list(keys.with_prefix(key, after)) == [name for name in found if name > after]
+        matches = sorted(name for name in plain if name.startswith(key))
+        assert list(keys.with_prefix(key)) == matches
+        assert list(keys.with_prefix(key, after)) == [name for name in matches if name > after]
         newest = max((changed for name, changed in last.items() if name.startswith(key)), default=0)
         assert keys.prefix_index(key, floor) == max(newest, floor)
     assert list(keys.with_prefix("")) == sorted(plain)
@@ -55,7 +55,7 @@ def test_reads_are_those_of_a_dictionary(steps, after):
     assert set(keys.tombstones) == set(last) - plain
 
 
-def test_many_keys_come_and_go_without_leaving_anything_behind():
+def test_deleted_keys_leave_nothing_after_compaction():
     keys = Keyspace()
     for round_ in range(3):
         names = [f"{round_}/{number:05}" for number in range(3000)]
@@ -64,17 +64,17 @@ def test_many_keys_come_and_go_without_leaving_anything_behind():
         assert list(keys.with_prefix(f"{round_}/")) == names
         for name in names:
             keys.remove(name, 2)
-        keys.prune_tombstones([gone(name) for name in names], 2)
+        keys.prune_tombstones([deletion(name) for name in names], 2)
         assert list(keys.with_prefix("")) == []
     assert (keys.bytes, keys.tombstones, len(keys._sorted)) == (0, {}, 0)
 
 
 @pytest.mark.parametrize("names", [(), ("b",), tuple("abcdefghij")])
-def test_what_was_loaded_is_in_order_once_arranged(names):
+def test_loaded_keys_are_sorted_after_rebuild_index(names):
     keys = Keyspace()
     for revision, name in enumerate(reversed(names), 1):
         keys.load(name, KeyRecord(b"", 0, revision, revision, 1))
-    keys.restore_tombstones([gone("bb")], 99)
+    keys.restore_tombstones([deletion("bb")], 99)
     keys.rebuild_index()
     assert list(keys.with_prefix("")) == list(names)
     assert (keys.prefix_index("b", 0), keys.prefix_index("x", 7)) == (99, 7)

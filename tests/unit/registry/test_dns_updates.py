@@ -17,44 +17,46 @@ from discovery.model import Instance
 from discovery.node.dns_updates import UpdateHandler
 
 PAIRS = 10
-CROWD = 40
+CONCURRENT = 40
 
 
 @pytest.fixture
 async def send(node, until):
-    """Applies an update that adds a host, if a name exists or does not exist; its response code."""
+    """Return a function that adds a host by dynamic update, with prerequisites, and returns the response code."""
     await until(lambda: node.registry.status().level >= feature_levels.EXACT)
     updates = UpdateHandler(node.registry, "cluster.local", Settings())
     number = itertools.count()
 
     def send(host, *, absent=(), present=()):
-        asked = dns.update.UpdateMessage("cluster.local")
+        message = dns.update.UpdateMessage("cluster.local")
         for name in absent:
-            asked.absent(name)
+            message.absent(name)
         for name in present:
-            asked.present(name)
-        asked.add(f"{host}.default.svc", 5, "A", "10.0.0.7")
-        return updates.apply(frames.Update(1, asked.to_wire(), next(number).to_bytes(8, "big"), "writer"))
+            message.present(name)
+        message.add(f"{host}.default.svc", 5, "A", "10.0.0.7")
+        return updates.apply(frames.Update(1, message.to_wire(), next(number).to_bytes(8, "big"), "writer"))
 
     return send
 
 
-async def test_of_two_that_exclude_each_other_one_is_applied(send):
+async def test_only_one_of_two_exclusive_updates_is_applied(send):
     for number in range(PAIRS):
         lock = f"lock-{number}"
-        outcomes = await asyncio.gather(*(send(f"{who}.{lock}", absent=[f"{lock}.default.svc"]) for who in "ab"))
+        outcomes = await asyncio.gather(*(send(f"{host}.{lock}", absent=[f"{lock}.default.svc"]) for host in "ab"))
         assert sorted(outcomes) == [codes.NOERROR, codes.YXDOMAIN]
 
 
-async def test_many_at_once_whose_prerequisites_go_on_holding_are_all_applied(node, send):
+async def test_concurrent_updates_with_valid_prerequisites_are_all_applied(node, send):
     assert await send("first.web") == codes.NOERROR
-    outcomes = await asyncio.gather(*(send(f"h{one}.web", present=["web.default.svc"]) for one in range(CROWD)))
+    outcomes = await asyncio.gather(
+        *(send(f"h{number}.web", present=["web.default.svc"]) for number in range(CONCURRENT))
+    )
     assert set(outcomes) == {codes.NOERROR}
-    assert len(node.registry.store.instances("default", "web")) == CROWD + 1
+    assert len(node.registry.store.instances("default", "web")) == CONCURRENT + 1
 
 
-@pytest.mark.parametrize(("busy", "asked"), [("web", "web.default.svc"), ("other", "@")])
-async def test_a_prerequisite_that_goes_on_holding_does_not_fail_for_what_others_register(node, send, busy, asked):
+@pytest.mark.parametrize(("busy", "prerequisite"), [("web", "web.default.svc"), ("other", "@")])
+async def test_valid_prerequisite_survives_concurrent_registrations(node, send, busy, prerequisite):
     assert await send("first.web") == codes.NOERROR
 
     async def register() -> None:
@@ -63,12 +65,12 @@ async def test_a_prerequisite_that_goes_on_holding_does_not_fail_for_what_others
             await node.registry.write(Register(spec, True, None, True, 0, 0, 0))
 
     others = asyncio.create_task(register())
-    assert {await send(f"h{one}.web", present=[asked]) for one in range(5)} == {codes.NOERROR}
+    assert {await send(f"h{index}.web", present=[prerequisite]) for index in range(5)} == {codes.NOERROR}
     others.cancel()
     await asyncio.gather(others, return_exceptions=True)
 
 
-async def test_while_a_member_is_older_prerequisites_are_read_all_the_same(send, monkeypatch):
+async def test_prerequisites_are_checked_below_guard_feature_level(send, monkeypatch):
     monkeypatch.setattr(feature_levels, "EXACT", feature_levels.LEVEL + 1)
     monkeypatch.setitem(SINCE, Guarded, feature_levels.LEVEL + 1)
     assert await send("a.web", absent=["web.default.svc"]) == codes.NOERROR

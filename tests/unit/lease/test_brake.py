@@ -1,6 +1,6 @@
-"""The brake: mass expiry is held back, visibly and for a bounded time; everything else passes (DESIGN guarantee 9).
+"""The brake delays mass expiry, visibly and for a bounded time (docs/guarantees.md, guarantee 9).
 
-First in virtual time, with the leader's clocks and the state machine as they are; then on a real Raft member.
+The first tests run the real lease clocks and state machine in virtual time. The last ones use a real Raft member.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ LATE_S = 0.25
 
 
 class Leader:
-    """The leader's loop in virtual time: clocks, state, and what it proposes; a round and an entry take no time."""
+    """The leader's eviction loop in virtual time. Leadership rounds and commits take no time."""
 
     def __init__(self, fraction: float | None) -> None:
         self.store, self.lessor, self.brakes = Store(), Lessor(), BrakeTimers()
@@ -79,7 +79,7 @@ class Leader:
         return True
 
     def elected(self) -> None:
-        """Another term begins: all clocks anew, what was parked is forgotten here and marked in the state."""
+        """Start a new term: restart all clocks, and reload the braked leases from the state."""
         self.term += 1
         self.brakes.clear()
         self.lessor.promote(self.now, self.store.lease_terms())
@@ -89,25 +89,25 @@ class Leader:
         self.now += STEP_S
         if self.lessor.braked:
             self.brakes.release_due(self.lessor, self.store.unbraked_leases(), self.now)
-        dead = self.lessor.still_due(self.lessor.due(self.now), self.now)
-        if not dead:
+        expired = self.lessor.still_due(self.lessor.due(self.now), self.now)
+        if not expired:
             return
-        self.lessor.hold(one.id for one in dead)
-        pairs = tuple((one.id, one.version, None) for one in dead)
-        self.proposed.append(Evict(self.term, pairs, self.brakes.overdue(dead)))
+        self.lessor.hold(lease.id for lease in expired)
+        pairs = tuple((lease.id, lease.version, None) for lease in expired)
+        self.proposed.append(Evict(self.term, pairs, self.brakes.overdue(expired)))
         result = self.apply(self.proposed[-1])
         renewed = self.brakes.park(self.lessor, result.braked, self.now)
         assert renewed == []
         parked = {id for id, _ in result.braked} & self.lessor.braked
-        self.lessor.release([one.id for one in dead if one.id not in parked], self.now)
+        self.lessor.release([lease.id for lease in expired if lease.id not in parked], self.now)
 
     def ids(self, service: str = "web") -> set[int]:
         return {int(name[1:]) for name in self.store.instance_ids("default", service)}
 
-    def run(self, seconds: float, living=()) -> None:
+    def run(self, seconds: float, alive=()) -> None:
         for _ in range(round(seconds / STEP_S)):
-            for number in living:
-                assert self.beat(number), f"{number} lives and was evicted"
+            for number in alive:
+                assert self.beat(number), f"{number} was evicted despite heartbeats"
             self.tick()
 
 
@@ -115,7 +115,7 @@ def kinds(store: Store) -> list[str]:
     return [event.kind for event in store.events() if event.kind in ("expired", "braked")]
 
 
-def test_off_by_default() -> None:
+def test_brake_is_off_by_default() -> None:
     leader = Leader(None)
     for number in range(1, 11):
         leader.register(number)
@@ -124,7 +124,7 @@ def test_off_by_default() -> None:
     assert kinds(leader.store) == ["expired"] * 10
 
 
-def test_thousands_at_once_are_held_back_in_one_entry_and_go_in_one() -> None:
+def test_mass_expiry_is_braked_and_released_in_one_entry_each() -> None:
     leader = Leader(0.5)
     for number in range(1, 2_001):
         leader.register(number)
@@ -141,7 +141,7 @@ def test_thousands_at_once_are_held_back_in_one_entry_and_go_in_one() -> None:
     assert leader.store.braked_leases() == set()
 
 
-def test_dying_one_after_the_other_is_no_way_round_it() -> None:
+def test_gradual_expiry_is_braked() -> None:
     leader = Leader(0.5)
     for number in range(1, 11):
         leader.register(number)
@@ -150,30 +150,30 @@ def test_dying_one_after_the_other_is_no_way_round_it() -> None:
     assert len(leader.ids()) == 5
 
 
-def test_small_losses_pass_at_once() -> None:
+def test_small_loss_is_not_braked() -> None:
     leader = Leader(0.5)
     for number in range(1, 11):
         leader.register(number)
-    leader.run(TTL_S + LATE_S, living=range(5, 11))
+    leader.run(TTL_S + LATE_S, alive=range(5, 11))
     assert leader.ids() == set(range(5, 11))
     assert "braked" not in kinds(leader.store)
 
 
-def test_who_comes_back_while_held_back_stays() -> None:
+def test_heartbeat_releases_braked_instance() -> None:
     leader = Leader(0.5)
     for number in range(1, 11):
         leader.register(number)
     leader.run(TTL_S + LATE_S)
     survivors = leader.ids()
     assert leader.store.braked("default", "web") == 5
-    leader.run(BRAKE_S + 2 * TTL_S, living=survivors)
+    leader.run(BRAKE_S + 2 * TTL_S, alive=survivors)
     assert leader.ids() == survivors
     assert leader.store.braked("default", "web") == 0
-    leader.run(TTL_S + LATE_S, living=list(survivors)[:4])
+    leader.run(TTL_S + LATE_S, alive=list(survivors)[:4])
     assert len(leader.ids()) == 4
 
 
-def test_a_registration_ends_it_too_and_says_so_with_a_revision() -> None:
+def test_registration_releases_brake_and_advances_revision() -> None:
     leader = Leader(1.0)
     leader.register(1)
     leader.run(TTL_S + LATE_S)
@@ -187,7 +187,7 @@ def test_a_registration_ends_it_too_and_says_so_with_a_revision() -> None:
     assert leader.ids() == {1}
 
 
-def test_deregistration_and_a_dead_container_pass() -> None:
+def test_deregistration_bypasses_brake() -> None:
     leader = Leader(1.0)
     for number in range(1, 4):
         leader.register(number)
@@ -199,43 +199,43 @@ def test_deregistration_and_a_dead_container_pass() -> None:
     assert leader.store.braked("default", "web") == 1
 
 
-def test_it_counts_the_ready_only() -> None:
+def test_brake_counts_only_ready_instances() -> None:
     leader = Leader(1.0)
     leader.register(1)
     leader.register(2, status="draining")
     leader.register(3, status="not_ready")
-    leader.run(TTL_S + LATE_S, living=[1])
+    leader.run(TTL_S + LATE_S, alive=[1])
     assert leader.ids() == {1}
 
 
-def test_who_comes_back_counts_once() -> None:
-    """Three expire one after the other and register again; then one dies, and three of four are enough."""
+def test_returning_instance_counts_once() -> None:
+    """Three instances expire in turn and register again. When the fourth expires, three of four are enough."""
     leader = Leader(0.5)
-    living = set(range(1, 5))
-    for number in living:
+    alive = set(range(1, 5))
+    for number in alive:
         leader.register(number)
     for number in (1, 2, 3):
-        leader.run(TTL_S + LATE_S, living - {number})
+        leader.run(TTL_S + LATE_S, alive - {number})
         assert number not in leader.ids()
         leader.register(number)
     leader.run(TTL_S + LATE_S, {1, 2, 3})
     assert leader.ids() == {1, 2, 3}
 
 
-def test_who_was_drained_and_comes_back_makes_up_for_nobody() -> None:
+def test_undrained_instance_does_not_cancel_a_loss() -> None:
     leader = Leader(0.5)
-    living = set(range(1, 7))
+    alive = set(range(1, 7))
     for number in range(1, 9):
         leader.register(number)
-    leader.run(TTL_S + LATE_S, living)
-    assert leader.ids() == living
+    leader.run(TTL_S + LATE_S, alive)
+    assert leader.ids() == alive
     for status in ("draining", "ready") * 3:
         leader.apply(SetStatus("default", "web", "i1", status))
     leader.run(TTL_S + LATE_S, {1, 2})
     assert (len(leader.ids()), leader.store.braked("default", "web")) == (4, 2), "half of eight, not of six"
 
 
-def test_what_is_held_back_is_not_proposed_again_before_there_is_room_for_all_that_hangs_on_it() -> None:
+def test_braked_lease_is_not_proposed_until_all_its_instances_may_expire() -> None:
     leader = Leader(0.6)
     for number in (1, 2, 3):
         leader.register(number)
@@ -247,7 +247,7 @@ def test_what_is_held_back_is_not_proposed_again_before_there_is_room_for_all_th
     assert len(leader.proposed) == proposed
 
 
-def test_other_services_are_not_held_back() -> None:
+def test_brake_does_not_affect_other_services() -> None:
     leader = Leader(1.0)
     for number in range(1, 11):
         leader.register(number, "other" if number % 2 else "web")
@@ -256,7 +256,7 @@ def test_other_services_are_not_held_back() -> None:
     assert len(leader.ids()) == 5
 
 
-def test_new_instances_make_room_for_the_old_to_go() -> None:
+def test_new_instances_let_braked_ones_expire() -> None:
     leader = Leader(0.5)
     for number in range(1, 11):
         leader.register(number)
@@ -264,11 +264,11 @@ def test_new_instances_make_room_for_the_old_to_go() -> None:
     assert len(leader.ids()) == 5
     for number in range(11, 31):
         leader.register(number)
-    leader.run(LATE_S, living=range(11, 31))
+    leader.run(LATE_S, alive=range(11, 31))
     assert leader.ids() == set(range(11, 31))
 
 
-def test_one_whose_eviction_is_proposed_again_is_held_until_its_outcome_is_known() -> None:
+def test_braked_lease_stays_held_while_eviction_is_pending() -> None:
     leader = Leader(1.0)
     leader.register(1)
     leader.run(TTL_S + LATE_S)
@@ -276,15 +276,15 @@ def test_one_whose_eviction_is_proposed_again_is_held_until_its_outcome_is_known
     leader.configure(None)
     leader.brakes.release_due(leader.lessor, leader.store.unbraked_leases(), leader.now)
     leader.now += LATE_S
-    leader.lessor.hold(one.id for one in leader.lessor.due(leader.now))
+    leader.lessor.hold(lease.id for lease in leader.lessor.due(leader.now))
     assert leader.lessor.held == {1}
-    for later_s in (0.0, BRAKE_S):  # there is room still; its time is over, too
+    for later_s in (0.0, BRAKE_S):  # first it is releasable, then its brake has also timed out
         leader.brakes.release_due(leader.lessor, leader.store.unbraked_leases(), leader.now + later_s)
         assert leader.lessor.held == {1}
 
 
 @pytest.mark.parametrize("fraction", [None, 0.0])
-def test_without_the_setting_what_was_held_back_goes(fraction: float | None) -> None:
+def test_disabling_brake_releases_braked_leases(fraction: float | None) -> None:
     leader = Leader(1.0)
     leader.register(1)
     leader.run(TTL_S + LATE_S)
@@ -294,7 +294,7 @@ def test_without_the_setting_what_was_held_back_goes(fraction: float | None) -> 
     assert leader.ids() == set()
 
 
-def test_an_election_holds_them_no_longer_than_a_ttl_more() -> None:
+def test_election_extends_brake_by_at_most_one_ttl() -> None:
     leader = Leader(1.0)
     leader.register(1)
     leader.run(TTL_S + LATE_S)
@@ -306,18 +306,18 @@ def test_an_election_holds_them_no_longer_than_a_ttl_more() -> None:
     assert kinds(leader.store) == ["braked", "expired"]
 
 
-def test_what_lived_in_between_is_held_back_for_its_full_time_again() -> None:
+def test_renewal_restarts_brake_timeout() -> None:
     leader = Leader(1.0)
     leader.register(1)
     leader.run(TTL_S + LATE_S)
-    leader.run(TTL_S, living=[1])
+    leader.run(TTL_S, alive=[1])
     leader.run(BRAKE_S)
     assert leader.ids() == {1}
     leader.run(TTL_S + LATE_S)
     assert leader.ids() == set()
 
 
-def test_seven_tenths_of_ten_are_seven() -> None:
+def test_min_healthy_fraction_is_exact() -> None:
     leader = Leader(0.7)
     for number in range(1, 11):
         leader.register(number)
@@ -325,7 +325,7 @@ def test_seven_tenths_of_ten_are_seven() -> None:
     assert len(leader.ids()) == 7
 
 
-def test_a_brake_survives_a_snapshot() -> None:
+def test_brake_survives_snapshot() -> None:
     leader = Leader(0.5)
     for number in range(1, 11):
         leader.register(number)
@@ -351,46 +351,46 @@ STEPS = st.lists(
 
 @settings(max_examples=60, suppress_health_check=[HealthCheck.too_slow])
 @given(st.sampled_from([0.1, 0.5, 0.7, 1.0]), STEPS)
-def test_never_too_few_before_the_time_never_held_for_ever_never_the_living(fraction, steps) -> None:
-    leader, living = Leader(fraction), set(range(1, 9))
-    judge = Judge(leader, fraction)
-    for number in living:
+def test_brake_keeps_minimum_and_live_instances_and_always_ends(fraction, steps) -> None:
+    leader, alive = Leader(fraction), set(range(1, 9))
+    checker = BrakeChecker(leader, fraction)
+    for number in alive:
         leader.register(number)
-    for what, number, seconds in steps:
+    for action, number, seconds in steps:
         before = leader.ids()
-        take(leader, living, what, number)
-        judge.came(len(leader.ids() - before))
+        perform(leader, alive, action, number)
+        checker.add(len(leader.ids() - before))
         for _ in range(round(seconds / STEP_S)):
-            for one in living:
-                assert leader.beat(one), f"{one} lives and was evicted"
-            judge.tick()
-    leader.run(BRAKE_S + TTL_S + 2 * LATE_S, living)
-    assert leader.ids() == living, "the dead go in the end, the living stay"
+            for id in alive:
+                assert leader.beat(id), f"{id} was evicted despite heartbeats"
+            checker.tick()
+    leader.run(BRAKE_S + TTL_S + 2 * LATE_S, alive)
+    assert leader.ids() == alive, "exactly the renewed instances must remain"
     assert leader.store.braked("default", "web") == 0
 
 
-def take(leader: Leader, living: set[int], what: str, number: int) -> None:
-    """One step of a story."""
-    if what == "elect":
+def perform(leader: Leader, alive: set[int], action: str, number: int) -> None:
+    """Perform one step of a scenario."""
+    if action == "elect":
         leader.elected()
-    elif what == "storm":
-        living.intersection_update(range(number))
-    elif what == "register":
+    elif action == "storm":
+        alive.intersection_update(range(number))
+    elif action == "register":
         leader.register(number)
-        living.add(number)
+        alive.add(number)
     elif number in leader.ids():
-        if what == "revive":
-            living.add(number)
-        elif what == "drain":
+        if action == "revive":
+            alive.add(number)
+        elif action == "drain":
             leader.apply(SetStatus("default", "web", f"i{number}", "draining"))
-        elif what in ("die", "deregister"):
-            living.discard(number)
-            if what == "deregister":
+        elif action in ("die", "deregister"):
+            alive.discard(number)
+            if action == "deregister":
                 leader.apply(Deregister("default", "web", f"i{number}"))
 
 
-class Judge:
-    """The rule in other words: what goes leaves enough of what there was, or has been held back for its time."""
+class BrakeChecker:
+    """An independent check: an expiry must leave enough of the base, unless its brake has timed out."""
 
     def __init__(self, leader: Leader, fraction: float) -> None:
         self.leader, self.fraction = leader, fraction
@@ -400,33 +400,33 @@ class Judge:
         instances = self.leader.store.instances("default", "web")
         return {name for name, record in instances.items() if record.spec.status == "ready"}
 
-    def came(self, count: int) -> None:
-        """So many more are there: as many losses less."""
+    def add(self, count: int) -> None:
+        """Cancel one loss for each of ``count`` new instances."""
         while count and self.lost:
-            when, many = self.lost.pop()
-            if many > count:
-                self.lost.append((when, many - count))
-            count -= min(many, count)
+            when, losses = self.lost.pop()
+            if losses > count:
+                self.lost.append((when, losses - count))
+            count -= min(losses, count)
 
     def tick(self) -> None:
         before, proposed = self.ready(), len(self.leader.proposed)
         self.leader.tick()
-        gone = before - self.ready()
-        assert len(self.leader.proposed) <= proposed + 1, "one entry, however many"
-        if not gone:
+        expired = before - self.ready()
+        assert len(self.leader.proposed) <= proposed + 1, "one tick must propose at most one entry"
+        if not expired:
             return
-        if any(self.waited(name) for name in gone):
+        if any(self.timed_out(name) for name in expired):
             self.lost.clear()
             return
         recent = sum(count for when, count in self.lost if when > self.leader.now - BRAKE_S * 15 / 16)
-        enough = math.ceil(round(self.fraction * (len(before) + recent), 6))
-        assert len(before) - len(gone) >= enough, f"{gone} of {before} went, {recent} lost before"
-        self.lost.append((self.leader.now, len(gone)))
+        minimum = math.ceil(round(self.fraction * (len(before) + recent), 6))
+        assert len(before) - len(expired) >= minimum, f"{expired} of {before} expired after {recent} earlier losses"
+        self.lost.append((self.leader.now, len(expired)))
 
-    def waited(self, name: str) -> bool:
-        """Whether the instance was held back for as long as the brake holds."""
-        told = [event.time_ms for event in self.leader.store.events() if (event.kind, event.id) == ("braked", name)]
-        return bool(told) and self.leader.now * 1000 - told[-1] >= BRAKE_S * 1000 - 1
+    def timed_out(self, name: str) -> bool:
+        """Return whether the instance was braked for the full brake timeout."""
+        times = [event.time_ms for event in self.leader.store.events() if (event.kind, event.id) == ("braked", name)]
+        return bool(times) and self.leader.now * 1000 - times[-1] >= BRAKE_S * 1000 - 1
 
 
 # On a real Raft member
@@ -443,7 +443,7 @@ async def brake(node, fraction: float, seconds: float) -> None:
     await node.registry.write(SetService(spec))
 
 
-async def test_the_leader_holds_back_and_lets_go_by_itself(node, register, until) -> None:
+async def test_leader_brakes_and_evicts_after_brake_timeout(node, register, until) -> None:
     await brake(node, 1.0, 1.0)
     begin = time.monotonic()
     await node.registry.write(register("a", 1_000, lease=7))
@@ -454,7 +454,7 @@ async def test_the_leader_holds_back_and_lets_go_by_itself(node, register, until
     assert [event.kind for event in node.registry.store.events()] == ["registered", "braked", "expired"]
 
 
-async def test_a_heartbeat_ends_it_and_the_log_is_told(node, register, until) -> None:
+async def test_heartbeat_releases_brake_in_log(node, register, until) -> None:
     await brake(node, 1.0, 60.0)
     await node.registry.write(register("a", 1_000, lease=7))
     await until(lambda: node.registry.store.braked("default", "web") == 1)
@@ -464,9 +464,7 @@ async def test_a_heartbeat_ends_it_and_the_log_is_told(node, register, until) ->
     assert web(node) == ["a"]
 
 
-async def test_one_that_was_held_back_goes_although_its_eviction_was_refused_at_first(
-    node, register, until, monkeypatch
-) -> None:
+async def test_braked_lease_is_evicted_after_rejected_proposal(node, register, until, monkeypatch) -> None:
     await brake(node, 1.0, 1.0)
     await node.registry.write(register("a", 1_000, lease=7))
     await until(lambda: node.registry.store.braked("default", "web") == 1)
@@ -483,9 +481,7 @@ async def test_one_that_was_held_back_goes_although_its_eviction_was_refused_at_
     assert refused
 
 
-async def test_a_heartbeat_that_waited_for_the_outcome_of_an_eviction_that_was_held_back_is_acknowledged(
-    node, register, until, monkeypatch
-) -> None:
+async def test_heartbeat_during_braked_eviction_is_acknowledged(node, register, until, monkeypatch) -> None:
     await brake(node, 1.0, 60.0)
     gate, propose, seen = asyncio.Event(), node.raft.propose, []
 

@@ -22,9 +22,9 @@ def test_carried_leases_are_due_neither_early_nor_late(seed):
     new.promote(7.0, leases)
     deadlines = {}
     for id, lease in leases.items():
-        heard, ttl_s = source.uniform(100.0, 103.5), lease.ttl_ms / 1000
-        old.renew(id, heard)
-        deadlines[id] = max(7.0 + min(ttl_s, heard + ttl_s - 103.0), 7.1 + CARRYOVER_GRACE_S)
+        renewed, ttl_s = source.uniform(100.0, 103.5), lease.ttl_ms / 1000
+        old.renew(id, renewed)
+        deadlines[id] = max(7.0 + min(ttl_s, renewed + ttl_s - 103.0), 7.1 + CARRYOVER_GRACE_S)
     for id in source.sample(sorted(leases), 60):  # at the instant of the promotion, as after a stall
         if id % 3 == 0:
             new.renew(id, 7.0)
@@ -46,7 +46,7 @@ def test_carried_leases_are_due_neither_early_nor_late(seed):
     ("change", "error"),
     [({"term": 99}, NotApplied), ({"history": "other"}, NotApplied), ({"leases": [[7, 1], [8, -1]]}, InvalidInput)],
 )
-async def test_an_invalid_batch_changes_nothing(node, register, change, error):
+async def test_invalid_batch_changes_nothing(node, register, change, error):
     registry = node.registry
     await registry.write(register("a", 50_000, lease=7))
     registry.lead.lessor.promote(registry.lead.now(), registry.store.lease_terms())

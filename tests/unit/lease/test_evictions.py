@@ -1,4 +1,4 @@
-"""What stops heartbeating goes, what lives stays: the leader's loop on a real Raft member."""
+"""The leader's eviction loop on a real Raft member."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def ids(node) -> list[str]:
 
 
 class Proposals:
-    """Sees the leader's proposals of one kind and can hold them back or answer in their place."""
+    """An interceptor that records the leader's proposals of one type, and can delay or fail them."""
 
     def __init__(self, node, kind, monkeypatch):
         self.seen = []
@@ -36,9 +36,9 @@ class Proposals:
         monkeypatch.setattr(node.raft, "propose", self.propose)
 
     async def propose(self, command, timeout_s, term=None):
-        wanted = decode(command).command
-        if isinstance(wanted, self._kind):
-            self.seen.append(wanted)
+        decoded = decode(command).command
+        if isinstance(decoded, self._kind):
+            self.seen.append(decoded)
             self.terms.append(term)
             await self.gate.wait()
             if self.error is not None:
@@ -46,15 +46,15 @@ class Proposals:
         return await self._propose(command, timeout_s, term)
 
 
-async def forward(node, seconds):
-    """Let lease time pass in steps that are no stall."""
+async def advance(node, seconds):
+    """Advance lease time in steps that are too small to count as a stall."""
     for _ in range(round(seconds / 0.15)):
         node.clock.ahead_s += 0.15
         node.registry.lead.now()
-    node.registry.evictions._again.set()
+    node.registry.evictions._wakeup.set()
 
 
-async def test_the_dead_leave_on_time_with_reason_and_last_heartbeat(node, register, until):
+async def test_expired_instance_is_evicted_on_time_with_event(node, register, until):
     wall = time.time() * 1000
     begin = time.monotonic()
     await node.registry.write(register("a", 1_000, lease=7))
@@ -62,11 +62,13 @@ async def test_the_dead_leave_on_time_with_reason_and_last_heartbeat(node, regis
     assert 1.0 <= time.monotonic() - begin <= 1.0 + 10 * 0.25  # ten times the goal, for a busy machine
     event = node.registry.store.events()[-1]
     assert (event.kind, event.id) == ("expired", "a")
-    assert wall - 50 <= event.last_heartbeat_ms <= time.time() * 1000 - 950, "a TTL before its end"
+    assert wall - 50 <= event.last_heartbeat_ms <= time.time() * 1000 - 950, (
+        "the last heartbeat must precede the expiry by one TTL"
+    )
     assert node.registry.store.lease(7) is None
 
 
-async def test_the_living_stay(node, register):
+async def test_renewed_instance_is_not_evicted(node, register):
     await node.registry.write(register("a", 1_000))
     for _ in range(25):
         assert (await node.registry.heartbeat([beat("a")])).renewed == 1
@@ -74,10 +76,10 @@ async def test_the_living_stay(node, register):
     assert ids(node) == ["a"]
 
 
-async def test_thousands_leave_together_in_one_revision(node, register, until, monkeypatch):
+async def test_mass_expiry_takes_one_revision(node, register, until, monkeypatch):
     proposals = Proposals(node, Evict, monkeypatch)
     await asyncio.gather(*(node.registry.write(register(f"i{number}", 1_000)) for number in range(2_000)))
-    # A registration starts the clock; here all start it at one moment.
+    # Each registration started its own clock. Restart them all at the same instant.
     now = node.registry.lead.now()
     for lease in node.registry.store.leases():
         node.registry.lead.lessor.start(lease.id, lease.version, 1_000, now)
@@ -87,7 +89,7 @@ async def test_thousands_leave_together_in_one_revision(node, register, until, m
     assert node.registry.store.revision == revision + 1
 
 
-async def test_leases_that_hold_much_leave_in_several_commands(node, until, monkeypatch):
+async def test_leases_with_many_attachments_are_evicted_in_several_commands(node, until, monkeypatch):
     monkeypatch.setattr(limits, "EVICTIONS_PER_COMMAND_MAX", 5)
     for lease in (1, 2, 3):
         await node.registry.write(Grant(lease, 60_000))
@@ -101,19 +103,17 @@ async def test_leases_that_hold_much_leave_in_several_commands(node, until, monk
     assert [len(evict.leases) for evict in proposals.seen] == [1, 1, 1]
 
 
-@pytest.mark.parametrize(("patience_s", "proposed"), [(60.0, 1), (0.01, 2)])
-async def test_while_very_many_evictions_are_open_the_next_ones_wait_a_while(
-    node, register, until, monkeypatch, patience_s, proposed
-):
+@pytest.mark.parametrize(("wait_s", "proposed"), [(60.0, 1), (0.01, 2)])
+async def test_evictions_wait_while_too_many_are_in_flight(node, register, until, monkeypatch, wait_s, proposed):
     monkeypatch.setattr(limits, "EVICTIONS_OPEN_MAX", 1)
-    monkeypatch.setattr(evictions, "BACKPRESSURE_S_MAX", patience_s)
+    monkeypatch.setattr(evictions, "BACKPRESSURE_S_MAX", wait_s)
     proposals = Proposals(node, Evict, monkeypatch)
     proposals.gate.clear()
     await node.registry.write(register("a", 1_000))
     await node.registry.write(register("b", 2_000))
-    await forward(node, 1.2)
+    await advance(node, 1.2)
     await until(lambda: len(proposals.seen) == 1)
-    await forward(node, 1.2)
+    await advance(node, 1.2)
     await asyncio.sleep(0.1)
     await until(lambda: len(proposals.seen) == proposed)
     proposals.gate.set()
@@ -121,37 +121,37 @@ async def test_while_very_many_evictions_are_open_the_next_ones_wait_a_while(
     assert [len(evict.leases) for evict in proposals.seen] == [1, 1]
 
 
-async def test_an_eviction_is_bound_to_the_term_it_was_decided_in(node, register, until, monkeypatch):
+async def test_eviction_is_bound_to_its_term(node, register, until, monkeypatch):
     proposals = Proposals(node, Evict, monkeypatch)
     await node.registry.write(register("a", 1_000))
-    await forward(node, 1.2)
+    await advance(node, 1.2)
     await until(lambda: not ids(node))
     assert proposals.terms == [proposals.seen[0].term] == [node.registry.lead.term]
 
 
-async def test_renewed_during_the_round_is_not_evicted(node, register, until, monkeypatch):
+async def test_lease_renewed_during_leadership_round_is_not_evicted(node, register, until, monkeypatch):
     proposals = Proposals(node, Evict, monkeypatch)
     await node.registry.write(register("a", 1_000, lease=7))
-    confirm, asked, gate = node.raft.confirm, asyncio.Event(), asyncio.Event()
+    confirm, started, gate = node.raft.confirm, asyncio.Event(), asyncio.Event()
 
     async def slow():
-        asked.set()
+        started.set()
         await gate.wait()
         return await confirm()
 
     monkeypatch.setattr(node.raft, "confirm", slow)
-    await forward(node, 1.2)
-    await asked.wait()
-    living = asyncio.ensure_future(node.registry.heartbeat([beat("a")]))
+    await advance(node, 1.2)
+    await started.wait()
+    heartbeat = asyncio.ensure_future(node.registry.heartbeat([beat("a")]))
     await asyncio.sleep(0.01)
     gate.set()
-    assert (await living).renewed == 1
+    assert (await heartbeat).renewed == 1
     await asyncio.sleep(0.1)
     assert ids(node) == ["a"]
     assert proposals.seen == []
 
 
-async def test_no_round_no_eviction(node, register, monkeypatch):
+async def test_eviction_requires_leadership_round(node, register, monkeypatch):
     await node.registry.write(register("a", 1_000, lease=7))
 
     async def deposed():
@@ -159,18 +159,16 @@ async def test_no_round_no_eviction(node, register, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(node.raft, "confirm", deposed)
-        await forward(node, 1.2)
+        await advance(node, 1.2)
         await asyncio.sleep(0.15)
         assert ids(node) == ["a"]
 
 
-async def test_a_heartbeat_waits_for_the_outcome_of_a_proposed_eviction_that_takes_place(
-    node, register, until, monkeypatch
-):
+async def test_heartbeat_waits_for_pending_eviction_and_reports_missing(node, register, until, monkeypatch):
     proposals = Proposals(node, Evict, monkeypatch)
     proposals.gate.clear()
     await node.registry.write(register("a", 1_000, lease=7))
-    await forward(node, 1.2)
+    await advance(node, 1.2)
     await until(lambda: proposals.seen)
     late = asyncio.ensure_future(node.registry.heartbeat([beat("a", 7)]))
     await asyncio.sleep(0.05)
@@ -180,13 +178,11 @@ async def test_a_heartbeat_waits_for_the_outcome_of_a_proposed_eviction_that_tak
     assert ids(node) == []
 
 
-async def test_an_eviction_that_a_registration_overtook_skips_the_lease_and_the_heartbeat_is_acknowledged(
-    node, register, until, monkeypatch
-):
+async def test_registration_during_eviction_keeps_lease_and_acknowledges_heartbeat(node, register, until, monkeypatch):
     proposals = Proposals(node, Evict, monkeypatch)
     proposals.gate.clear()
     await node.registry.write(register("a", 1_000, lease=7))
-    await forward(node, 1.2)
+    await advance(node, 1.2)
     await until(lambda: proposals.seen)
     await node.registry.write(register("a", 1_000, holder=7))
     late = asyncio.ensure_future(node.registry.heartbeat([beat("a", 7)]))
@@ -199,39 +195,37 @@ async def test_an_eviction_that_a_registration_overtook_skips_the_lease_and_the_
     await until(lambda: not ids(node))
 
 
-async def test_a_heartbeat_that_waited_is_judged_by_who_holds_the_instance_then(node, register, until, monkeypatch):
-    """To hear that nothing is registered makes the old holder register, and take the place from the new one."""
+async def test_heartbeat_after_eviction_is_checked_against_new_holder(node, register, until, monkeypatch):
+    """A "missing" result would make the old holder register again and displace the new one."""
     proposals = Proposals(node, Evict, monkeypatch)
     proposals.gate.clear()
     await node.registry.write(register("a", 1_000, lease=7))
-    await forward(node, 1.2)
+    await advance(node, 1.2)
     await until(lambda: proposals.seen)
     old = asyncio.ensure_future(node.registry.heartbeat([beat("a", 7)]))
-    whoever = asyncio.ensure_future(node.registry.heartbeat([beat("a")]))
+    anonymous = asyncio.ensure_future(node.registry.heartbeat([beat("a")]))
     await asyncio.sleep(0.05)
     await node.registry.write(register("a", 10_000, lease=8))
     proposals.gate.set()
     assert (await old).conflict == [("default", "web", "a")]
-    assert (await whoever).ttls == [10_000]
+    assert (await anonymous).ttls == [10_000]
 
 
-async def test_an_eviction_that_was_surely_not_applied_is_decided_anew(node, register, until, monkeypatch):
+async def test_unapplied_eviction_is_retried(node, register, until, monkeypatch):
     proposals = Proposals(node, Evict, monkeypatch)
     proposals.error = NotApplied("queue full")
     await node.registry.write(register("a", 1_000, lease=7))
-    await forward(node, 1.2)
+    await advance(node, 1.2)
     await until(lambda: len(proposals.seen) > 1)
     proposals.error = None
     await until(lambda: not ids(node))
 
 
-async def test_a_heartbeat_is_refused_when_the_outcome_of_the_eviction_stays_unknown(
-    node, register, until, monkeypatch
-):
+async def test_heartbeat_fails_when_eviction_outcome_is_unknown(node, register, until, monkeypatch):
     proposals = Proposals(node, Evict, monkeypatch)
     proposals.error = OutcomeUnknown("lost")
     await node.registry.write(register("a", 1_000, lease=7))
-    await forward(node, 1.2)
+    await advance(node, 1.2)
     await until(lambda: proposals.seen)
     late = asyncio.ensure_future(node.registry.heartbeat([beat("a", 7)]))
     await asyncio.sleep(0.05)
@@ -241,9 +235,9 @@ async def test_a_heartbeat_is_refused_when_the_outcome_of_the_eviction_stays_unk
         await late
 
 
-async def test_every_lease_gets_its_full_ttl_when_this_node_is_elected_anew(node, register):
+async def test_reelection_restarts_full_ttl(node, register):
     await node.registry.write(register("a", 1_000, lease=7))
-    await forward(node, 0.9)
+    await advance(node, 0.9)
     term = node.registry.lead.term
     node.registry.role("follower", term + 1, None, False)
     assert (await node.registry.remaining([7])) == {7: None}
@@ -251,14 +245,14 @@ async def test_every_lease_gets_its_full_ttl_when_this_node_is_elected_anew(node
     assert (await node.registry.remaining([7]))[7] > 950
 
 
-async def test_a_term_that_follows_without_a_break_begins_the_clocks_anew_too(node, register):
+async def test_consecutive_term_restarts_full_ttl(node, register):
     await node.registry.write(register("a", 1_000, lease=7))
-    await forward(node, 0.9)
+    await advance(node, 0.9)
     node.registry.role("leader", node.registry.lead.term + 1, "n1", True)
     assert (await node.registry.remaining([7]))[7] > 950
 
 
-async def test_a_stall_is_counted_against_nobody(node, register):
+async def test_process_stall_does_not_expire_leases(node, register):
     await node.registry.write(register("a", 1_000, lease=7))
     node.clock.ahead_s += 60.0
     await asyncio.sleep(0.1)
@@ -266,23 +260,23 @@ async def test_a_stall_is_counted_against_nobody(node, register):
     assert node.registry.lead.stalls == 1
 
 
-async def test_a_follower_runs_no_clocks(cluster, register, leader, until):
+async def test_follower_has_no_lease_clocks(cluster, register, leader, until):
     nodes = await cluster(3)
     await nodes[0].registry.write(register("a", 1_000))
     assert [len(node.registry.lead.lessor) for node in nodes if node is not leader(nodes)] == [0, 0]
     await until(lambda: all(not ids(node) for node in nodes))
 
 
-async def test_keys_on_an_expired_lease_go_too(node, until):
+async def test_keys_are_deleted_with_expired_lease(node, until):
     await node.registry.write(Grant(9, 1_000))
     await node.registry.write(Put("k", b"1", lease=9))
-    await forward(node, 1.2)
+    await advance(node, 1.2)
     await until(lambda: node.registry.store.key("k") is None)
 
 
-async def test_a_silent_long_lease_is_checkpointed_and_a_heartbeat_clears_it_first(node, register, until):
+async def test_heartbeat_clears_checkpoint_before_acknowledgment(node, register, until):
     await node.registry.write(register("a", 60_000, lease=7))
-    await forward(node, 31.0 + CHECKPOINT_STEP_S)
+    await advance(node, 31.0 + CHECKPOINT_STEP_S)
     await until(lambda: node.registry.store.lease(7).remaining_ms is not None)
     assert node.registry.store.lease(7).remaining_ms < 30_000
     assert (await node.registry.heartbeat([beat("a")])).renewed == 1
@@ -290,12 +284,10 @@ async def test_a_silent_long_lease_is_checkpointed_and_a_heartbeat_clears_it_fir
     assert not node.registry.lead.lessor.checkpointed
 
 
-async def test_a_heartbeat_is_refused_when_the_leadership_ends_before_its_checkpoint_is_cleared(
-    node, register, until, monkeypatch
-):
-    """The next leader's clocks would go on from the checkpoint, and evict who was told that he has his full TTL."""
+async def test_heartbeat_fails_when_leadership_ends_before_checkpoint_is_cleared(node, register, until, monkeypatch):
+    """The next leader would continue from the checkpoint and evict a client that was promised its full TTL."""
     await node.registry.write(register("a", 60_000, lease=7))
-    await forward(node, 31.0 + CHECKPOINT_STEP_S)
+    await advance(node, 31.0 + CHECKPOINT_STEP_S)
     await until(lambda: node.registry.store.lease(7).remaining_ms is not None)
     confirm = node.raft.confirm
 
@@ -309,12 +301,10 @@ async def test_a_heartbeat_is_refused_when_the_leadership_ends_before_its_checkp
         await node.registry.heartbeat([beat("a")])
 
 
-async def test_a_heartbeat_is_refused_when_its_leader_was_deposed_and_elected_again_before_the_round(
-    node, register, until, monkeypatch
-):
-    """It was noted in clocks that are gone; the new ones go on from the checkpoint."""
+async def test_heartbeat_fails_when_leader_is_reelected_before_round(node, register, until, monkeypatch):
+    """The renewal was recorded in the old clocks. The new clocks continue from the checkpoint."""
     await node.registry.write(register("a", 60_000, lease=7))
-    await forward(node, 31.0 + CHECKPOINT_STEP_S)
+    await advance(node, 31.0 + CHECKPOINT_STEP_S)
     await until(lambda: node.registry.store.lease(7).remaining_ms is not None)
     confirm, lead = node.raft.confirm, node.registry.lead
 
@@ -334,9 +324,9 @@ async def test_a_heartbeat_is_refused_when_its_leader_was_deposed_and_elected_ag
     assert (await node.registry.remaining([7]))[7] > 50_000
 
 
-async def test_a_checkpoint_that_cannot_be_cleared_refuses_the_heartbeat(node, register, until, monkeypatch):
+async def test_heartbeat_fails_when_checkpoint_cannot_be_cleared(node, register, until, monkeypatch):
     await node.registry.write(register("a", 60_000, lease=7))
-    await forward(node, 31.0 + CHECKPOINT_STEP_S)
+    await advance(node, 31.0 + CHECKPOINT_STEP_S)
     await until(lambda: node.registry.store.lease(7).remaining_ms is not None)
 
     async def lost(*arguments):

@@ -1,4 +1,4 @@
-"""What hinders a node's disk reaches the others, is named where it explains a failure, and is forgotten in time."""
+"""Disk errors are reported to peers, appended to quorum errors, and expire."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ NOW = 1000.0
 
 
 class Peers:
-    """Three nodes without a network: what one asks another is answered at once, or not at all."""
+    """Three nodes without a network. A request gets its response immediately, or fails if the peer is ``unreachable``."""
 
     def __init__(self):
         self.now = NOW
         self.full = dict.fromkeys(("n1", "n2", "n3"), "")
         self.handlers = {}
-        self.away = set()
-        self.nodes = {node: DiskHealth(Side(self, node), lambda: self.now) for node in self.full}
+        self.unreachable = set()
+        self.nodes = {node: DiskHealth(FakeRaft(self, node), lambda: self.now) for node in self.full}
 
     def problems(self, node):
-        status = self.nodes[node].annotate_status(Side(self, node).status())
+        status = self.nodes[node].annotate_status(FakeRaft(self, node).status())
         return {member.id: member.problem for member in status.members if member.problem}
 
 
-class Side:
-    """Raft of one of them."""
+class FakeRaft:
+    """A fake Raft for one of the nodes."""
 
     def __init__(self, peers, node):
         self.peers, self.node = peers, node
@@ -40,7 +40,7 @@ class Side:
 
     def request(self, peer, kind, payload, timeout_s):
         future = asyncio.get_running_loop().create_future()
-        if peer in self.peers.away:
+        if peer in self.peers.unreachable:
             future.set_exception(OutcomeUnknown("no answer"))
         else:
             future.set_result(self.peers.handlers[peer, kind](self.node, payload))
@@ -57,57 +57,57 @@ def peers():
     return Peers()
 
 
-async def test_what_hinders_a_node_is_known_everywhere_until_it_says_that_it_is_over(peers):
-    peers.nodes["n2"].tell()
+async def test_disk_error_is_reported_to_peers_until_cleared(peers):
+    peers.nodes["n2"].broadcast()
     assert [peers.problems(node) for node in peers.full] == [{}, {}, {}]
     peers.full["n2"] = "the disk is full"
-    peers.nodes["n2"].tell()
+    peers.nodes["n2"].broadcast()
     assert [peers.problems(node) for node in peers.full] == [{"n2": "the disk is full"}] * 3
     peers.full["n2"] = ""
-    peers.nodes["n2"].tell()
+    peers.nodes["n2"].broadcast()
     assert [peers.problems(node) for node in peers.full] == [{}, {}, {}]
 
 
-async def test_a_node_that_falls_silent_is_believed_for_a_while_only(peers):
+async def test_report_expires_unless_repeated(peers):
     peers.full["n2"] = "the disk is full"
-    peers.nodes["n2"].tell()
+    peers.nodes["n2"].broadcast()
     peers.now += limits.TROUBLE_S_MAX - 0.1
     assert peers.problems("n1") == {"n2": "the disk is full"}
     peers.now += 0.2
     assert peers.problems("n1") == {}
 
 
-async def test_a_node_out_of_reach_does_not_keep_the_others_from_hearing(peers):
-    peers.full["n2"], peers.away = "the disk is full", {"n1"}
-    peers.nodes["n2"].tell()
+async def test_unreachable_peer_does_not_block_other_reports(peers):
+    peers.full["n2"], peers.unreachable = "the disk is full", {"n1"}
+    peers.nodes["n2"].broadcast()
     assert (peers.problems("n1"), peers.problems("n3")) == ({}, {"n2": "the disk is full"})
 
 
-async def test_strangers_are_not_listened_to_and_long_stories_are_cut(peers):
-    told = peers.handlers["n1", "trouble"]
-    told("n9", b"the disk is full")
+async def test_reports_from_non_members_are_ignored_and_long_ones_truncated(peers):
+    report = peers.handlers["n1", "trouble"]
+    report("n9", b"the disk is full")
     assert peers.problems("n1") == {}
-    told("n2", b"x" * 5000 + b"\xff")
+    report("n2", b"x" * 5000 + b"\xff")
     assert peers.problems("n1") == {"n2": "x" * limits.TROUBLE_CHARS_MAX}
 
 
 @pytest.mark.parametrize("error", [NotApplied, OutcomeUnknown])
-async def test_a_write_without_a_majority_names_the_disks_that_hinder_it(peers, error):
-    peers.full |= {"n2": "no room at two", "n3": "no room at three"}
+async def test_quorum_error_names_nodes_with_disk_errors(peers, error):
+    peers.full |= {"n2": "disk 2 is full", "n3": "disk 3 is full"}
     for node in ("n2", "n3"):
-        peers.nodes[node].tell()
-    with pytest.raises(error) as failure, peers.nodes["n1"].named():
+        peers.nodes[node].broadcast()
+    with pytest.raises(error) as failure, peers.nodes["n1"].annotate_errors():
         raise error("no leader in time")
-    expected = "no leader in time (the disks of these nodes hinder it: n2: no room at two; n3: no room at three)"
+    expected = "no leader in time (nodes with disk errors: n2: disk 2 is full; n3: disk 3 is full)"
     assert failure.value.detail == str(failure.value) == expected
 
 
-async def test_what_has_another_cause_is_left_as_it_is(peers):
-    peers.full["n2"] = "no room"
-    peers.nodes["n2"].tell()
-    with pytest.raises(Overloaded) as failure, peers.nodes["n1"].named():
+async def test_unrelated_and_own_errors_are_not_annotated(peers):
+    peers.full["n2"] = "disk full"
+    peers.nodes["n2"].broadcast()
+    with pytest.raises(Overloaded) as failure, peers.nodes["n1"].annotate_errors():
         raise Overloaded("too many")
     assert failure.value.detail == "too many"
-    with pytest.raises(NotApplied) as own, peers.nodes["n2"].named():
-        raise NotApplied("no room")
-    assert own.value.detail == "no room", "nothing is said twice"
+    with pytest.raises(NotApplied) as own, peers.nodes["n2"].annotate_errors():
+        raise NotApplied("disk full")
+    assert own.value.detail == "disk full", "the error must not be repeated"

@@ -1,4 +1,4 @@
-"""Heartbeats on any node: what they are answered, and when."""
+"""Heartbeats on leaders and followers: their results, and when they are acknowledged."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def beat(id: str, holder: int = 0) -> tuple[str, str, str, int]:
 
 
 class Rounds:
-    """Counts the leader's rounds and can hold them back."""
+    """An interceptor that counts the leader's leadership rounds and can delay them."""
 
     def __init__(self, raft, monkeypatch):
         self.count = 0
@@ -32,21 +32,21 @@ class Rounds:
         return await self._confirm()
 
 
-async def test_every_kind_of_answer_in_one_request_in_order(node, register):
+async def test_results_are_returned_in_request_order(node, register):
     await node.registry.write(register("a", 10_000, lease=7))
     await node.registry.write(register("p", None))
-    answer = await node.registry.heartbeat([beat("a"), beat("x"), beat("a", 7), beat("a", 8), beat("p"), beat("p", 7)])
-    assert answer.renewed == 3
-    assert answer.missing == [("default", "web", "x")]
-    assert answer.conflict == [("default", "web", "a"), ("default", "web", "p")]
-    assert answer.ttls == [10_000, None, 10_000, None, None, None]
+    result = await node.registry.heartbeat([beat("a"), beat("x"), beat("a", 7), beat("a", 8), beat("p"), beat("p", 7)])
+    assert result.renewed == 3
+    assert result.missing == [("default", "web", "x")]
+    assert result.conflict == [("default", "web", "a"), ("default", "web", "p")]
+    assert result.ttls == [10_000, None, 10_000, None, None, None]
 
 
-async def test_nothing_asked_nothing_done(node):
+async def test_empty_request_returns_no_results(node):
     assert (await node.registry.heartbeat([])).ttls == []
 
 
-async def test_a_heartbeat_renews_and_moves_no_revision_and_no_log(node, register):
+async def test_heartbeat_renews_without_log_entry(node, register):
     await node.registry.write(register("a", 10_000, lease=7))
     before = (node.registry.store.revision, node.raft.status().last_index)
     node.clock.ahead_s += 0.15
@@ -58,15 +58,15 @@ async def test_a_heartbeat_renews_and_moves_no_revision_and_no_log(node, registe
 
 
 @pytest.mark.parametrize("size", [1, 3])
-async def test_every_node_takes_heartbeats(cluster, register, size):
+async def test_every_node_accepts_heartbeats(cluster, register, size):
     nodes = await cluster(size)
     await nodes[0].registry.write(register("a"))
     for node in nodes:
-        answers = await asyncio.gather(*(node.registry.heartbeat([beat("a"), beat("x")]) for _ in range(10)))
-        assert all(answer.ttls == [10_000, None] and len(answer.missing) == 1 for answer in answers)
+        results = await asyncio.gather(*(node.registry.heartbeat([beat("a"), beat("x")]) for _ in range(10)))
+        assert all(result.ttls == [10_000, None] and len(result.missing) == 1 for result in results)
 
 
-async def test_an_instance_of_an_instant_ago_is_known_through_every_node(cluster, register, followers):
+async def test_heartbeat_sees_latest_write_through_any_node(cluster, register, followers):
     nodes = await cluster(3)
     first, second = followers(nodes)
     for number in range(30):
@@ -76,7 +76,7 @@ async def test_an_instance_of_an_instant_ago_is_known_through_every_node(cluster
     assert (await first.registry.heartbeat([beat("i0")])).missing == [beat("i0")[:3]]
 
 
-async def test_followers_gather_what_comes_together_into_one_message(cluster, register, followers, monkeypatch):
+async def test_follower_batches_concurrent_heartbeats(cluster, register, followers, monkeypatch):
     nodes = await cluster(3)
     await nodes[0].registry.write(register("a"))
     follower = followers(nodes)[0]
@@ -92,7 +92,7 @@ async def test_followers_gather_what_comes_together_into_one_message(cluster, re
     assert messages == ["heartbeat"]
 
 
-async def test_no_answer_before_a_round_that_began_after_it_was_noted(node, register, monkeypatch):
+async def test_acknowledgment_waits_for_round_started_after_renewal(node, register, monkeypatch):
     await node.registry.write(register("a"))
     rounds = Rounds(node.raft, monkeypatch)
     rounds.gate.clear()
@@ -102,14 +102,14 @@ async def test_no_answer_before_a_round_that_began_after_it_was_noted(node, regi
     assert rounds.count == 1, "one round serves both"
     later = asyncio.ensure_future(node.registry.heartbeat([beat("a")]))
     await asyncio.sleep(0.01)
-    assert rounds.count == 2, "the round in flight began before the third was noted"
+    assert rounds.count == 2, "the first round started before the third renewal"
     assert [task.done() for task in (first, missing, later)] == [False] * 3
     rounds.gate.set()
     assert (await first).renewed == (await later).renewed == 1
     assert len((await missing).missing) == 1
 
 
-async def test_a_round_that_fails_acknowledges_nothing(node, register, monkeypatch):
+async def test_failed_round_acknowledges_nothing(node, register, monkeypatch):
     await node.registry.write(register("a"))
 
     async def deposed():
@@ -121,43 +121,41 @@ async def test_a_round_that_fails_acknowledges_nothing(node, register, monkeypat
             await node.registry.heartbeat(items)
 
 
-async def test_without_a_leader_nothing_is_acknowledged(node, register):
+async def test_heartbeat_fails_without_leader(node, register):
     await node.registry.write(register("a"))
     node.registry.role("follower", 2, None, False)
     with pytest.raises(NotApplied):
         await node.registry.heartbeat([beat("a")])
 
 
-async def test_a_member_that_does_not_lead_refuses_a_batch(cluster, register, followers):
+async def test_non_leader_rejects_forwarded_batch(cluster, register, followers):
     nodes = await cluster(3)
     await nodes[0].registry.write(register("a"))
     first, second = followers(nodes)
     first.registry.role("follower", first.registry.lead.term, second.name, False)
-    with pytest.raises(NotApplied, match="does not lead"):
+    with pytest.raises(NotApplied, match="is not the leader"):
         await first.registry.heartbeat([beat("a")])
 
 
-async def test_a_follower_hands_its_batch_over_before_it_answers_a_round(
-    cluster, register, followers, leader, monkeypatch
-):
+async def test_follower_flushes_batch_before_responding_to_round(cluster, register, followers, leader, monkeypatch):
     monkeypatch.setattr(heartbeats, "BATCH_S", 60.0)
-    monkeypatch.setattr(heartbeats, "ROUND_S", 0.0)  # nor is a round under way when they come
+    monkeypatch.setattr(heartbeats, "ROUND_S", 0.0)  # so that no round is pending when they arrive
     nodes = await cluster(3)
     await nodes[0].registry.write(register("a", 10_000, lease=7))
-    chief, (one, two) = leader(nodes), followers(nodes)
-    for follower in (one, two):
-        await follower.registry.heartbeat([beat("x"), beat("y")])  # the next has to wait
-    chief.clock.ahead_s += 0.19
-    chief.registry.lead.now()
-    waiting = [asyncio.ensure_future(follower.registry.heartbeat([beat("a")])) for follower in (one, two)]
+    leader_node, (first, second) = leader(nodes), followers(nodes)
+    for follower in (first, second):
+        await follower.registry.heartbeat([beat("x"), beat("y")])  # makes the next batch wait for the interval
+    leader_node.clock.ahead_s += 0.19
+    leader_node.registry.lead.now()
+    waiting = [asyncio.ensure_future(follower.registry.heartbeat([beat("a")])) for follower in (first, second)]
     await asyncio.sleep(0)
-    assert chief.registry.lead.lessor.remaining_ms(7, chief.registry.lead.now()) < 9_900
-    await chief.raft.confirm()
-    assert chief.registry.lead.lessor.remaining_ms(7, chief.registry.lead.now()) > 9_900
+    assert leader_node.registry.lead.lessor.remaining_ms(7, leader_node.registry.lead.now()) < 9_900
+    await leader_node.raft.confirm()
+    assert leader_node.registry.lead.lessor.remaining_ms(7, leader_node.registry.lead.now()) > 9_900
     await asyncio.gather(*waiting)
 
 
-async def test_holders_are_judged_also_where_every_instance_is_there(node, register):
+async def test_holder_is_checked_when_all_instances_exist(node, register):
     await node.registry.write(register("a", 10_000, lease=7))
     await node.registry.write(register("b", 20_000, lease=8))
     assert (await node.registry.heartbeat([beat("a", 7), beat("b", 8)])).ttls == [10_000, 20_000]
@@ -165,36 +163,36 @@ async def test_holders_are_judged_also_where_every_instance_is_there(node, regis
     assert (await node.registry.heartbeat([beat("a"), beat("b", 7)])).ttls == [10_000, None]
 
 
-async def test_more_than_the_limit_is_refused_as_overload(cluster, followers):
+async def test_too_many_waiting_heartbeats_raise_overloaded(cluster, followers):
     follower = followers(await cluster(3))[0]
     follower.registry._heartbeats._waiting = limits.HEARTBEATS_WAITING_MAX
     with pytest.raises(Overloaded):
         await follower.registry.heartbeat([beat("a")])
 
 
-async def test_ten_thousand_in_one_request_through_a_follower(cluster, register, followers):
+async def test_follower_forwards_largest_request(cluster, register, followers):
     nodes = await cluster(3)
     await nodes[0].registry.write(register("a"))
     items = [beat("a")] * limits.HEARTBEATS_PER_REQUEST_MAX
-    answer = await followers(nodes)[0].registry.heartbeat(items)
-    assert answer.renewed == len(items)
+    result = await followers(nodes)[0].registry.heartbeat(items)
+    assert result.renewed == len(items)
 
 
-async def test_an_instance_on_a_shared_lease_renews_that_lease(node, register):
+async def test_heartbeat_renews_shared_lease(node, register):
     await node.registry.write(Grant(9, 20_000))
     await node.registry.write(register("a", join=9))
     assert (await node.registry.heartbeat([beat("a", 9)])).ttls == [20_000]
 
 
-async def test_a_caller_that_gave_up_leaves_the_others_their_answer(cluster, register, followers):
+async def test_canceled_request_does_not_affect_its_batch(cluster, register, followers):
     nodes = await cluster(3)
     await nodes[0].registry.write(register("a"))
     follower = followers(nodes)[0]
-    gone = asyncio.ensure_future(follower.registry.heartbeat([beat("a")]))
-    stays = asyncio.ensure_future(follower.registry.heartbeat([beat("a")]))
+    canceled = asyncio.ensure_future(follower.registry.heartbeat([beat("a")]))
+    other = asyncio.ensure_future(follower.registry.heartbeat([beat("a")]))
     await asyncio.sleep(0)
-    gone.cancel()
-    assert (await stays).renewed == 1
+    canceled.cancel()
+    assert (await other).renewed == 1
 
 
 async def test_heartbeat_that_times_out_at_the_previous_leader_is_retried(node, register, monkeypatch):

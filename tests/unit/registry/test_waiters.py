@@ -1,4 +1,4 @@
-"""Waiting for a change: woken by what was waited for and by nothing else, in portions, and let go at the end."""
+"""Waiters: woken only by their topic, in batches, and released at shutdown."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from discovery.store import Store
 LONG_S = 30.0
 
 
-class Applied:
-    """A state machine whose groups go to those that wait."""
+class NotifyingStore:
+    """A store connected to a change notifier."""
 
     def __init__(self) -> None:
         self.store = Store()
@@ -28,7 +28,7 @@ class Applied:
         self.do(StartHistory("h"))
 
     def do(self, command: Command) -> int:
-        """Apply a command; the revision then."""
+        """Apply a command and return the new revision."""
         self._index += 1
         outcome = self.store.apply(encode(command), Meta(self._index, 1, 1_000))
         if outcome.group is not None:
@@ -44,33 +44,33 @@ class Applied:
 
 
 @pytest.fixture
-async def node() -> Applied:
-    return Applied()
+async def node() -> NotifyingStore:
+    return NotifyingStore()
 
 
-def waits(node: Applied, topic: Topic, index: int, timeout_s: float = LONG_S) -> asyncio.Task[bool]:
-    """Somebody who waits, as a task."""
+def start_waiter(node: NotifyingStore, topic: Topic, index: int, timeout_s: float = LONG_S) -> asyncio.Task[bool]:
+    """Start a waiter as a task."""
     return asyncio.ensure_future(node.waiting.exceeds(topic, index, timeout_s))
 
 
-async def turns(count: int = 8) -> None:
-    """Let the loop turn."""
+async def run_loop(count: int = 8) -> None:
+    """Let the event loop run a few iterations."""
     for _ in range(count):
         await asyncio.sleep(0)
 
 
-async def test_what_has_changed_already_is_not_waited_for(node: Applied) -> None:
+async def test_waiter_returns_at_once_if_topic_already_changed(node: NotifyingStore) -> None:
     revision = node.put("a")
     assert await node.waiting.exceeds(topics.key("a"), revision - 1, LONG_S)
 
 
-async def test_a_change_wakes_those_that_wait_for_it_and_nobody_else(node: Applied) -> None:
+async def test_change_wakes_only_waiters_of_affected_topics(node: NotifyingStore) -> None:
     revision = node.register("web-0")
-    mine = [topics.CATALOG, topics.service("default", "web"), topics.instance("default", "web", "web-1")]
+    affected = [topics.CATALOG, topics.service("default", "web"), topics.instance("default", "web", "web-1")]
     others = [topics.service("default", "db"), topics.instance("default", "web", "web-0"), topics.prefix("")]
-    woken = [waits(node, topic, revision) for topic in mine]
-    asleep = [waits(node, topic, revision) for topic in others]
-    await turns()
+    woken = [start_waiter(node, topic, revision) for topic in affected]
+    asleep = [start_waiter(node, topic, revision) for topic in others]
+    await run_loop()
     node.register("web-1")
     assert await asyncio.gather(*woken) == [True] * 3
     assert not any(task.done() for task in asleep)
@@ -78,46 +78,44 @@ async def test_a_change_wakes_those_that_wait_for_it_and_nobody_else(node: Appli
         task.cancel()
 
 
-async def test_a_deletion_wakes(node: Applied) -> None:
+async def test_deletion_wakes_waiters(node: NotifyingStore) -> None:
     revision = node.put("a/b")
-    woken = [waits(node, topic, revision) for topic in (topics.key("a/b"), topics.prefix("a/"))]
-    await turns()
+    woken = [start_waiter(node, topic, revision) for topic in (topics.key("a/b"), topics.prefix("a/"))]
+    await run_loop()
     node.do(Delete("a/b"))
     assert await asyncio.gather(*woken) == [True, True]
 
 
-async def test_nothing_for_the_time_of_the_wait_is_said(node: Applied) -> None:
+async def test_waiter_times_out_without_change(node: NotifyingStore) -> None:
     assert not await node.waiting.exceeds(topics.key("a"), node.store.revision, 0.01)
 
 
-async def test_who_knows_a_later_index_than_ours_is_not_woken_before_it(node: Applied) -> None:
-    task = waits(node, topics.key("a"), node.store.revision + 2)
-    await turns()
+async def test_waiter_with_future_index_is_not_woken_early(node: NotifyingStore) -> None:
+    task = start_waiter(node, topics.key("a"), node.store.revision + 2)
+    await run_loop()
     node.put("a")
     node.put("a")
-    await turns()
+    await run_loop()
     assert not task.done()
     node.put("a")
     assert await task
 
 
-async def test_thousands_are_woken_in_portions_and_all_of_them(node: Applied) -> None:
+async def test_thousands_of_waiters_are_woken_in_batches(node: NotifyingStore) -> None:
     revision = node.put("a")
-    tasks = [waits(node, topics.key("a"), revision) for _ in range(WAKES_PER_ITERATION * 40)]
-    await turns()
+    tasks = [start_waiter(node, topics.key("a"), revision) for _ in range(WAKES_PER_ITERATION * 40)]
+    await run_loop()
     node.put("a")
-    await turns(3)
+    await run_loop(3)
     assert 0 < sum(task.done() for task in tasks) <= 3 * WAKES_PER_ITERATION
     assert all(await asyncio.gather(*tasks))
 
 
-async def test_the_compaction_floor_wakes_those_that_wait_for_what_is_not_there(
-    node: Applied, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_compaction_wakes_waiters_of_missing_keys(node: NotifyingStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 8)
     revision = node.put("a")
-    absent, present = waits(node, topics.key("b"), revision), waits(node, topics.key("a"), revision)
-    await turns()
+    absent, present = start_waiter(node, topics.key("b"), revision), start_waiter(node, topics.key("a"), revision)
+    await run_loop()
     for number in range(9):
         node.put(f"other{number}")
     assert await absent
@@ -126,12 +124,12 @@ async def test_the_compaction_floor_wakes_those_that_wait_for_what_is_not_there(
     present.cancel()
 
 
-async def test_another_state_wakes_those_that_it_moved(node: Applied) -> None:
-    other = Applied()
+async def test_state_replacement_wakes_waiters_of_changed_topics(node: NotifyingStore) -> None:
+    other = NotifyingStore()
     for _ in range(3):
         other.put("a")
-    moved, same = waits(node, topics.key("a"), 1), waits(node, topics.key("a"), 3)
-    await turns()
+    moved, same = start_waiter(node, topics.key("a"), 1), start_waiter(node, topics.key("a"), 3)
+    await run_loop()
     node.store = other.store
     node.waiting.replaced()
     assert await moved
@@ -139,46 +137,46 @@ async def test_another_state_wakes_those_that_it_moved(node: Applied) -> None:
     same.cancel()
 
 
-async def test_who_waits_for_a_revision_gets_it(node: Applied) -> None:
+async def test_reached_waits_for_revision(node: NotifyingStore) -> None:
     await node.waiting.reached(node.store.revision)
     task = asyncio.ensure_future(node.waiting.reached(node.store.revision + 2))
     node.put("a")
-    await turns()
+    await run_loop()
     assert not task.done()
     node.put("a")
     await task
 
 
-async def test_when_the_node_ends_all_are_let_go_and_nobody_waits_any_more(node: Applied) -> None:
-    tasks = [waits(node, topics.key("a"), 0) for _ in range(3)]
-    await turns()
+async def test_close_releases_all_waiters(node: NotifyingStore) -> None:
+    tasks = [start_waiter(node, topics.key("a"), 0) for _ in range(3)]
+    await run_loop()
     node.waiting.close()
     assert await asyncio.gather(*tasks) == [False] * 3
     assert not await node.waiting.exceeds(topics.key("a"), 0, LONG_S)
 
 
-async def test_who_gives_up_is_forgotten(node: Applied) -> None:
-    task = waits(node, topics.key("a"), 0)
-    await turns()
+async def test_canceled_waiter_is_removed(node: NotifyingStore) -> None:
+    task = start_waiter(node, topics.key("a"), 0)
+    await run_loop()
     task.cancel()
-    await turns()
+    await run_loop()
     assert not node.waiting._topics
     node.put("a")
 
 
-async def test_followers_are_told_of_every_revision_in_order_and_of_another_state(node: Applied) -> None:
-    class Told:
+async def test_listeners_get_revisions_in_order_and_replacements(node: NotifyingStore) -> None:
+    class Listener:
         def __init__(self) -> None:
-            self.of: list[Any] = []
+            self.calls: list[Any] = []
 
         def applied(self, group: Group) -> None:
-            self.of.append(group.revision)
+            self.calls.append(group.revision)
 
         def replaced(self) -> None:
-            self.of.append("another")
+            self.calls.append("replaced")
 
-    told = Told()
-    node.waiting.listeners.append(told)
-    wanted = [node.put("a"), node.put("b")]
+    listener = Listener()
+    node.waiting.listeners.append(listener)
+    revisions = [node.put("a"), node.put("b")]
     node.waiting.replaced()
-    assert told.of == [*wanted, "another"]
+    assert listener.calls == [*revisions, "replaced"]

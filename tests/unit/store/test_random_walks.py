@@ -1,6 +1,6 @@
-"""Long random walks: seeded, and aware of the state, so that most commands hit something that is there.
+"""Long seeded random walks. Commands depend on the state, so that most of them hit existing records.
 
-What hypothesis finds in short logs (``test_model.py``), these find in long ones. A failure names its seed.
+They complement the short logs of ``test_model.py``. A failure reports its seed.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ KEYS = [f"{left}{right}" for left in ("k", "k/", "l/") for right in "123"]
 
 
 class Walker:
-    """Draws the next command from what a store holds."""
+    """A generator of commands based on a store's current contents."""
 
     def __init__(self, seed):
         self.random = random.Random(seed)
@@ -48,9 +48,9 @@ class Walker:
         kinds, weights = zip(*self.choices, strict=True)
         return self.random.choices(kinds, weights)[0](store)
 
-    def some(self, things, otherwise=0):
-        things = sorted(things)
-        return self.random.choice(things) if things and self.random.random() < 0.9 else otherwise
+    def some(self, items, otherwise=0):
+        items = sorted(items)
+        return self.random.choice(items) if items and self.random.random() < 0.9 else otherwise
 
     def lease(self, store):
         return self.some([lease.id for lease in store.leases()], 999)
@@ -75,9 +75,9 @@ class Walker:
         if self.random.random() < 0.1:
             condition = record.mod_revision if record else 0
         ttl_ms = None if join or self.random.random() < 0.1 else self.random.choice([10_000, 60_000])
-        given = self.random.random() < 0.9
+        ttl_given = self.random.random() < 0.9
         fresh = self.random.getrandbits(62) + 1
-        return c.Register(spec, self.random.random() < 0.5, ttl_ms, given, join, holder, fresh, condition)
+        return c.Register(spec, self.random.random() < 0.5, ttl_ms, ttl_given, join, holder, fresh, condition)
 
     def join(self, store):
         return self.register(store, self.lease(store))
@@ -134,62 +134,64 @@ class Walker:
         return c.Txn((compare,), tuple(puts[:1] + other), tuple(other + puts))
 
 
-def followed(state, outcome):
+def apply_changes(state, outcome):
     for change in outcome.group.changes if outcome.group else ():
-        thing = (change.resource, change.namespace, change.service, change.name)
-        state.pop(thing, None)
+        topic = (change.resource, change.namespace, change.service, change.name)
+        state.pop(topic, None)
         if change.kind == "put":
-            state[thing] = change.record
+            state[topic] = change.record
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_a_long_walk_of_two_nodes(new_log, naive, seed):
-    """One node replays all, the other is reloaded from snapshots now and then: equal, and equal to the model."""
-    walker, one, other, model, follower = Walker(seed), new_log(), new_log(), naive.Naive(), {}
+def test_replayed_and_reloaded_nodes_match_model(new_log, naive, seed):
+    """One node replays the whole log, and the other is occasionally reloaded from a snapshot."""
+    walker, original, reloaded, model, watcher = Walker(seed), new_log(), new_log(), naive.Naive(), {}
     for _ in range(120):
-        command = walker.command(one.store)
+        command = walker.command(original.store)
         if walker.random.random() < 0.1:
-            other.store = Store.load(other.store.snapshot().chunks())
-        outcome = one.outcome(command)
-        assert outcome == other.outcome(command), (seed, command)
+            reloaded.store = Store.load(reloaded.store.snapshot().chunks())
+        outcome = original.outcome(command)
+        assert outcome == reloaded.outcome(command), (seed, command)
         assert naive.summary(outcome.result) == model.apply(command), (seed, command, outcome.result)
-        naive.assert_equal_state(one.store, model)
-        followed(follower, outcome)
-    assert one.store.digest() == other.store.digest()
-    assert follower == naive.held(one.store)
+        naive.assert_equal_state(original.store, model)
+        apply_changes(watcher, outcome)
+    assert original.store.digest() == reloaded.store.digest()
+    assert watcher == naive.contents(original.store)
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_a_long_walk_with_a_short_memory(new_log, naive, seed):
-    """Log and events overflow all the time: indexes never fall, and a reloaded node knows the same ones."""
-    walker, one, other = Walker(seed), new_log(), new_log()
+def test_indexes_never_decrease_under_constant_compaction(new_log, naive, seed):
+    """The change log and the events overflow constantly. A reloaded node must have the same indexes."""
+    walker, original, reloaded = Walker(seed), new_log(), new_log()
     with mock.patch.multiple(limits, CHANGE_LOG_CHANGES_MAX=16, EVENTS_MAX=5):
-        last = naive.indexes(one.store)
+        last = naive.indexes(original.store)
         for _ in range(200):
-            command = walker.command(one.store)
+            command = walker.command(original.store)
             if walker.random.random() < 0.1:
-                other.store = Store.load(other.store.snapshot().chunks())
-            assert one.outcome(command) == other.outcome(command)
-            now = naive.indexes(one.store)
-            assert now == naive.indexes(other.store), (seed, command)
-            assert all(now[thing] >= last[thing] for thing in now), (seed, command)
+                reloaded.store = Store.load(reloaded.store.snapshot().chunks())
+            assert original.outcome(command) == reloaded.outcome(command)
+            now = naive.indexes(original.store)
+            assert now == naive.indexes(reloaded.store), (seed, command)
+            assert all(now[topic] >= last[topic] for topic in now), (seed, command)
             last = now
-        assert one.store.changes_since(one.store.floor) == one.groups[one.store.floor :]
-        assert one.store.digest() == other.store.digest()
+        assert original.store.changes_since(original.store.floor) == original.groups[original.store.floor :]
+        assert original.store.digest() == reloaded.store.digest()
 
 
-def shown(store):
-    """What readers see: all but the inner life of leases."""
-    instances = {(one.spec.namespace, one.spec.service, one.spec.id): one for one in store.all_instances()}
-    services = {(one.spec.namespace, one.spec.name): one for one in store.all_services()}
+def readable_state(store):
+    """Return everything that readers can see, which excludes lease internals."""
+    instances = {
+        (record.spec.namespace, record.spec.service, record.spec.id): record for record in store.all_instances()
+    }
+    services = {(record.spec.namespace, record.spec.name): record for record in store.all_services()}
     return {
-        "whole": (store.history, store.revision, store.serial, store.floor),
+        "position": (store.history, store.revision, store.serial, store.floor),
         "instances": instances,
         "services": (services, {name: store.counts(*name[:2]) for name in instances}),
         "keys": store.keys(""),
         "changes": store.changes_since(store.floor),
         "braked": {name: store.braked(*name) for name in services},
-        "ttls": {one.lease: store.brief_lease(one.lease).ttl_ms for one in instances.values() if one.lease},
+        "ttls": {record.lease: store.brief_lease(record.lease).ttl_ms for record in instances.values() if record.lease},
         "names": [(name, store.services(name)) for name in store.namespaces()],
         "tokens": store.tokens(),
         "events": store.events(store.floor),
@@ -197,32 +199,32 @@ def shown(store):
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_an_edge_on_a_long_walk(new_log, naive, seed):
-    """What follows by changes alone shows the same, also after it was away, and knows the same indexes."""
-    walker, one, edge = Walker(seed), new_log(), Store()
+def test_edge_replica_matches_node(new_log, naive, seed):
+    """An edge that applies only changes has the same data and indexes, also after falling behind."""
+    walker, node, edge = Walker(seed), new_log(), Store()
     with mock.patch.multiple(limits, CHANGE_LOG_CHANGES_MAX=16):
         for _ in range(200):
-            one.outcome(walker.command(one.store))
+            node.outcome(walker.command(node.store))
             if walker.random.random() < 0.7:
                 continue
-            if edge.revision < one.store.floor or walker.random.random() < 0.05:
-                edge = edge_frames.unpack(edge_frames.pack(one.store.snapshot()))
-            missed = one.store.changes_since(edge.revision)
+            if edge.revision < node.store.floor or walker.random.random() < 0.05:
+                edge = edge_frames.unpack(edge_frames.pack(node.store.snapshot()))
+            missed = node.store.changes_since(edge.revision)
             middle = walker.random.randint(0, len(missed))
             for part in (missed[:middle], missed[middle:]):
                 frame = edge_frames.decode(
-                    edge_frames.groups_frame(one.store, part)[4:]
-                )  # told of what is, not of what was
+                    edge_frames.groups_frame(node.store, part)[4:]
+                )  # side data describes the current state, not the state at these revisions
                 assert edge.follow(replica.groups(frame.rows), frame.side_data) == part
-                again = edge_frames.unpack(edge_frames.pack(edge.snapshot()))
-                assert shown(again) == shown(edge), "what an edge saves can be read whenever it does"
-            assert shown(edge) == shown(one.store), seed
-            assert naive.indexes(edge) == naive.indexes(one.store), seed
+                reloaded = edge_frames.unpack(edge_frames.pack(edge.snapshot()))
+                assert readable_state(reloaded) == readable_state(edge), "an edge's saved state must always be loadable"
+            assert readable_state(edge) == readable_state(node.store), seed
+            assert naive.indexes(edge) == naive.indexes(node.store), seed
 
 
-def test_an_edge_takes_no_revision_but_the_next(new_log):
+def test_edge_rejects_revision_gap(new_log):
     log = new_log()
     log.register("web-0")
     log.register("web-1")
-    with pytest.raises(CorruptData, match="revision 2 came after 0"):
+    with pytest.raises(CorruptData, match="revision 2 does not follow revision 0"):
         Store().follow(log.groups[1:], replica.SideData())

@@ -1,0 +1,59 @@
+"""Conversion of the state machine's failures into exceptions, with their text worded for users. No I/O.
+
+The text of a :class:`discovery.command.Failure` is replicated state, because the idempotency table stores it. Changing
+it in ``apply`` would make nodes of different versions diverge. Unclear texts are therefore rewritten here, after they
+have left the state machine.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from discovery.command import Failure
+from discovery.errors import FieldError, RegistryError, from_code
+
+_REWRITES: Final = tuple(
+    (re.compile(stored), replacement)
+    for stored, replacement in (
+        # Preconditions and conflicts
+        (r"but it stands at (\d+)", r"but the current revision is \1"),
+        (r"^what this was decided by has changed", "the state that this request depends on has changed"),
+        (r"read it again and decide anew$", "read it again and retry"),
+        (r"does not exist \(any more\)", "does not exist or has expired"),
+        (r"is held by another lease than", "is held by a lease other than"),
+        (r"while instances live$", "while the service has instances"),
+        (r"^there is a token (\S+) already: .*", r"token \1 already exists: revoke it first, or use another name"),
+        (r"take a new key for each new request$", "use a new key for each new request"),
+        # Limits
+        (r"^the registry holds (\d+ .+), its limit:", r"the registry has reached its limit of \1:"),
+        (r"within ten minutes: repeat later$", "within ten minutes: retry later"),
+        (r"keys would go at once:", "keys would be deleted at once:"),
+        (r"^must be of at most (\d+) keys$", r"must match at most \1 keys"),
+        (r"^must carry at most (\d+) things$", r"must carry at most \1 instances and keys"),
+        (r"must answer at most", "must return at most"),
+        (r"read fewer keys, or outside of it$", "read fewer keys, or read them outside the transaction"),
+        # Restores
+        (r"^the restore was given up, .*", "the restore was aborted, or another one has started: start it again"),
+        (
+            r"^the backup contradicts itself: .*",
+            "the backup is inconsistent: it lacks records or is newer than its header",
+        ),
+        (r"it names what it does not hold:", "it refers to a missing record:"),
+        (r"(the settings of service \S+) are another's$", r"\1 belong to another service"),
+        (r"things on one lease,", "instances and keys on one lease,"),
+    )
+)
+
+
+def reword(text: str) -> str:
+    """Return the user-facing wording of a failure's detail or rule."""
+    for stored, replacement in _REWRITES:
+        text = stored.sub(replacement, text)
+    return text
+
+
+def to_exception(failure: Failure) -> RegistryError:
+    """Return the exception that reports a failure to the client."""
+    fields = (FieldError(failure.field, reword(failure.rule)),) if failure.field else ()
+    return from_code(failure.code, reword(failure.detail), fields)

@@ -1,0 +1,549 @@
+"""The feed server: synchronization, visibility of writes, and replacement of lagging workers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import stat
+import time
+
+import pytest
+from msgspec import structs
+
+from discovery import limits
+from discovery.command import Deregister, Grant, Meta, Put, Revoke, StartHistory, encode
+from discovery.feed import frames, server
+from discovery.feed.connection import kernel_pid
+from discovery.feed.server import FeedHub, kill_worker
+from discovery.store import Store
+
+
+class Feed:
+    """A hub on a store that the test writes to directly, without Raft."""
+
+    def __init__(self, path, killed):
+        self.path = path
+        self.killed = killed
+        self.hub = FeedHub(killed.append, time.monotonic, lambda sock: 0)
+        self.store = Store()
+        self.index = 0
+        self.write(StartHistory("h1"))
+        self.hub.set_store(self.store)
+
+    def write(self, command):
+        self.index += 1
+        outcome = self.store.apply(encode(command), Meta(self.index, 1, 1_000))
+        if outcome.group is not None:
+            self.hub.publish(outcome.group)
+        return outcome.result
+
+    def restarted(self, store=None):
+        """Simulate a new node process, whose hub does not know the workers yet."""
+        self.hub = FeedHub(self.killed.append, time.monotonic, lambda sock: 0)
+        self.store = Store() if store is None else store
+        return self.hub
+
+
+@pytest.fixture
+async def node(tmp_path):
+    fixture = Feed(str(tmp_path / "feed"), [])
+    await fixture.hub.start(fixture.path)
+    yield fixture
+    await fixture.hub.stop()
+
+
+def copy(store):
+    return Store.load(store.snapshot().chunks())
+
+
+def counted(node, *workers):
+    """Return a condition that holds once the hub waits for these workers."""
+    return lambda: all(first.has_view() and first.pid in node.hub._on_port for first in workers)
+
+
+async def test_changes_of_one_iteration_are_sent_in_one_write(node, worker, register, until, monkeypatch):
+    first = await worker(node.path)
+    await until(counted(node, first))
+    [connection] = node.hub._connections
+    written, write = [], connection._transport.writelines
+
+    def writelines(batch):
+        written.append(len(batch))
+        write(batch)
+
+    monkeypatch.setattr(connection._transport, "writelines", writelines)
+    for number in range(50):
+        node.write(register(f"i{number}"))
+    assert await node.hub.visible(node.store.revision, 30)
+    assert written == [50]
+
+
+async def test_new_worker_gets_full_view_then_changes(node, worker, register, until):
+    for number in range(600):
+        node.write(register(f"i{number}"))
+    first = await worker(node.path)
+    await until(lambda: first.revision == 600)
+    assert first.ids == {f"i{number}" for number in range(600)}
+    node.write(register("new"))
+    node.write(Deregister("default", "web", "i0"))
+    await until(lambda: first.revision == 602)
+    assert "new" in first.ids
+    assert "i0" not in first.ids
+    assert first.kinds() == ["Begin", "Items", "Items", "Items", "End", "Changes", "Changes"]
+
+
+async def test_changes_during_full_view_are_sent_after_it(node, worker, register, until):
+    for number in range(3_000):
+        node.write(register(f"i{number}"))
+    first = await worker(node.path)
+    await until(lambda: first.frames)
+    node.write(register("during"))
+    await until(lambda: first.revision == 3_001)
+    assert len(first.ids) == 3_001
+    assert first.kinds()[-2:] == ["End", "Changes"]
+
+
+async def test_reconnecting_worker_resumes(node, worker, register, until):
+    node.write(register("a"))
+    first = await worker(node.path)
+    await until(lambda: first.revision == 1)
+    await first.close()
+    node.write(register("b"))
+    first.frames.clear()
+    await first.connect(node.path)
+    await until(lambda: first.revision == 2)
+    assert first.kinds() == ["Resume", "Changes"]
+    assert first.ids == {"a", "b"}
+
+
+async def test_worker_with_compacted_revision_gets_full_view(node, worker, register, until):
+    node.write(register("a"))
+    first = await worker(node.path)
+    await until(lambda: first.revision == 1)
+    await first.close()
+    for number in range(limits.CHANGE_LOG_CHANGES_MAX + 10):
+        node.write(register(f"i{number % 2_000}", ttl_ms=10_000 + number))
+    assert node.store.floor > 1
+    first.frames.clear()
+    await first.connect(node.path)
+    await until(lambda: first.revision == node.store.revision)
+    assert first.kinds()[0] == "Begin"
+    assert len(first.ids) == 2_001
+
+
+async def test_node_behind_worker_sends_only_state_until_caught_up(node, worker, register, until):
+    for number in range(3):
+        node.write(register(f"i{number}"))
+    early = copy(node.store)
+    late = [register(f"j{number}") for number in range(3)]
+    for command in late:
+        node.write(command)
+    first = await worker(node.path)
+    await until(lambda: first.revision == 6)
+    await first.close()
+    await node.hub.stop()
+    restarted = node.restarted(early)
+    await restarted.start(node.path)
+    restarted.set_store(early)
+    first.frames.clear()
+    first.bound = True
+    await first.connect(node.path)
+    fresh = await worker(node.path)
+    for command in late[:2]:
+        node.write(command)
+    restarted.publish_state(True, 0)
+    await until(lambda: first.frames and fresh.frames)
+    assert {type(frame) for frame in first.frames + fresh.frames} == {frames.State}
+    assert {frame.revision for frame in first.frames} == {0}
+    node.write(late[2])
+    await until(lambda: first.kinds() and fresh.ids)
+    assert first.kinds() == ["Resume"]
+    assert fresh.ids == first.ids
+    assert first.revision == fresh.revision == 6
+
+
+async def test_worker_ahead_of_node_keeps_serving_and_replacement_gets_older_state(node, worker, register, until):
+    """During an outage the node may never catch up. Slightly older DNS data is better than none."""
+    node.write(register("a"))
+    early = copy(node.store)
+    node.write(register("b"))
+    first = await worker(node.path, 4711)
+    await until(lambda: first.revision == 2)
+    await first.close()
+    await node.hub.stop()
+    restarted = node.restarted(early)
+    await restarted.start(node.path)
+    restarted.set_workers([(0, 4711), (1, 4712)])
+    restarted.set_store(early)
+    first.bound = True
+    await first.connect(node.path)
+    restarted.set_workers([(0, 4711), (1, 4713)])
+    second = await worker(node.path, 4713)
+    await until(lambda: second.frames)
+    assert restarted.workers() == [(0, 2, True), (0, None, False)]
+    assert restarted.lagging_workers() == ["1 DNS worker(s) are starting"]
+    restarted.publish_state(False, 60_000)
+    await first.close()
+    restarted.set_workers([(1, 4713), (0, 4714)])
+    restarted.publish_state(False, 60_000)
+    await until(lambda: second.ids == {"a"} and second.frames[-1] == frames.State(False, 60_000, 1, counted=True))
+
+
+async def test_interrupted_full_view_restarts(node, worker, register, until):
+    """A worker cannot resume from a partial view."""
+    for number in range(3_000):
+        node.write(register(f"i{number}"))
+    first = await worker(node.path)
+    await until(lambda: first.frames)
+    node.hub.set_store(node.store)
+    node.write(register("during"))
+    await until(lambda: first.revision == 3_001)
+    assert len(first.ids) == 3_001
+    assert first.kinds().count("Begin") == 2
+    assert "Resume" not in first.kinds()
+    node.hub.set_store(node.store)
+    await until(lambda: first.kinds()[-1] == "Resume")
+
+
+async def test_no_view_is_sent_before_bootstrap(tmp_path, worker, until):
+    hub = FeedHub(lambda pid: None, time.monotonic, lambda sock: 0)
+    await hub.start(str(tmp_path / "feed"))
+    store = Store()
+    hub.set_store(store)
+    first = await worker(str(tmp_path / "feed"))
+    await until(lambda: first.frames)
+    assert first.kinds() == []
+    store.apply(encode(StartHistory("h")), Meta(1, 1, 1))
+    hub.set_store(store)
+    await until(lambda: first.kinds() == ["Begin", "End"])
+    await hub.stop()
+
+
+async def test_new_history_sends_full_view(node, worker, register, until):
+    node.write(register("a"))
+    first = await worker(node.path)
+    await until(lambda: first.revision == 1)
+    other = Store()
+    other.apply(encode(StartHistory("h2")), Meta(1, 1, 1))
+    for number in range(3):
+        other.apply(encode(register(f"n{number}")), Meta(2 + number, 1, 1))
+    node.hub.set_store(other)
+    await until(lambda: first.history == "h2" and first.revision == 3)
+    assert first.ids == {"n0", "n1", "n2"}
+
+
+async def test_snapshot_install_resumes_when_change_log_allows(node, worker, register, until):
+    node.write(register("a"))
+    first = await worker(node.path)
+    await until(lambda: first.revision == 1)
+    ahead = copy(node.store)
+    ahead.apply(encode(register("b")), Meta(9, 1, 1))
+    first.frames.clear()
+    node.hub.set_store(ahead)
+    await until(lambda: first.revision == 2)
+    assert first.kinds() == ["Resume", "Changes"]
+
+
+async def test_oversized_revision_is_sent_as_full_view(node, worker, register, until, monkeypatch):
+    """Everything attached to one lease is removed in one revision, however large."""
+    node.write(Grant(7, 60_000))
+    for number in range(200):
+        node.write(register(f"i{number}", None, join=7))
+    node.write(register("stays"))
+    first = await worker(node.path)
+    await until(lambda: first.has_view() and len(first.ids) == 201 and first.pid in node.hub._on_port)
+    monkeypatch.setattr(limits, "FEED_FRAME_BYTES_MAX", 2_000)
+    revision = node.write(Revoke(7)).revision
+    assert await node.hub.visible(revision)
+    assert first.ids == {"stays"}
+    late = await worker(node.path)
+    await until(late.has_view)
+    assert late.ids == {"stays"}
+    node.write(register("new"))
+    await until(lambda: first.ids == late.ids == {"stays", "new"})
+
+
+async def test_key_changes_advance_revision_through_state_frame(node, worker, until):
+    first = await worker(node.path)
+    await until(lambda: first.kinds())
+    node.write(Put("k", b"1"))
+    node.hub.publish_state(True, 0)
+    await until(lambda: first.revision == 1)
+    assert first.kinds() == ["Begin", "End"]
+
+
+async def test_state_frame_reports_leader_and_staleness(node, worker, until):
+    first = await worker(node.path)
+    await until(lambda: first.kinds())
+    node.hub.publish_state(False, 1_500)
+    await until(lambda: frames.State(False, 1_500, 0, counted=True) in first.frames)
+    node.hub.publish_state(True, 0)
+    await until(lambda: first.frames[-1] == frames.State(True, 0, 0, counted=True))
+
+
+async def test_visible_waits_for_slowest_worker(node, worker, register, until):
+    quick, slow = await worker(node.path), await worker(node.path)
+    await until(counted(node, quick, slow))
+    slow.silent = True
+    revision = node.write(register("a")).revision
+    waiting = asyncio.ensure_future(node.hub.visible(revision))
+    await until(lambda: slow.revision == revision)
+    assert not waiting.done()
+    slow.send(frames.Ack(revision))
+    assert await waiting
+
+
+async def test_visible_times_out_and_lagging_worker_is_killed(node, worker, register, until):
+    first = await worker(node.path)
+    await until(counted(node, first))
+    first.silent = True
+    begin = time.monotonic()
+    revision = node.write(register("a")).revision
+    assert not await node.hub.visible(revision)
+    assert -0.1 < time.monotonic() - begin - limits.VISIBLE_TIMEOUT_S < 3
+    await until(lambda: node.killed == [first.pid])
+    assert await node.hub.visible(revision), "the killed worker must no longer count"
+
+
+async def test_worker_is_not_lagging_before_visibility_timeout(node, worker, register, until):
+    first = await worker(node.path)
+    await until(counted(node, first))
+    now = time.monotonic()
+    node.hub._clock = lambda: now
+    first.silent = True
+    node.write(register("a"))
+    assert not node.hub.lagging_workers()
+    now += limits.VISIBLE_TIMEOUT_S
+    assert node.hub.lagging_workers() == [f"DNS worker 0 (pid {first.pid}) serves revision 0 of 1"]
+
+
+async def test_lagging_worker_is_killed_without_waiters(node, worker, register, until):
+    first = await worker(node.path)
+    await until(counted(node, first))
+    first.silent = True
+    node.write(register("a"))
+    await until(lambda: node.killed == [first.pid], within_s=30)
+
+
+async def test_slow_worker_that_makes_progress_is_not_killed(node, worker, register, until, monkeypatch):
+    """A node that is catching up outruns all its workers. Killing them would stop DNS entirely."""
+    monkeypatch.setattr(limits, "VISIBLE_TIMEOUT_S", 0.3)
+    first = await worker(node.path)
+    await until(lambda: first.has_view() and not node.hub.lagging_workers())
+    first.silent = True
+    for number in range(10):
+        node.write(register(f"i{number}"))
+    for revision in range(1, 11):
+        await asyncio.sleep(0.1)
+        first.send(frames.Ack(revision))
+    assert await node.hub.visible(10)
+    assert node.killed == []
+    node.write(register("j"))
+    await until(lambda: node.killed == [first.pid], within_s=30)
+
+
+async def test_full_view_has_no_deadline_while_worker_reads(node, register, until, monkeypatch):
+    """Sending a million instances takes more than half a minute."""
+    monkeypatch.setattr(frames, "ITEMS_PER_FRAME", 16)
+    command, meta = register("i0"), tuple((key, 1_000 * "x") for key in "abcd")
+    for number in range(1_000):
+        instance = structs.replace(command.instance, id=f"i{number}", meta=meta)
+        node.write(structs.replace(command, instance=instance, new_lease=number + 1))
+    now = time.monotonic()
+    node.hub._clock = lambda: now
+    loop, read = asyncio.get_running_loop(), 0
+    with socket.socket(socket.AF_UNIX) as sock:
+        sock.connect(node.path)
+        sock.setblocking(False)
+        sock.send(frames.encode(frames.Hello(0, 4711)))
+        await until(lambda: node.hub._connections and next(iter(node.hub._connections)).phase == "copying")
+        [connection] = node.hub._connections
+        for part in (1.5, 3.0):  # MB; more than the socket buffers hold
+            now += limits.FEED_SYNC_S_MAX * 0.9
+            while read < part * 1e6:
+                read += len(await loop.sock_recv(sock, 65_536))
+            await until(lambda now=now: not connection.is_overdue(now + 1))
+        assert connection.is_overdue(now + limits.FEED_SYNC_S_MAX)
+
+
+async def test_workers_listed_at_startup_count_before_connecting(node, worker, register, until):
+    node.hub.set_workers([(0, 4711), (1, 4712)])
+    revision = node.write(register("a")).revision
+    assert not await node.hub.visible(revision, timeout_s=0.05)
+    assert len(node.hub.lagging_workers()) == 2
+    assert node.hub.workers() == [(0, None, False), (1, None, False)]
+    waiting = asyncio.ensure_future(node.hub.visible(revision))
+    await worker(node.path, 4711)
+    await worker(node.path, 4712)
+    assert await waiting
+    assert node.hub.lagging_workers() == []
+    assert [status[1:] for status in node.hub.workers()] == [(revision, True)] * 2
+
+
+async def test_replacement_counts_from_first_ack(node, worker, register, until):
+    node.hub.set_workers([(0, 4711)])
+    first = await worker(node.path, 4711)
+    await until(lambda: not node.hub.lagging_workers())
+    await first.close()
+    node.hub.set_workers([])
+    node.hub.set_workers([(0, 4799)])
+    revision = node.write(register("a")).revision
+    async with asyncio.timeout(limits.VISIBLE_TIMEOUT_S / 2):
+        assert await node.hub.visible(revision)
+    assert node.hub.lagging_workers() == ["1 DNS worker(s) are starting"]
+    second = await worker(node.path, 4799)
+    await until(lambda: not node.hub.lagging_workers())
+    second.silent = True
+    revision = node.write(register("b")).revision
+    assert not await node.hub.visible(revision, timeout_s=0.05)
+
+
+async def test_replacement_is_notified_when_it_may_bind(node, worker, until):
+    first = await worker(node.path)
+    await until(lambda: first.kinds() == ["Begin", "End"])
+    acked = first.frames.index(next(frame for frame in first.frames if isinstance(frame, frames.End)))
+    await until(lambda: any(isinstance(frame, frames.State) and frame.counted for frame in first.frames[acked:]))
+
+
+async def test_replacement_is_not_notified_before_it_counts(node, worker, register, until):
+    node.hub.set_workers([(0, 4711)])
+    node.hub.set_workers([(0, 4799)])
+    second = await worker(node.path, 4799)
+    second.silent = True  # its acknowledgment is still in flight
+    await until(lambda: second.kinds() == ["Begin", "End"])
+    node.hub.publish_state(True, 0)
+    assert await node.hub.visible(node.write(register("a")).revision, timeout_s=0.05), "no worker is on the port"
+    await until(lambda: isinstance(second.frames[-1], frames.Changes))
+    assert not any(isinstance(frame, frames.State) and frame.counted for frame in second.frames)
+    second.send(frames.Ack(node.store.revision))
+    await until(lambda: isinstance(second.frames[-1], frames.State) and second.frames[-1].counted)
+    assert not await node.hub.visible(node.write(register("b")).revision, timeout_s=0.05)
+
+
+async def test_node_behind_worker_does_not_let_it_bind(node, worker, register, until):
+    """The worker may still lack writes that the previous node process acknowledged without it."""
+    node.write(register("a"))
+    first = await worker(node.path, 4711)
+    await until(lambda: first.ids == {"a"})
+    await first.close()
+    await node.hub.stop()
+    restarted = node.restarted()
+    await restarted.start(node.path)
+    restarted.set_workers([(0, 4711)])
+    node.write(StartHistory("h1"))
+    restarted.set_store(node.store)
+    await first.connect(node.path)
+    restarted.publish_state(True, 0)
+    await until(lambda: first.frames[-1] == frames.State(True, 0, 0))
+
+
+async def test_disconnected_worker_still_counts(node, worker, register, until):
+    node.hub.set_workers([(0, 4711)])
+    first = await worker(node.path, 4711)
+    await until(lambda: not node.hub.lagging_workers())
+    await first.close()
+    await until(lambda: node.hub.lagging_workers() == ["DNS worker 0 (pid 4711) is not connected"])
+    assert not await node.hub.visible(node.write(register("a")).revision, timeout_s=0.05)
+
+
+async def test_listed_worker_that_never_connects_is_killed(node, until, monkeypatch):
+    monkeypatch.setattr(limits, "WORKER_CONNECT_S_MAX", 0.05)
+    node.hub.set_workers([(0, 4711)])
+    await until(lambda: node.killed == [4711])
+
+
+@pytest.mark.parametrize("host_too", [False, True])
+async def test_node_stall_does_not_kill_workers(node, worker, register, until, monkeypatch, host_too):
+    monkeypatch.setattr(limits, "VISIBLE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(server, "STALL_S", 0.05)
+    first = await worker(node.path)
+    await until(counted(node, first))
+    first.silent = True
+    revision = node.write(register("a")).revision
+    await until(lambda: first.revision == revision)
+    if not host_too:
+        first.send(frames.Ack(revision))
+    stalled = time.monotonic() + 0.25
+    while time.monotonic() < stalled:  # this test and the hub share the loop: nothing else runs now
+        pass
+    await asyncio.sleep(0.06)
+    first.send(frames.Ack(revision))
+    await asyncio.sleep(0.2)
+    assert node.killed == []
+
+
+async def test_stats_are_stored_by_worker_index(node, worker, until):
+    first = await worker(node.path)
+    samples = (frames.Sample("queries_total", (("protocol", "udp"),), 3.0),)
+    first.send(frames.Stats(samples))
+    await until(lambda: node.hub.stats() == {0: samples})
+
+
+@pytest.mark.parametrize(
+    "data",
+    [b"\xff\xff\xff\xff", b"\x00\x00\x00\x03abc", frames.encode(frames.Ack(99)), frames.encode(frames.Hello(0, 1))],
+    ids=["huge", "garbage", "ack of unsent revision", "duplicate hello"],
+)
+async def test_protocol_error_closes_only_that_connection(node, worker, register, until, data):
+    good, bad = await worker(node.path), await worker(node.path)
+    await until(counted(node, good, bad))
+    bad.write(data)
+    await until(lambda: bad.closed)
+    revision = node.write(register("a")).revision
+    assert await node.hub.visible(revision)
+    assert "a" in good.ids
+
+
+async def test_connection_without_hello_times_out(node, until, monkeypatch):
+    monkeypatch.setattr(limits, "FEED_HELLO_S_MAX", 0.05)
+    reader, writer = await asyncio.open_unix_connection(node.path)
+    assert await reader.read(1) == b""
+    writer.close()
+
+
+async def test_connections_above_limit_are_rejected(node, monkeypatch):
+    monkeypatch.setattr(limits, "FEED_CONNECTIONS_MAX", 1)
+    _, first = await asyncio.open_unix_connection(node.path)
+    reader, second = await asyncio.open_unix_connection(node.path)
+    assert await reader.read(1) == b""
+    first.close()
+    second.close()
+
+
+async def test_worker_with_full_backlog_is_disconnected(node, register, until, monkeypatch):
+    monkeypatch.setattr(limits, "FEED_BACKLOG_BYTES_MAX", 10_000)
+    sock = socket.socket(socket.AF_UNIX)
+    sock.connect(node.path)
+    sock.send(frames.encode(frames.Hello(0, 4711, "h1", 0)))
+    await until(lambda: node.hub.lagging_workers() == [] and node.hub.stats())
+    for number in range(5_000):
+        node.write(register(f"i{number}"))
+        if number % 500 == 0:
+            await asyncio.sleep(0)
+    await until(lambda: not node.hub.stats())
+    sock.close()
+
+
+async def test_socket_is_private_and_removed_on_stop(tmp_path):
+    path = tmp_path / "feed"
+    path.touch()  # left behind by a process that was killed
+    hub = FeedHub(lambda pid: None)
+    await hub.start(str(path))
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    await hub.stop()
+    assert not path.exists()
+
+
+def test_kernel_pid_returns_peer_process():
+    here, there = socket.socketpair(socket.AF_UNIX)
+    assert kernel_pid(here) == os.getpid()
+    here.close()
+    there.close()
+
+
+def test_kill_worker_spares_own_process_and_init():
+    kill_worker(os.getpid())
+    kill_worker(1)
+    kill_worker(0)
+    kill_worker(-1)

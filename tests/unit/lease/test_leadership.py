@@ -1,0 +1,38 @@
+"""The error for a command that needs a higher feature level names the cause and the remedy."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from discovery.command import DropToken
+from discovery.errors import Conflict
+from discovery.lease.leadership import require_feature_level
+from discovery.raft.protocol.status import MemberStatus, RaftStatus
+
+UNREACHABLE = (False, None)
+CURRENT = (True, 7)
+
+
+@pytest.mark.parametrize(
+    ("leader", "peers", "cause"),
+    [
+        (None, (UNREACHABLE, UNREACHABLE), "the cluster has not formed because n1 cannot reach n2, n3 (check the"),
+        ("n1", (CURRENT, UNREACHABLE), "the level cannot rise because n1 cannot reach n3 (check the"),
+        ("n1", ((True, 3), CURRENT), "upgrade n2 to a version that supports it"),
+        ("n1", (CURRENT, CURRENT), "the level rises once a leader has heard from every member, so retry"),
+    ],
+    ids=["not formed", "member unreachable", "member outdated", "about to rise"],
+)
+def test_feature_level_error_names_cause(leader, peers, cause):
+    members = tuple(
+        MemberStatus(f"n{number}", "", "", "follower", alive, None, None, level=level)
+        for number, (alive, level) in enumerate((CURRENT, *peers), 1)
+    )
+    status = RaftStatus("n1", "follower", 1, leader, False, 1, 1, 1, members, 0.0, level=1)
+    with pytest.raises(Conflict) as caught:
+        require_feature_level(DropToken("a"), SimpleNamespace(status=lambda: status))
+    detail = caught.value.detail
+    assert detail.startswith(f"this request needs feature level 4, but the cluster is at level 1: {cause}")
+    assert detail.endswith("; nothing was written")
