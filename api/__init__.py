@@ -1,4 +1,4 @@
-"""HTTP API: registration, heartbeats, lookups, keys, operating (``docs/reference/api.md``)."""
+"""The HTTP API: registration, heartbeats, lookups, keys and cluster operations (``docs/reference/api.md``)."""
 
 from __future__ import annotations
 

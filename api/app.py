@@ -1,7 +1,7 @@
-"""The application: finds the endpoint of a request, lets it answer, and shows every error as problem+json.
+"""The application: routes each request to its handler and turns every error into problem+json.
 
-There is no chain of middlewares; what every request needs (:meth:`App.answer`) is one function, because at 10,000
-heartbeats a second each microsecond is a hundredth of a core.
+There is no middleware chain. :meth:`App.handle` does everything that all requests need, because at 10,000 heartbeats a
+second each microsecond costs 1% of a core.
 """
 
 from __future__ import annotations
@@ -58,21 +58,21 @@ _ABSOLUTE: Final = re.compile(r"https?://([^/?#]*)(.*)", re.IGNORECASE)
 _CONSISTENCY: Final = frozenset({"consistency"})
 _READ: Final = _CONSISTENCY | blocking.QUERY
 _VISIBLE: Final = frozenset({"visible"})
-_QUERY_BY_KIND: Final = {"read": _READ, "follow": _CONSISTENCY, "write": _VISIBLE, "plain": frozenset[str]()}
+_QUERY_BY_KIND: Final = {"read": _READ, "stream": _CONSISTENCY, "write": _VISIBLE, "plain": frozenset[str]()}
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """What the API needs to know of the configuration.
+    """The part of the configuration that the API needs.
 
     Args:
-        zone: the DNS suffix served, for the ``dns`` names of instances.
-        hosts: advertised host names, that a ``Host`` header may carry.
-        anonymous: what a request without a token may do, everywhere: ``none`` or a right.
-        own: a token that this node alone knows.
-        rate_limit: requests a second of one client; 0: no limit.
-        allowed: where checks of instances may go.
-        elsewhere: of an edge: finds the node that takes what an edge does not.
-        names: what DNS calls this node, lower case, that a ``Host`` header may carry as well.
+        zone: the DNS suffix, for the ``dns`` names of instances.
+        hosts: advertised host names that are accepted in the ``Host`` header.
+        anonymous: the cluster-wide permission of requests without a token, or ``none``.
+        own: a token that only this node knows.
+        rate_limit: requests per second and client; 0 means no limit.
+        allowed: the addresses that health checks may connect to.
+        elsewhere: on an edge, returns the URL of the node to redirect to.
+        names: this node's own DNS names, in lower case, which are also accepted in the ``Host`` header.
     """
 
     zone: str = "cluster.local"
@@ -86,7 +86,7 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 class App:
-    """Answers requests; one for each node."""
+    """The request dispatcher of one node."""
 
     def __init__(self, registry: Registry, resolver: Resolver, settings: Settings, now: Callable[[], float]) -> None:
         self.registry: Final = registry
@@ -105,7 +105,7 @@ class App:
             hdrs.SERVER: "discovery",
         }
         self._raw: Final = RawEncoder(self._common_headers)
-        self._head_key: object = None  # what the beginning of the last answer of :meth:`respond_json` was made from
+        self._head_key: object = None  # the inputs of the cached head prefix, see respond_json
         self._head_prefix = ""
         self.list_cache: Final = ListCache()
         self.coalescer: Final = Coalescer(registry.waiting, lambda: registry.store.revision, now, self._raw)
@@ -119,14 +119,14 @@ class App:
         self._authorizer: Final = make_authorizer(registry, settings.anonymous, settings.own)
         self._rate_limiter: Final = RateLimiter(settings.rate_limit) if settings.rate_limit else None
         routes = (*ROUTES, *consul.ROUTES)
-        own = routes if settings.elsewhere is None else edge_routes(routes, settings.elsewhere)
-        self._router: Final = Router(map(audited, own))
+        served_routes = routes if settings.elsewhere is None else edge_routes(routes, settings.elsewhere)
+        self._router: Final = Router(map(audited, served_routes))
         self._now: Final = now
 
-    # Answers
+    # Requests
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Answer one request; never raises but for a cancelled task."""
+        """Handle one request. Raises nothing but CancelledError."""
         started = self._now()
         route = "unmatched"
         response: web.StreamResponse
@@ -137,42 +137,42 @@ class App:
                 self._rate_limiter.check(_peer(request), started)
             path, query = self._target(request)
             self._guard.check(request.headers)
-            found = self._router.match(path)
-            if found is None:
+            match = self._router.match(path)
+            if match is None:
                 response = self._no_route(request.method, path)
             else:
-                route = found[0].name
-                response = await self._dispatch(request, found[0], found[1], query)
+                route = match[0].name
+                response = await self._dispatch(request, match[0], match[1], query)
         except RegistryError as error:
             self._reads_rejected += isinstance(error, ReadRejected)
             response = self._error_response(request, error)
         except Exception as error:
-            log.exception("defect in a handler: report it", extra={"route": route})
+            log.exception("internal error in a request handler; please report it", extra={"route": route})
             response = self._error_response(request, problem.internal_error(error))
         if not request.content.is_eof():
-            response.force_close()  # what the client still sends is no request
+            response.force_close()  # the rest of the body must not be parsed as a request
         self.counters.count(route, request.method, response.status, self._now() - started)
         return response
 
     def _target(self, request: web.BaseRequest) -> tuple[str, str]:
-        """Raw path and raw query of the request target (RFC 9112 section 3.2: origin, absolute or asterisk form)."""
+        """Return the raw path and raw query of the request target (RFC 9112 section 3.2)."""
         raw = request.raw_path
-        if not HttpVersion10 <= request.version <= HttpVersion11:  # the parser lets 0.9 and 2.0 pass
-            raise BadRequest("only HTTP/1.0 and HTTP/1.1 are spoken here")
+        if not HttpVersion10 <= request.version <= HttpVersion11:  # the parser accepts 0.9 and 2.0
+            raise BadRequest("only HTTP/1.0 and HTTP/1.1 are supported")
         if "#" in raw:
-            raise BadRequest("the request target must not hold a fragment: # is written %23")
+            raise BadRequest("the request target must not contain a fragment; encode # as %23")
         if hdrs.HOST not in request.headers and request.version >= HttpVersion11:
-            raise BadRequest("a request must carry one Host header (RFC 9112 section 3.2)")
+            raise BadRequest("a request must have exactly one Host header (RFC 9112 section 3.2)")
         if not raw.startswith("/") and raw != "*":
             raw = self._origin_form(raw)
         path, _, query = raw.partition("?")
         return path, query
 
     def _origin_form(self, absolute: str) -> str:
-        """The part of an absolute target that a request without proxy would have sent."""
+        """Return the path and query of an absolute request target."""
         match = _ABSOLUTE.fullmatch(absolute)
         if match is None or not self._guard.accepts(match[1]):
-            raise Forbidden("the request target names another host")
+            raise Forbidden("the host in the request target is not this node")
         rest = match[2]
         return rest if rest.startswith("/") else "/" + rest
 
@@ -181,7 +181,7 @@ class App:
     ) -> web.StreamResponse:
         method = request.method
         endpoint = route.methods.get("GET" if method == "HEAD" else method)
-        if endpoint is None or (endpoint.kind == "follow" and method == "HEAD"):
+        if endpoint is None or (endpoint.kind == "stream" and method == "HEAD"):
             return self._other_method(request, route)
         if not self.registry.store.history and self._is_member:
             await require_state(self.registry, route, endpoint)
@@ -192,7 +192,7 @@ class App:
         try:
             if self._authorizer is not None:
                 await self._authorizer.authorize(call, endpoint)
-            if endpoint.kind in ("read", "follow"):
+            if endpoint.kind in ("read", "stream"):
                 response = await self._reads.respond(call, endpoint)
             else:
                 if endpoint.kind == "write":
@@ -211,12 +211,14 @@ class App:
     def _no_route(self, method: str, path: str) -> web.Response:
         if method == "OPTIONS" and path == "*":  # the server as a whole (RFC 9110 section 9.3.7)
             return self.respond(204, None, "", {hdrs.ALLOW: "DELETE, GET, HEAD, OPTIONS, POST, PUT"})
-        raise NotFound("no such path; the API is under /api/v1")
+        suggestion = self._router.nearest(path)
+        hint = f"did you mean {suggestion}? " if suggestion else "the API is under /api/v1. "
+        raise NotFound(f"no such path; {hint}See /docs for all paths")
 
     def _other_method(self, request: web.BaseRequest, route: Route) -> web.Response:
         if request.method == "OPTIONS":
             return self.respond(204, None, "", {hdrs.ALLOW: route.allow})
-        response = self._error_response(request, MethodNotAllowed(f"{route.pattern} takes {route.allow}"))
+        response = self._error_response(request, MethodNotAllowed(f"{route.pattern} allows only {route.allow}"))
         response.headers[hdrs.ALLOW] = route.allow
         return response
 
@@ -224,74 +226,75 @@ class App:
         visible = call.option("visible")
         if visible is not None and visible != "cluster":
             reject("visible", "must be cluster", visible)
-        call.idempotency_key()  # a bad one is refused also where nothing is kept of it
+        call.idempotency_key()  # reject an invalid key even on endpoints that do not store it
         if endpoint.streams_body:
             return
         call.body = await read_body(self.bodies, call.request, endpoint.body_max or limits.HTTP_BODY_BYTES_MAX)
         if call.body and not endpoint.body_max and call.body.strip() not in (b"", b"{}", b"null"):
-            reject("body", "must be empty here")
+            reject("body", "must be empty for this endpoint")
 
     def recheck_token(self, call: Call) -> None:
-        """Of who has waited. Raises Unauthorized: his token is worth nothing any more."""
+        """Check the token again after a wait. Raises Unauthorized if it has expired or was revoked."""
         if self._authorizer is not None:
             self._authorizer.recheck(call.access)
 
     def on_token_invalid(self, call: Call, end: Callable[[], object]) -> AbstractContextManager[None]:
-        """Have ``end`` called once the token of who watches within the block is worth nothing."""
+        """Call ``end`` if the request's token expires or is revoked within the block."""
         return nullcontext() if self._authorizer is None else self._authorizer.on_token_invalid(call.access, end)
 
     def respond(
         self, status: int, body: bytes | None, content_type: str, headers: Mapping[str, str] | None = None
     ) -> web.Response:
-        """A response with the headers that every answer carries."""
-        every = self._headers(headers)
+        """Return a response with the common headers."""
+        all_headers = self._headers(headers)
         if body is not None:
-            every.setdefault(hdrs.CONTENT_TYPE, content_type)
-        return web.Response(status=status, body=body, headers=every)
+            all_headers.setdefault(hdrs.CONTENT_TYPE, content_type)
+        return web.Response(status=status, body=body, headers=all_headers)
 
     def respond_json(
         self, request: web.BaseRequest, status: int, body: bytes | None, headers: Mapping[str, str]
     ) -> web.StreamResponse:
-        """As :meth:`respond`, for JSON that is told often: most clients get it as bytes that need no more work."""
+        """Return a JSON response like :meth:`respond`, but already serialized for most clients. For hot paths."""
         if not is_keep_alive(request):
             return self.respond(status, body, JSON, headers)
         store = self.registry.store
-        asked = (status, store.revision, store.history, headers)
-        if asked != self._head_key:  # heartbeats come by thousands between two changes
+        key = (status, store.revision, store.history, headers)
+        if key != self._head_key:  # thousands of heartbeats arrive between two revisions
             self._head_key, self._head_prefix = (
-                asked,
+                key,
                 self._raw.head_prefix(status, {**self._state_headers(), **headers}),
             )
         return self._raw.json(self._head_prefix, status, body)
 
     def stream(self, content_type: str, headers: Mapping[str, str]) -> web.StreamResponse:
-        """A 200 whose body comes piece by piece, with the headers that every answer carries."""
+        """Return a streamed 200 response with the common headers."""
         return web.StreamResponse(headers={hdrs.CONTENT_TYPE: content_type, **self._headers(headers)})
 
-    def _headers(self, more: Mapping[str, str] | None) -> dict[str, str]:
-        every = self._state_headers() | self._common_headers
-        if more:
-            every.update(more)
-        return every
+    def _headers(self, extra: Mapping[str, str] | None) -> dict[str, str]:
+        headers = self._state_headers() | self._common_headers
+        if extra:
+            headers.update(extra)
+        return headers
 
     def _state_headers(self) -> dict[str, str]:
-        """What an answer says of the state that it was made from."""
+        """Return the headers that identify the current state."""
         store = self.registry.store
         return {REVISION: str(store.revision), _HISTORY: store.history}
 
     def problem(self, error: RegistryError) -> web.Response:
-        """An error as problem+json."""
+        """Return the error as problem+json."""
         return self.respond(error.status, problem.body(error), problem.CONTENT_TYPE, problem.headers(error))
 
     def _error_response(self, request: web.BaseRequest, error: RegistryError) -> web.Response:
-        """An error in the manner of the API that was asked: Consul's clients read plain text."""
+        """Return the error in the format of the requested API: Consul clients expect plain text."""
         if request.raw_path.startswith(consul.PREFIX):
-            status = 403 if isinstance(error, Unauthorized) else error.status  # 401: it has no tokens at all
+            # Consul's 401 means that ACLs are disabled
+            status = 403 if isinstance(error, Unauthorized) else error.status
             return self.respond(status, problem_text(error), TEXT, problem.headers(error))
         return self.problem(error)
 
     def raw_problem(self, error: RegistryError) -> bytes:
-        """An error as the bytes of a whole answer, for a connection that never had a request."""
+        """Return the error as a serialized response, for a connection without a valid request."""
         response = self.problem(error)
         body = response.body
         assert isinstance(body, bytes)
@@ -301,17 +304,17 @@ class App:
         return f"HTTP/1.1 {error.status} {response.reason}\r\n{head}\r\n".encode() + body
 
     def metrics(self) -> bytes:
-        """The exposition of ``/metrics``."""
+        """Return the body of ``/metrics``."""
         assert self._exposition is not None
         return self._exposition.text()
 
     def attach(self, server: Server, streams: XdsStats | None) -> None:
-        """Let ``/metrics`` show the connections of ``server``, and the streams of xDS if there are any."""
+        """Include the connections of ``server`` and the xDS streams, if any, in ``/metrics``."""
         self._exposition = Exposition(self.registry, self.counters, server, self, streams)
 
     @property
     def waiting_count(self) -> int:
-        """Requests that wait for changes, watches among them."""
+        """The number of blocking queries and watches."""
         return self.long_polls.count
 
     @property
@@ -321,12 +324,12 @@ class App:
 
     @property
     def watch_count(self) -> int:
-        """Watches."""
+        """The number of open watches."""
         return self.watches.count
 
     @property
     def watches_ended(self) -> Mapping[str, int]:
-        """How many watches ended, by reason."""
+        """The number of ended watches, by reason."""
         return self.watches.ended
 
 
@@ -337,11 +340,11 @@ def _peer(request: web.BaseRequest) -> str:
 
 
 async def _drain(request: web.BaseRequest) -> None:
-    """Return once the client has taken the answers before this one."""
+    """Wait until the client has read the earlier responses on this connection."""
     try:
         await request.writer.drain()
     except ConnectionError:
-        raise BadRequest("the client went away") from None
+        raise BadRequest("the client disconnected") from None
 
 
 def make_app(
@@ -352,10 +355,10 @@ def make_app(
     streams: XdsStats | None = None,
     now: Callable[[], float] = time.monotonic,
 ) -> Server:
-    """The HTTP server of a node, for :func:`serve` or ``aiohttp.web.ServerRunner``; call it in the running loop.
+    """Return the HTTP server of a node, for :func:`serve` or ``aiohttp.web.ServerRunner``. Needs a running loop.
 
-    ``streams`` is the node's server of xDS, if it has one: ``/metrics`` shows it.
-    It is aiohttp's low-level server, not an ``Application``: see :mod:`discovery.api.http.server`.
+    ``streams`` is the node's xDS server, if any, for ``/metrics``. The result is a low-level aiohttp server, not an
+    ``Application``: see :mod:`discovery.api.http.server`.
     """
     app = App(registry, resolver, settings, now)
     server = Server(app.handle, app)

@@ -1,7 +1,8 @@
-"""Who may ask for what: judged once for every request, after path and query were taken apart and before the body.
+"""Authentication, authorization and the audit log.
 
-The table of routes says which right an endpoint takes and over what; here stands what that is for a request. Names are
-compared as the handlers use them: decoded once, in lower case where they are labels.
+Each request is authorized once, after its path and query are parsed and before its body is read. The route table gives
+the permission and scope of each endpoint; this module resolves the scope to resources. Names are compared as the
+handlers use them: percent-decoded once, and in lower case if they are labels.
 """
 
 from __future__ import annotations
@@ -32,19 +33,19 @@ from discovery.model import Token
 from discovery.security import tokens
 
 log: Final = logging.getLogger("discovery.audit")
-DENIAL_LOG_LINES_MAX: Final = 20  # in the log
+DENIAL_LOG_LINES_MAX: Final = 20  # per interval
 DENIAL_LOG_INTERVAL_S: Final = 10.0
-RECHECK_INTERVAL_S: Final = 2.0  # whether those who watch still may
-CATCH_UP_INTERVAL_S: Final = 0.05  # whatever strangers show
+RECHECK_INTERVAL_S: Final = 2.0  # how often the tokens of open watches are checked
+CATCH_UP_INTERVAL_S: Final = 0.05  # limits the load that unknown tokens can put on the leader
 CONSUL_PREFIX: Final = "/v1/"
 _CONSUL_TOKEN: Final = istr("X-Consul-Token")
 
 
 def _path_resources(call: Call) -> Sequence[AccessTarget]:
-    given = call.parameters
-    if "key" in given:
-        return [AccessTarget(key=codec.percent_decode("key", given["key"]), prefix=kv.is_prefix(call))]
-    return [AccessTarget(codec.ascii_lower(given["namespace"]), codec.ascii_lower(given["service"]))]
+    parameters = call.parameters
+    if "key" in parameters:
+        return [AccessTarget(key=codec.percent_decode("key", parameters["key"]), prefix=kv.is_prefix(call))]
+    return [AccessTarget(codec.ascii_lower(parameters["namespace"]), codec.ascii_lower(parameters["service"]))]
 
 
 def _query_resources(call: Call) -> Sequence[AccessTarget]:
@@ -59,15 +60,15 @@ def _query_resources(call: Call) -> Sequence[AccessTarget]:
 def _consul_request(call: Call) -> ConsulRequest:
     try:
         return ConsulRequest(call)
-    except ConsulError as refused:
-        raise BadRequest(refused.text) from None
+    except ConsulError as error:
+        raise BadRequest(error.text) from None
 
 
 def _consul_key_resources(call: Call) -> Sequence[AccessTarget]:
-    """Trees are kept in one place or two, see :func:`discovery.api.consul.protocol.names.kv_prefixes`."""
-    key, ask = codec.percent_decode("key", call.parameters["key"]), _consul_request(call)
-    if ask.has("recurse") or ask.has("keys"):
-        return [AccessTarget(key=one, prefix=True) for one in names.kv_prefixes(key)]
+    """Return the requested key or prefixes. A Consul key tree is stored under one or two prefixes."""
+    key, request = codec.percent_decode("key", call.parameters["key"]), _consul_request(call)
+    if request.has("recurse") or request.has("keys"):
+        return [AccessTarget(key=prefix, prefix=True) for prefix in names.kv_prefixes(key)]
     return [AccessTarget(key=names.kv_key(key))]
 
 
@@ -82,23 +83,23 @@ _RESOURCES_BY_SCOPE: Final[Mapping[Scope, Callable[[Call], Sequence[AccessTarget
 
 
 class TokenAccess(Access):
-    """What the holder of a token may do: what its rules say, and what ``anybody`` may who shows none."""
+    """The permissions of a token: its own rules plus those of anonymous requests."""
 
     __slots__ = ("token",)
 
-    def __init__(self, token: Token, anybody: Access) -> None:
-        super().__init__((*anybody.rules, *filter(None, map(acl.parse_rule, token.rules))), token.name)
+    def __init__(self, token: Token, anonymous: Access) -> None:
+        super().__init__((*anonymous.rules, *filter(None, map(acl.parse_rule, token.rules))), token.name)
         self.token: Final = token
 
 
 class Authorizer:
-    """Judges requests.
+    """The access control of one node.
 
     Args:
-        registry: whose state has the tokens.
-        anonymous: what who shows no token may do.
-        own: the node's own token, which is no part of the state.
-        wall: seconds since 1970.
+        registry: holds the tokens.
+        anonymous: the permissions of requests without a token.
+        own: the node's own token, which is not in the replicated state.
+        wall: returns Unix time in seconds.
     """
 
     def __init__(
@@ -117,7 +118,7 @@ class Authorizer:
         self._log_window_start = 0.0
 
     async def authorize(self, call: Call, endpoint: Endpoint) -> None:
-        """Pass, and note on the call what who asks may do. Raises Unauthorized, Forbidden."""
+        """Check the endpoint's permission and set ``call.access``. Raises Unauthorized, Forbidden."""
         if endpoint.permission == "open":
             return
         text = _request_token(call)
@@ -126,38 +127,43 @@ class Authorizer:
             if not access.allows_any(endpoint.permission):
                 raise permission_error(access, endpoint.permission, "anything")
             return
-        for what in _RESOURCES_BY_SCOPE[endpoint.scope](call):
-            call.require(endpoint.permission, what)
+        for resource in _RESOURCES_BY_SCOPE[endpoint.scope](call):
+            call.require(endpoint.permission, resource)
 
     def log_denial(self, call: Call, error: RegistryError) -> None:
-        """A line for who was refused; of a flood only some, and how many there were."""
+        """Log a denied request. Log lines are rate limited, and each includes the total count."""
         self._denials += 1
         now = self._wall()
         if not 0 <= now - self._log_window_start < DENIAL_LOG_INTERVAL_S:
             self._log_window_start, self._logged = now, 0
         self._logged += 1
         if self._logged <= DENIAL_LOG_LINES_MAX:
-            log.info("refused: %s, %d so far: %s", _describe(call), self._denials, error.detail)
+            log.info("access denied: %s (%d so far): %s", _describe(call), self._denials, error.detail)
 
     async def authenticate(self, text: str) -> Access:
-        """What a token allows, or who shows none. Raises Unauthorized: it is none, or no more; Unavailable."""
+        """Return the permissions of a token, or the anonymous ones for an empty string.
+
+        Raises:
+            Unauthorized: the token is unknown, expired or revoked.
+            Unavailable: this node cannot find out whether the token exists.
+        """
         if not text:
             return self._anonymous
         name, _, secret = text.partition(".")
         token = self._verify(name, secret) or await self._verify_after_catch_up(name, secret)
         if self._is_expired(token):
-            raise Unauthorized(f"this token, {name}, has expired: have another made by `discovery tokens create`")
-        known = self._access_by_name.get(name)
-        if known is None or known.token is not token:
+            raise Unauthorized(f"token {name} has expired; create a new one with `discovery tokens create`")
+        access = self._access_by_name.get(name)
+        if access is None or access.token is not token:
             if len(self._access_by_name) > limits.TOKENS_MAX:
                 self._access_by_name.clear()
-            known = self._access_by_name[name] = TokenAccess(token, self._anonymous)
-        return known
+            access = self._access_by_name[name] = TokenAccess(token, self._anonymous)
+        return access
 
     def recheck(self, access: Access) -> None:
-        """Of who was let in a while ago. Raises Unauthorized: his token has expired since, or was revoked."""
+        """Check an earlier authorization again. Raises Unauthorized if its token has since expired or been revoked."""
         if isinstance(access, TokenAccess) and not self._is_valid(access.token):
-            raise Unauthorized("this token has expired, or was revoked")
+            raise Unauthorized("this token has expired or was revoked")
 
     def _is_valid(self, token: Token) -> bool:
         return self._find(token.name) == token and not self._is_expired(token)
@@ -167,7 +173,7 @@ class Authorizer:
 
     @contextlib.contextmanager
     def on_token_invalid(self, access: Access, end: Callable[[], object]) -> Iterator[None]:
-        """Have ``end`` called as soon as the token is worth nothing, within the block."""
+        """Call ``end`` if the token expires or is revoked within the block."""
         if access is self._anonymous:
             yield
             return
@@ -201,19 +207,23 @@ class Authorizer:
         return token if tokens.matches(token or _DUMMY_TOKEN, secret) else None
 
     async def _verify_after_catch_up(self, name: str, secret: str) -> Token:
-        """A token that another node may have made a moment ago, or made anew in place of one that is known here.
+        """Verify a token that another node may have just created or replaced.
 
-        A wrong secret and a wrong name take the same time, so that nobody learns which names there are.
-        Raises Unauthorized, Unavailable: that cannot be known now.
+        A wrong secret and a wrong name take the same time, so that timing does not reveal which names exist.
+
+        Raises:
+            Unauthorized: the token is invalid.
+            Unavailable: this node cannot catch up with the leader.
         """
-        if "@" not in name and not await self._wait_for_catch_up():  # a node's own is made by nobody else
-            raise Unavailable("this node knows no such token, and cannot learn now whether there is one: ask another")
+        # a node's own token (NAME@NODE) is never created elsewhere
+        if "@" not in name and not await self._wait_for_catch_up():
+            raise Unavailable("cannot verify the token: this node is not in sync with a leader; try another node")
         if (token := self._verify(name, secret)) is None:
-            raise Unauthorized("this token is not known here: it is wrong, or was revoked")
+            raise Unauthorized("invalid token: it is unknown to this node or was revoked")
         return token
 
     async def _wait_for_catch_up(self) -> bool:
-        """Whether all is known now that was done before. All who ask meanwhile share one round of the leader."""
+        """Return whether this node has applied all earlier writes. Concurrent callers share one read barrier."""
         if self._pending_catch_up is None:
             self._pending_catch_up = asyncio.get_running_loop().create_task(self._catch_up())
         return await asyncio.shield(self._pending_catch_up)
@@ -224,7 +234,7 @@ class Authorizer:
         self._pending_catch_up, self._caught_up_at = (
             None,
             loop.time(),
-        )  # who comes from now on asks for what was done since
+        )  # later callers need a new barrier
         try:
             async with asyncio.timeout(limits.TOKEN_CATCH_UP_S_MAX):
                 await self._registry.tokens()
@@ -241,7 +251,7 @@ class EdgeRegistry(Protocol):
 
 
 class EdgeAuthorizer(Authorizer):
-    """A gate that checks tokens only while the edge's cluster refuses anonymous reads.
+    """An authorizer that checks tokens only while the edge's cluster refuses anonymous reads.
 
     An edge redirects every other request to a node, so reading is the only permission to inherit.
     """
@@ -264,7 +274,7 @@ class EdgeAuthorizer(Authorizer):
 
 
 def make_authorizer(registry: Registry, anonymous: str, own: Token | None) -> Authorizer | None:
-    """Who judges, if anybody must: not where who shows no token may do everything."""
+    """Return the authorizer for an anonymous permission, or ``None`` if anonymous requests may do everything."""
     if anonymous == acl.INHERIT:
         return EdgeAuthorizer(registry, own)
     return None if anonymous == "operate" else Authorizer(registry, acl.global_access(anonymous), own)
@@ -274,7 +284,7 @@ _DUMMY_TOKEN: Final = Token("", bytes(32), ())
 
 
 def _request_token(call: Call) -> str:
-    """The token that a request shows; Consul's clients have three ways."""
+    """Return the request's token, or an empty string. Consul clients can send it in three ways."""
     headers = call.request.headers
     if text := bearer_token(headers.get(hdrs.AUTHORIZATION, "")):
         return text
@@ -284,25 +294,27 @@ def _request_token(call: Call) -> str:
 
 
 def bearer_token(authorization: str) -> str:
-    """The token of an ``Authorization`` header, or nothing (RFC 6750 section 2.1)."""
+    """Return the token in an ``Authorization`` header, or an empty string (RFC 6750 section 2.1)."""
     scheme, _, text = authorization.partition(" ")
     return text.strip() if scheme.lower() == "bearer" else ""
 
 
 def audited(route: Route) -> Route:
-    """The route, with a line in the log for each request that takes the right to operate: who did what, and its end."""
-    if all(one.permission != "operate" for one in route.methods.values()):
+    """Return the route with audit logging: each ``operate`` request is logged with its client and outcome."""
+    if all(endpoint.permission != "operate" for endpoint in route.methods.values()):
         return route
     methods = {
-        method: structs.replace(one, handler=_audited(one.handler)) if one.permission == "operate" else one
-        for method, one in route.methods.items()
+        method: structs.replace(endpoint, handler=_audited(endpoint.handler))
+        if endpoint.permission == "operate"
+        else endpoint
+        for method, endpoint in route.methods.items()
     }
     return structs.replace(route, methods=methods)
 
 
 def _audited(handler: Callable[[Call], Awaitable[web.StreamResponse]]) -> Callable[[Call], Awaitable[object]]:
-    async def answer(call: Call) -> web.StreamResponse:
-        outcome: object = "cut off"
+    async def handle(call: Call) -> web.StreamResponse:
+        outcome: object = "aborted"
         try:
             response = await handler(call)
             outcome = response.status
@@ -311,12 +323,12 @@ def _audited(handler: Callable[[Call], Awaitable[web.StreamResponse]]) -> Callab
             outcome = f"{error.status}, {error.detail}"
             raise
         finally:
-            log.info("operating: %s: %s", _describe(call), outcome)
+            log.info("operator request: %s: %s", _describe(call), outcome)
 
-    return answer
+    return handle
 
 
 def _describe(call: Call) -> str:
-    """Who asked for what, for the log; the query may hold a token."""
+    """Describe a request for the log, without its query, which may contain a token."""
     path = codec.excerpt(call.request.raw_path.partition("?")[0])
-    return f"{call.actor or 'somebody'} asked {call.request.method} {path}"
+    return f"{call.actor or 'unknown'} {call.request.method} {path}"

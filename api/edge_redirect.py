@@ -1,6 +1,6 @@
-"""What an edge does not answer itself: it names the node that does, by 307 (RFC 9110 section 15.4.8).
+"""Redirect the requests that an edge cannot serve to a node, with 307 (RFC 9110 section 15.4.8).
 
-That is whatever takes the right to register or to operate, and what only nodes know: leases, quotas and sessions.
+These are all requests that need the ``register`` or ``operate`` permission, and reads of leases, quotas and sessions.
 """
 
 from __future__ import annotations
@@ -20,51 +20,51 @@ from discovery.errors import Unavailable
 NODE_ONLY_READS: Final = frozenset(
     {"lease", "quotas", "consul_session_info", "consul_session_list", "consul_session_node"}
 )
-"""Routes whose reads a node answers."""
+"""Routes whose data only nodes have."""
 
 NodeUrl = Callable[[], str]
-"""The URL of a node. Raises NotApplied when none is known to live."""
+"""Returns the URL of a node. Raises NotApplied if no node is known to be alive."""
 
 
-def edge_routes(routes: Iterable[Route], where: NodeUrl) -> Iterator[Route]:
-    """The routes as an edge has them."""
+def edge_routes(routes: Iterable[Route], node_url: NodeUrl) -> Iterator[Route]:
+    """Yield the routes as an edge serves them."""
 
-    async def answer(call: Call) -> web.StreamResponse:
-        url = where() + _target(call.request.raw_path)
+    async def redirect(call: Call) -> web.StreamResponse:
+        url = node_url() + _target(call.request.raw_path)
         document = {
             "type": "/problems/elsewhere",
-            "title": "Ask a node",
+            "title": "Redirect to a node",
             "status": 307,
-            "detail": f"this is an edge, which answers reads only; nothing was changed: ask {url}",
+            "detail": f"this edge is read-only and nothing was changed; send the request to {url}",
         }
         return call.app.respond(307, codec.encode(document), problem.CONTENT_TYPE, {hdrs.LOCATION: url})
 
     for route in routes:
         methods = {
-            method: Endpoint(answer, "plain", permission="open")
-            if _is_redirected(route, one)
-            else _requiring_state(route, one)
-            for method, one in route.methods.items()
+            method: Endpoint(redirect, "plain", permission="open")
+            if _is_redirected(route, endpoint)
+            else _requiring_state(route, endpoint)
+            for method, endpoint in route.methods.items()
         }
         yield structs.replace(route, methods=methods)
 
 
 def _requiring_state(route: Route, endpoint: Endpoint) -> Endpoint:
-    """A read that is not answered by an empty state: before a node has told it, nobody knows what there is."""
+    """Wrap a read so that it fails until the edge has a state. An empty state would report that nothing exists."""
     if endpoint.permission == "open" or route.name == "metrics":
         return endpoint
 
-    async def answer(call: Call) -> web.StreamResponse:
+    async def handle(call: Call) -> web.StreamResponse:
         if not call.store.history:
-            raise Unavailable("no node has told this edge the state yet: ask another")
+            raise Unavailable("this edge has not received the cluster's state yet; try another edge or a node")
         response: web.StreamResponse = await endpoint.handler(call)
         return response
 
-    return structs.replace(endpoint, handler=answer)
+    return structs.replace(endpoint, handler=handle)
 
 
 def _target(raw: str) -> str:
-    """Path and query as they came; of an absolute target too."""
+    """Return the raw path and query, also of an absolute target."""
     return raw if raw.startswith("/") else "/" + raw.partition("://")[2].partition("/")[2]
 
 

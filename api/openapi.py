@@ -1,4 +1,4 @@
-"""``/openapi.json``: OpenAPI 3.1 of the route table and of the shapes that the handlers read and answer by. Pure."""
+"""Generate ``/openapi.json`` (OpenAPI 3.1) from the route table and the request and response types. No I/O."""
 
 from __future__ import annotations
 
@@ -23,38 +23,38 @@ _REF: Final = "#/components/schemas/{name}"
 _COMMON_ERRORS: Final = (400, 401, 403, 404, 408, 415, 429, 431, 500, 503)
 ERRORS: Final[Mapping[str, tuple[int, ...]]] = {
     "read": (*_COMMON_ERRORS, 410),
-    "follow": (*_COMMON_ERRORS, 410),
+    "stream": (*_COMMON_ERRORS, 410),
     "write": (*_COMMON_ERRORS, 409, 412, 413, 417, 422, 504),
     "plain": _COMMON_ERRORS,
 }
-"""What each kind of endpoint may refuse with."""
+"""The error statuses of each kind of endpoint."""
 QUERY_BY_KIND: Final[Mapping[str, tuple[str, ...]]] = {
     "read": ("consistency", "index", "wait"),
-    "follow": ("consistency",),
+    "stream": ("consistency",),
     "write": ("visible",),
     "plain": (),
 }
-"""The parameters that every endpoint of a kind takes."""
+"""The query parameters that all endpoints of a kind accept."""
 HEADERS: Final[Mapping[str, str]] = {
-    "X-Registry-Revision": "the node's revision",
-    "X-Registry-History": "the line of revisions it belongs to",
-    "X-Registry-Node": "the node that answered",
+    "X-Registry-Revision": "The node's current revision",
+    "X-Registry-History": "The ID of the history that the revision belongs to",
+    "X-Registry-Node": "The ID of the responding node",
 }
 
 
 def document(routes: Iterable[Route]) -> Document:
-    """The whole description."""
+    """Return the OpenAPI document."""
     routes = list(routes)
-    types = {one for route in routes for endpoint in route.methods.values() for one in _types(endpoint)}
-    named = sorted(types | {ProblemView}, key=str)
-    schemas, components = msgspec.json.schema_components(named, ref_template=_REF)
-    by_type = dict(zip(named, schemas, strict=True))
+    types = {type_ for route in routes for endpoint in route.methods.values() for type_ in _types(endpoint)}
+    ordered = sorted(types | {ProblemView}, key=str)
+    schemas, components = msgspec.json.schema_components(ordered, ref_template=_REF)
+    by_type = dict(zip(ordered, schemas, strict=True))
     return {
         "openapi": "3.1.0",
         "info": {
             "title": "Service discovery",
             "version": discovery.__version__,
-            "description": "Registration under leases, lookup, keys, transactions, following. Errors are problem+json.",
+            "description": "Service registration, lookups, leases, keys and watches. Errors are problem+json.",
         },
         "paths": {_path(route): _path_item(route, by_type) for route in routes},
         "components": {"schemas": components, "securitySchemes": {_SCHEME: {"type": "http", "scheme": "bearer"}}},
@@ -62,11 +62,11 @@ def document(routes: Iterable[Route]) -> Document:
 
 
 def _types(endpoint: Endpoint) -> list[Any]:
-    """The types among its answers; those of several media types stand in a mapping."""
-    found = [
-        kind for one in endpoint.responses.values() for kind in (one.values() if isinstance(one, dict) else (one,))
+    """Return the endpoint's response types. A response with several media types is a mapping of types."""
+    types = [
+        kind for body in endpoint.responses.values() for kind in (body.values() if isinstance(body, dict) else (body,))
     ]
-    return [one for one in found if one not in (None, bytes)]
+    return [body for body in types if body not in (None, bytes)]
 
 
 def _path(route: Route) -> str:
@@ -86,11 +86,11 @@ def _path_item(route: Route, types: Mapping[Any, Any]) -> Document:
 
 
 def _operation(route: Route, method: str, endpoint: Endpoint, types: Mapping[Any, Any]) -> Document:
-    text = (endpoint.handler.__doc__ or "").partition("\n")[0]
-    found: Document = {
+    summary = (endpoint.handler.__doc__ or "").partition("\n")[0]
+    operation: Document = {
         "operationId": f"{method.lower()}_{route.name}",
         "tags": [_tag(route)],
-        "summary": text.partition("``: ")[2] or text.replace("``", ""),
+        "summary": summary.replace("``", ""),
         "parameters": [_query(name) for name in sorted({*endpoint.query, *QUERY_BY_KIND[endpoint.kind]})],
         "responses": _responses(endpoint, types),
         "x-right": endpoint.permission,
@@ -98,14 +98,14 @@ def _operation(route: Route, method: str, endpoint: Endpoint, types: Mapping[Any
     }
     if endpoint.kind == "write":
         key = {"name": "Idempotency-Key", "in": "header", "schema": {"type": "string", "pattern": "^[!-~]{1,255}$"}}
-        found["parameters"].append({**key, "description": "repeating the request within 10 minutes is safe"})
+        operation["parameters"].append({**key, "description": "Makes it safe to repeat the request within 10 minutes"})
     if "if_revision" in endpoint.query:
-        none = {"name": "If-None-Match", "in": "header", "schema": {"type": "string", "const": "*"}}
-        found["parameters"].append({**none, "description": "only if there is none yet, as if_revision=0"})
+        header = {"name": "If-None-Match", "in": "header", "schema": {"type": "string", "const": "*"}}
+        operation["parameters"].append({**header, "description": "Create only; the same as if_revision=0"})
     body = _body(endpoint)
     if body is not None:
-        found["requestBody"] = body
-    return found
+        operation["requestBody"] = body
+    return operation
 
 
 def _tag(route: Route) -> str:
@@ -114,8 +114,8 @@ def _tag(route: Route) -> str:
 
 
 def _query(name: str) -> Document:
-    schema, about = QUERY[name]
-    return {"name": name, "in": "query", "schema": dict(schema), "description": about}
+    schema, description = QUERY[name]
+    return {"name": name, "in": "query", "schema": dict(schema), "description": description}
 
 
 def _body(endpoint: Endpoint) -> Document | None:
@@ -127,23 +127,25 @@ def _body(endpoint: Endpoint) -> Document | None:
 
 
 def _responses(endpoint: Endpoint, types: Mapping[Any, Any]) -> Document:
-    shown: Document = {
-        str(status): _response(status, one, endpoint, types) for status, one in endpoint.responses.items()
+    responses: Document = {
+        str(status): _response(status, body, endpoint, types) for status, body in endpoint.responses.items()
     }
     if endpoint.etag:
-        shown["304"] = {"description": "as the ETag says that you have it"}
+        responses["304"] = {"description": "Not Modified: If-None-Match matches the current ETag"}
     for status in ERRORS[endpoint.kind]:
         content = {problem.CONTENT_TYPE: {"schema": types[ProblemView]}}
-        shown.setdefault(str(status), {"description": HTTPStatus(status).phrase, "content": content})
-    return shown
+        responses.setdefault(str(status), {"description": HTTPStatus(status).phrase, "content": content})
+    return responses
 
 
-def _response(status: int, one: Any, endpoint: Endpoint, types: Mapping[Any, Any]) -> Document:
-    found: Document = {
+def _response(status: int, body: Any, endpoint: Endpoint, types: Mapping[Any, Any]) -> Document:
+    response: Document = {
         "description": HTTPStatus(status).phrase,
-        "headers": {name: {"schema": {"type": "string"}, "description": about} for name, about in HEADERS.items()},
+        "headers": {
+            name: {"schema": {"type": "string"}, "description": description} for name, description in HEADERS.items()
+        },
     }
-    if one is not None:
-        several = one if isinstance(one, dict) else {endpoint.media: one}
-        found["content"] = {media: {"schema": types.get(kind, {})} for media, kind in several.items()}
-    return found
+    if body is not None:
+        by_media = body if isinstance(body, dict) else {endpoint.media: body}
+        response["content"] = {media: {"schema": types.get(kind, {})} for media, kind in by_media.items()}
+    return response

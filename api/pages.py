@@ -1,20 +1,24 @@
-"""What people look at in a browser: the page of the registry, the description of the API, and the page that shows it.
+"""The web UI, the OpenAPI document and the API documentation page.
 
-A page is a file of HTML, one of CSS and ES modules: no build step, nothing from elsewhere. Its policy allows what comes
-from this node alone, and no text that is turned into HTML (trusted types). Browsers ask each time whether a file is
-still the same, so that after an upgrade no old module meets a new one.
+A page consists of HTML, CSS and ES modules, with no build step and no external resources. Its Content Security Policy
+allows only this node as a source and forbids turning text into HTML (Trusted Types). Browsers revalidate every file, so
+that old and new modules are never mixed after an upgrade.
+
+All files are read at import time. A node that is still running after a new version was installed must not load the new
+files.
 """
 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
-import msgspec
 from aiohttp import hdrs, web
 
+from discovery.api import openapi
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
@@ -30,98 +34,79 @@ _CACHE_5_MINUTES: Final = "max-age=300"
 _REVALIDATE: Final = "no-cache"
 
 
-class Page(msgspec.Struct, frozen=True):
-    """A file that is served as it is."""
-
-    name: str
-    file: str
-    path: str
-
-    @property
-    def media(self) -> str:
-        """Its type."""
-        return MEDIA[Path(self.file).suffix]
-
-    @property
-    def route(self) -> Route:
-        """Where it is: open to everybody, it holds nothing of the registry."""
-
-        async def get(call: Call) -> web.Response:
-            """A page for people, or a file of it."""
-            return _file_response(call, self.file)
-
-        return Route(
-            self.name,
-            self.path,
-            {"GET": Endpoint(get, "plain", responses={200: bytes}, media=self.media, permission="open")},
-        )
+def _load(path: Path) -> tuple[bytes, str]:
+    """Return the content and ETag of a file."""
+    data = path.read_bytes()
+    return data, f'"{hashlib.blake2b(data, digest_size=12).hexdigest()}"'
 
 
-async def ui_file(call: Call) -> web.Response:
-    """``GET /ui/{file}``: a module, the style or the icon of the page."""
-    file = f"ui/{call.parameters['file']}"
-    if file not in _ui_files():
-        raise NotFound("no such file of the page /ui")
-    return _file_response(call, file)
-
-
-async def redirect_to_ui(call: Call) -> web.Response:
-    """``GET /``: to the page, for who types the address of a node alone."""
-    return call.app.respond(302, None, "", {hdrs.LOCATION: "ui"})
-
-
-@cache
-def _ui_files() -> frozenset[str]:
-    return frozenset(f"ui/{path.name}" for path in (FOLDER / "ui").iterdir() if path.suffix in MEDIA)
+_FILES: Final = {
+    f"{folder}/{path.name}": _load(path)
+    for folder in ("docs", "ui")
+    for path in (FOLDER / folder).iterdir()
+    if path.suffix in MEDIA
+}
 
 
 def _file_response(call: Call, file: str) -> web.Response:
-    """The file, or 304 to who has it (RFC 9110 section 13.1.2)."""
-    data, tag = _file(file)
+    """Return the file, or 304 if the client has it (RFC 9110 section 13.1.2)."""
+    data, etag = _FILES[file]
     headers: dict[str, str] = {
         hdrs.CONTENT_SECURITY_POLICY: POLICY,
         hdrs.CACHE_CONTROL: _REVALIDATE,
-        hdrs.ETAG: tag,
+        hdrs.ETAG: etag,
         "Referrer-Policy": "no-referrer",
     }
-    if tag in call.request.headers.get(hdrs.IF_NONE_MATCH, ""):
+    if etag in call.request.headers.get(hdrs.IF_NONE_MATCH, ""):
         return call.app.respond(304, None, "", headers)
     return call.app.respond(200, data, f"{MEDIA[Path(file).suffix]}; charset=utf-8", headers)
 
 
-@cache
-def _file(name: str) -> tuple[bytes, str]:
-    data = (FOLDER / name).read_bytes()
-    return data, f'"{hashlib.blake2b(data, digest_size=12).hexdigest()}"'
+def _file_route(name: str, path: str, file: str) -> Route:
+    """Return the route of a static file. It needs no token, because it contains no registry data."""
+
+    async def get(call: Call) -> web.Response:
+        """Get a web page or one of its files."""
+        return _file_response(call, file)
+
+    media = MEDIA[Path(file).suffix]
+    return Route(name, path, {"GET": Endpoint(get, "plain", responses={200: bytes}, media=media, permission="open")})
 
 
-async def openapi(call: Call) -> web.Response:
-    """``GET /openapi.json``: the API in OpenAPI 3.1."""
-    return call.app.respond(200, _described(), JSON, {hdrs.CACHE_CONTROL: _CACHE_5_MINUTES})
+async def ui_file(call: Call) -> web.Response:
+    """Get a script, style sheet or icon of the web UI."""
+    file = f"ui/{call.parameters['file']}"
+    if file not in _FILES:
+        raise NotFound("no such file in the web UI")
+    return _file_response(call, file)
 
 
-@cache
-def _described() -> bytes:
-    from discovery.api.openapi import document  # the table of routes names this handler
-    from discovery.api.routes import ROUTES
-
-    return codec.encode(document(ROUTES))
+async def redirect_to_ui(call: Call) -> web.Response:
+    """Redirect to the web UI."""
+    return call.app.respond(302, None, "", {hdrs.LOCATION: "ui"})
 
 
-ROUTES: Final = (
-    Route(
-        "openapi",
-        "/openapi.json",
-        {"GET": Endpoint(openapi, "plain", responses={200: dict[str, Any]}, permission="open")},
-    ),
-    Page("docs", "docs/docs.html", "/docs").route,
-    Page("docs_css", "docs/docs.css", "/docs/docs.css").route,
-    Page("docs_js", "docs/docs.js", "/docs/docs.js").route,
-    Page("ui", "ui/ui.html", "/ui").route,
-    Route(
-        "ui_file",
-        "/ui/{file}",
-        {"GET": Endpoint(ui_file, "plain", responses={200: bytes}, media="text/javascript", permission="open")},
-    ),
-    Route("front", "/", {"GET": Endpoint(redirect_to_ui, "plain", responses={302: None}, permission="open")}),
-)
+def with_pages(api_routes: Sequence[Route]) -> tuple[Route, ...]:
+    """Return ``api_routes`` followed by the routes of the pages. ``/openapi.json`` describes all of them."""
+
+    @cache
+    def document() -> bytes:
+        return codec.encode(openapi.document(routes))
+
+    async def get_openapi(call: Call) -> web.Response:
+        """Get this API's description in OpenAPI 3.1."""
+        return call.app.respond(200, document(), JSON, {hdrs.CACHE_CONTROL: _CACHE_5_MINUTES})
+
+    description = Endpoint(get_openapi, "plain", responses={200: dict[str, Any]}, permission="open")
+    asset = Endpoint(ui_file, "plain", responses={200: bytes}, media="text/javascript", permission="open")
+    routes = (
+        *api_routes,
+        Route("openapi", "/openapi.json", {"GET": description}),
+        _file_route("docs", "/docs", "docs/docs.html"),
+        _file_route("docs_css", "/docs/docs.css", "docs/docs.css"),
+        _file_route("docs_js", "/docs/docs.js", "docs/docs.js"),
+        _file_route("ui", "/ui", "ui/ui.html"),
+        Route("ui_file", "/ui/{file}", {"GET": asset}),
+        Route("front", "/", {"GET": Endpoint(redirect_to_ui, "plain", responses={302: None}, permission="open")}),
+    )
+    return routes

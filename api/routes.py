@@ -1,4 +1,4 @@
-"""The routes of the API as data: path, methods, what each takes."""
+"""The route table of the native API: paths, methods, parameters, responses and permissions."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _INSTANCE: Final = _SERVICE + "/instances/{id}"
 
 _PAGE: Final = PAGE_QUERY | instances.LIST_QUERY
 
-ROUTES: Final = (
+_API_ROUTES: Final = (
     Route(
         "namespaces",
         "/api/v1/namespaces",
@@ -283,7 +283,7 @@ ROUTES: Final = (
         {
             "GET": Endpoint(
                 watch.get,
-                "follow",
+                "stream",
                 watch.QUERY,
                 responses={200: {watch.LINES: bytes, watch.EVENTS: bytes}},
                 permission="read",
@@ -445,5 +445,5 @@ ROUTES: Final = (
     *feed.ROUTES,
     *tokens.ROUTES,
     *operator.HEALTH,
-    *pages.ROUTES,
 )
+ROUTES: Final = pages.with_pages(_API_ROUTES)

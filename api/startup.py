@@ -1,6 +1,6 @@
-"""Refuse requests until the node has the cluster's state.
+"""Reject requests until the node has the cluster's state.
 
-An empty state would tell clients that their services, keys and tokens do not exist.
+An empty state would make clients believe that their services, keys and tokens do not exist.
 """
 
 from __future__ import annotations
@@ -27,4 +27,4 @@ async def require_state(registry: Registry, route: Route, endpoint: Endpoint) ->
         await asyncio.sleep(POLL_S)
         if registry.store.history:
             return
-    raise NotApplied("the cluster is not founded yet, or this node has not received its state: retry, or see /readyz")
+    raise NotApplied("the cluster has not formed yet, or this node has not received its state; retry, or see /readyz")

@@ -1,13 +1,13 @@
-"""Endpoints for Envoy by REST: ``POST /v3/discovery:endpoints`` (xDS REST-JSON polling, EDS v3).
+"""Endpoints for Envoy over REST: ``POST /v3/discovery:endpoints`` (xDS REST-JSON polling, EDS v3).
 
-Source: Envoy, "xDS REST and gRPC protocol" and envoy.config.endpoint.v3. What is particular:
+Source: Envoy, "xDS REST and gRPC protocol" and envoy.config.endpoint.v3.
 
-- a service that is asked for and has no instance is answered with ``endpoints: []``: left out, it keeps its old ones;
-- the version is a digest of what is answered, so that a node, a restart or a failover answers the same version for the
-  same endpoints, and 304 is told to who has it;
-- the request carries all extensions of Envoy (77 KB), which nobody reads here.
+- A requested service without instances gets ``endpoints: []``. If it were left out, Envoy would keep its old endpoints.
+- The version is a digest of the response, so the same endpoints have the same version on every node and after a restart
+  or failover. A client that has this version gets 304.
+- The request lists all of Envoy's extensions (77 KB), which are ignored.
 
-What a service looks like stands in :mod:`.assignment`; Envoy follows it by push at :mod:`.xds`.
+:mod:`.envoy_endpoints` builds the resources. :mod:`discovery.api.xds` pushes the same resources over gRPC.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from discovery.store import Store
 
 
 class _Request(msgspec.Struct):
-    """A DiscoveryRequest as far as it is read."""
+    """The fields of a DiscoveryRequest that are used."""
 
     resource_names: list[str] = []
     version_info: str = ""
@@ -46,61 +46,59 @@ REQUEST: Final = Body({}, extra_schema={"properties": _FIELDS, "additionalProper
 
 
 async def endpoints(call: Call) -> web.StreamResponse:
-    """``POST /v3/discovery:endpoints``."""
-    request, sharing = _request(call.body), call.app.coalescer
+    """Get the endpoints of services for Envoy (EDS v3 over REST)."""
+    request, coalescer = _request(call.body), call.app.coalescer
     key = ("envoy", request.version_info, *request.resource_names, call.access)
     try:
-        made = await sharing.admit(call.request, lambda: key)
-    except ResponseReady as told:
-        return told.response
+        flight = await coalescer.admit(call.request, lambda: key)
+    except ResponseReady as ready:
+        return ready.response
     try:
         call.app.recheck_token(call)
         response = await _response(call, request)
-        await sharing.publish(made, response, 0, call.request)
+        await coalescer.publish(flight, response, 0, call.request)
         return response
     finally:
-        sharing.release(made)
+        coalescer.release(flight)
 
 
 async def _response(call: Call, request: _Request) -> web.Response:
     store = call.store
     if not store.history:
-        raise Unavailable("this node knows no cluster yet: keep the endpoints you have, and ask again")
+        raise Unavailable("this node has no cluster state yet; keep the current endpoints and retry")
     resources = await _resources(store, await _parse_names(call, request.resource_names))
     version = digest(resources)
     if version == request.version_info:
         return call.app.respond(304, None, JSON)
-    shown = {"version_info": version, "type_url": TYPE, "resources": resources}
-    return call.app.respond(200, codec.encode(shown), JSON)
+    document = {"version_info": version, "type_url": TYPE, "resources": resources}
+    return call.app.respond(200, codec.encode(document), JSON)
 
 
 async def _parse_names(call: Call, names: list[str]) -> dict[ResourceName, str]:
-    """What is asked for, with its name. Under two names at once a large service would be told as often."""
-    found: dict[ResourceName, str] = {}
-    async for at, name in in_slices(enumerate(dict.fromkeys(names))):
-        field = f"resource_names[{at}]"
-        one = parse(field, name, call.app.zone)
-        call.require("read", AccessTarget(one.namespace, one.service))
-        if one in found:
-            codec.reject(field, "must not be another name of what the request names already", name)
-        found[one] = name
-    return found
+    """Parse and authorize resource names. Aliases are rejected: each would repeat a large service in the response."""
+    resources: dict[ResourceName, str] = {}
+    async for position, name in in_slices(enumerate(dict.fromkeys(names))):
+        field = f"resource_names[{position}]"
+        resource = parse(field, name, call.app.zone)
+        call.require("read", AccessTarget(resource.namespace, resource.service))
+        if resource in resources:
+            codec.reject(field, "must not be an alias of another requested resource", name)
+        resources[resource] = name
+    return resources
 
 
-async def _resources(store: Store, wanted: dict[ResourceName, str]) -> list[msgspec.Raw]:
-    """The assignments, encoded one by one: who asks for much is refused before all of it is made."""
-    found: list[msgspec.Raw] = []
+async def _resources(store: Store, names: dict[ResourceName, str]) -> list[msgspec.Raw]:
+    """Encode the assignments one at a time, so that an oversized request fails before all of them are built."""
+    encoded: list[msgspec.Raw] = []
     size = 0
-    async for one, name in in_slices(wanted.items()):
-        data = codec.encode(await assignment(store, name, one))
+    async for resource, name in in_slices(names.items()):
+        data = codec.encode(await assignment(store, name, resource))
         size += len(data)
-        if found and size > limits.ENVOY_ANSWER_BYTES_MAX:
-            raise TooLarge(
-                f"the answer would pass {limits.ENVOY_ANSWER_BYTES_MAX} bytes: ask for fewer services at once"
-            )
-        found.append(msgspec.Raw(data))
+        if encoded and size > limits.ENVOY_ANSWER_BYTES_MAX:
+            raise TooLarge(f"the response would exceed {limits.ENVOY_ANSWER_BYTES_MAX} bytes; request fewer services")
+        encoded.append(msgspec.Raw(data))
         await read_budget.checkpoint()
-    return found
+    return encoded
 
 
 def _request(body: bytes) -> _Request:
@@ -116,5 +114,5 @@ def _request(body: bytes) -> _Request:
 
 
 def digest(resources: Sequence[msgspec.Raw]) -> str:
-    """The version of an answer: equal for equal resources."""
+    """Return the version of a response, which is equal for equal resources."""
     return hashlib.blake2b(codec.encode(resources), digest_size=8).hexdigest()

@@ -1,7 +1,7 @@
-"""A service as Envoy's endpoints: what EDS tells, by REST (:mod:`.envoy`) and by stream (:mod:`.xds`) alike.
+"""Convert a service to Envoy endpoints (EDS), for both REST (:mod:`.envoy`) and gRPC (:mod:`discovery.api.xds`).
 
-Source: envoy.config.endpoint.v3 in its JSON form. A resource is named as in DNS: ``web.default``,
-``web.default.svc.cluster.local``, and with a port where there are several: ``_http._tcp.web.default``.
+Source: envoy.config.endpoint.v3 in its JSON form. Resources are named as in DNS: ``web.default`` or
+``web.default.svc.cluster.local``, and ``_http._tcp.web.default`` to select one of several ports.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ _HEALTH: Final[dict[Status, str]] = {
     "maintenance": "UNHEALTHY",
 }
 _DEFAULT_PORT_NAME: Final = "http"
-_PRIORITIES_MAX: Final = 128  # of a cluster: Envoy refuses the whole response for one more
+_PRIORITIES_MAX: Final = 128  # per cluster; Envoy rejects the entire response if there are more
 
 
 class ResourceName(msgspec.Struct, frozen=True):
-    """A resource name taken apart; ``port`` and ``protocol`` are ``None`` where it names no port."""
+    """A parsed resource name. ``port`` and ``protocol`` are ``None`` if it selects no port."""
 
     namespace: str
     service: str
@@ -38,11 +38,7 @@ class ResourceName(msgspec.Struct, frozen=True):
 
 
 def parse(field: str, name: str, zone: str) -> ResourceName:
-    """A resource name: ``[_port._proto.]service.namespace[.svc[.zone]]``.
-
-    Raises:
-        InvalidInput: it is none.
-    """
+    """Parse ``[_port._proto.]service.namespace[.svc[.zone]]``. Raises InvalidInput."""
     short = name.lower().removesuffix(".").removesuffix(f".{zone}").removesuffix(".svc")
     labels = short.split(".")
     port = protocol = None
@@ -50,7 +46,7 @@ def parse(field: str, name: str, zone: str) -> ResourceName:
         port, protocol = labels[0][1:], labels[1][1:]
         labels = labels[2:]
     if len(labels) != 2 or not all(map(model.is_label, labels)) or (port is not None and not model.is_port_name(port)):
-        codec.reject(field, f"must be SERVICE.NAMESPACE[.svc.{zone}], with _PORT._tcp. before it for one port", name)
+        codec.reject(field, f"must be SERVICE.NAMESPACE[.svc.{zone}], optionally prefixed with _PORT._tcp.", name)
     return ResourceName(labels[1], labels[0], port, protocol)
 
 
@@ -60,45 +56,49 @@ async def assignment(
     resource: ResourceName,
     convert: Callable[[dict[str, Any]], object] = lambda endpoint: endpoint,
 ) -> dict[str, Any]:
-    """A ClusterLoadAssignment: one group of endpoints a priority, numbered from 0 without gaps as Envoy wants it.
+    """Return a ClusterLoadAssignment with one endpoint group per priority, numbered from 0 without gaps.
 
-    Priorities beyond those that it takes share the last one. It is of the moment of the call; of a large service other
-    work gets its turn between the endpoints, each of which ``shown`` may make something else of.
+    Priorities beyond Envoy's limit share the last group. The result reflects the state at the time of the call,
+    although a large service yields to the event loop between endpoints. ``convert`` is applied to each endpoint.
     """
-    there = store.instances(resource.namespace, resource.service)
-    records = [there[id] for id in store.instance_ids(resource.namespace, resource.service)]
+    by_id = store.instances(resource.namespace, resource.service)
+    records = [by_id[id] for id in store.instance_ids(resource.namespace, resource.service)]
     settings = store.service(resource.namespace, resource.service)
     publish = settings is not None and settings.spec.publish_not_ready
-    found: dict[int, list[object]] = {}
+    by_priority: dict[int, list[object]] = {}
     async for record in in_slices(records):
-        found.setdefault(record.spec.priority, []).extend(map(convert, _endpoints(record, resource, publish)))
+        by_priority.setdefault(record.spec.priority, []).extend(map(convert, _endpoints(record, resource, publish)))
     groups: dict[int, list[object]] = {}
-    for rank, priority in enumerate(sorted(one for one, many in found.items() if many)):
-        groups.setdefault(min(rank, _PRIORITIES_MAX - 1), []).extend(found[priority])
-    told = [{"priority": rank, "lb_endpoints": endpoints} for rank, endpoints in groups.items()]
-    return {"@type": TYPE, "cluster_name": name, "endpoints": told}
+    for rank, priority in enumerate(sorted(value for value, members in by_priority.items() if members)):
+        groups.setdefault(min(rank, _PRIORITIES_MAX - 1), []).extend(by_priority[priority])
+    endpoint_groups = [{"priority": rank, "lb_endpoints": endpoints} for rank, endpoints in groups.items()]
+    return {"@type": TYPE, "cluster_name": name, "endpoints": endpoint_groups}
 
 
-def _endpoints(record: InstanceRecord, wanted: ResourceName, publish: bool) -> list[dict[str, Any]]:
-    port = _port(record.spec.ports, wanted)
+def _endpoints(record: InstanceRecord, resource: ResourceName, publish: bool) -> list[dict[str, Any]]:
+    port = _port(record.spec.ports, resource)
     if port is None:
         return []
     health = "HEALTHY" if publish and record.spec.status == "not_ready" else _HEALTH[record.spec.status]
     return [_endpoint(record.spec, address, port, health) for address in record.spec.addresses]
 
 
-def _port(ports: Sequence[Port], wanted: ResourceName) -> Port | None:
-    """The port that is named; else the one named ``http``, else the first of TCP."""
-    if wanted.port is not None:
-        return next((one for one in ports if (one.name, one.protocol) == (wanted.port, wanted.protocol)), None)
-    usable = [one for one in ports if one.protocol == "tcp"]
-    return next((one for one in usable if one.name == _DEFAULT_PORT_NAME), usable[0] if usable else None)
+def _port(ports: Sequence[Port], resource: ResourceName) -> Port | None:
+    """Return the requested port. The default is the TCP port named ``http``, else the first TCP port."""
+    if resource.port is not None:
+        return next((port for port in ports if (port.name, port.protocol) == (resource.port, resource.protocol)), None)
+    tcp_ports = [port for port in ports if port.protocol == "tcp"]
+    return next((port for port in tcp_ports if port.name == _DEFAULT_PORT_NAME), tcp_ports[0] if tcp_ports else None)
 
 
 def _endpoint(spec: Instance, address: str, port: Port, health: str) -> dict[str, Any]:
-    where = {"address": address, "port_value": port.port, "protocol": "TCP" if port.protocol == "tcp" else "UDP"}
+    socket_address = {
+        "address": address,
+        "port_value": port.port,
+        "protocol": "TCP" if port.protocol == "tcp" else "UDP",
+    }
     return {
-        "endpoint": {"address": {"socket_address": where}, "hostname": spec.hostname or ""},
+        "endpoint": {"address": {"socket_address": socket_address}, "hostname": spec.hostname or ""},
         "health_status": health,
-        "load_balancing_weight": max(1, spec.weight),  # Envoy refuses 0, which for SRV means "hardly ever"
+        "load_balancing_weight": max(1, spec.weight),  # Envoy rejects 0, which in SRV means "rarely"
     }

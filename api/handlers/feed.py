@@ -1,4 +1,4 @@
-"""``GET /api/v1/feed``: what edges follow, see :mod:`discovery.feed.edge_frames`."""
+"""``GET /api/v1/feed``: the change feed for edges, see :mod:`discovery.feed.edge_frames`."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ ZONE: Final = "X-Registry-Zone"
 
 
 async def get(call: Call) -> web.StreamResponse:
-    """With ``since`` all that came after it and every change from then on, else the present state as a file."""
+    """Get the current state as a file or, with ``since``, stream all later changes. For edges."""
     since = call.number("since")
     if not call.store.history:
-        raise Unavailable("the cluster is not founded yet")
+        raise Unavailable("the cluster has not formed yet")
     if since is None:
         return await _send_state(call)
-    style = Format(sse=False, chunked=call.request.version >= HttpVersion11, feed=True)
+    format = Format(sse=False, chunked=call.request.version >= HttpVersion11, feed=True)
     return await watch.stream_changes(
-        call, topics.ANYTHING, style, since, {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE}
+        call, topics.ANYTHING, format, since, {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE}
     )
 
 
@@ -39,15 +39,15 @@ async def _send_state(call: Call) -> web.StreamResponse:
         headers = {**call.read_headers(file.revision), REVISION: str(file.revision), ZONE: call.app.zone}
         response = call.app.stream(edge_frames.STATE_TYPE, headers)
         await response.prepare(call.request)
-        async for piece in file.chunks():
+        async for chunk in file.chunks():
             await read_budget.checkpoint()
-            await response.write(piece)
+            await response.write(chunk)
         await response.write_eof()
     except ConnectionError:
         return response
     except BaseException:
         if call.request.transport is not None:
-            call.request.transport.abort()  # what was sent must not look whole
+            call.request.transport.abort()  # a truncated file must not look complete
         raise
     finally:
         files.close(file)
@@ -61,7 +61,7 @@ ROUTES: Final = (
         {
             "GET": Endpoint(
                 get,
-                "follow",
+                "stream",
                 QUERY,
                 responses={200: {edge_frames.STATE_TYPE: bytes, edge_frames.CONTENT_TYPE: bytes}},
                 permission="read",

@@ -1,4 +1,4 @@
-"""Public keys and transactions."""
+"""Handlers for the key-value store and its transactions."""
 
 from __future__ import annotations
 
@@ -36,24 +36,24 @@ DELETE_QUERY: Final = frozenset({"prefix", "if_revision", "limit"})
 
 
 def key_of(call: Call, prefix: bool) -> str:
-    """The key: the rest of the raw path, percent-decoded once."""
+    """Return the requested key: the rest of the raw path, percent-decoded once."""
     return validate_key("key", codec.percent_decode("key", call.parameters["key"]), prefix)
 
 
 def validate_key(field: str, key: str, prefix: bool) -> str:
-    """``key`` when it keeps the rules of keys."""
-    codec.reject_all(codec.field_error(field, one.rule, one.value) for one in validation.key(key, prefix=prefix))
+    """Return ``key`` if it is valid. Raises InvalidInput."""
+    codec.reject_all(codec.field_error(field, error.rule, error.value) for error in validation.key(key, prefix=prefix))
     return key
 
 
 def is_prefix(call: Call) -> bool:
-    """Whether all keys that begin with the one given are meant."""
+    """Return whether the request applies to all keys with the given prefix."""
     value = call.option("prefix")
     return value is not None and codec.query_flag("prefix", value)
 
 
 async def put(call: Call) -> web.StreamResponse:
-    """``PUT /api/v1/kv/{key}``: the body is the value."""
+    """Set a key. The request body is the value."""
     key = key_of(call, prefix=False)
     lease = call.lease_option()
     await call.require_lease(lease)
@@ -62,9 +62,10 @@ async def put(call: Call) -> web.StreamResponse:
 
 
 async def delete(call: Call) -> web.StreamResponse:
-    """``DELETE /api/v1/kv/{key}``: an absent key is 0 deleted, and no revision.
+    """Delete a key, or all keys with a prefix.
 
-    With ``?prefix=true&limit=N`` the first N go, and the answer says whether there are ``more``.
+    A missing key counts as 0 deleted and creates no revision. ``?prefix=true&limit=N`` deletes the first N keys, and
+    the response reports whether there are ``more``.
     """
     prefix, limit = is_prefix(call), call.number("limit")
     if limit is not None and not (prefix and 1 <= limit <= limits.DELETIONS_PER_COMMAND_MAX):
@@ -72,14 +73,14 @@ async def delete(call: Call) -> web.StreamResponse:
         codec.reject("limit", rule, call.query["limit"])
     key = key_of(call, prefix)
     result = await call.write(Delete(key, prefix, call.number("if_revision"), limit or 0))
-    answer: Deleted = {"deleted": result.deleted, "revision": result.revision}
+    body: Deleted = {"deleted": result.deleted, "revision": result.revision}
     if limit is not None:
-        answer["more"] = bool(call.store.keys(key, None, 1))
-    return await call.write_response(result, 200, answer)
+        body["more"] = bool(call.store.keys(key, None, 1))
+    return await call.write_response(result, 200, body)
 
 
 async def get(call: Call) -> web.StreamResponse:
-    """``GET /api/v1/kv/{key}``: the bytes, or with ``?prefix=true`` a list."""
+    """Get the value of a key or, with ``?prefix=true``, list keys."""
     if is_prefix(call):
         return await _list(call)
     for name in ("limit", "after"):
@@ -90,14 +91,14 @@ async def get(call: Call) -> web.StreamResponse:
     record, index = store.key(key), store.index_of_key(key)
     if record is None:
         return call.not_found(NotFound(f"no key {codec.excerpt(key)}"), index)
-    about = {
+    headers = {
         "X-Key-Revision": str(record.mod_revision),
         "X-Key-Create-Revision": str(record.create_revision),
         "X-Key-Version": str(record.version),
     }
     if record.lease:
-        about["X-Key-Lease"] = lease_text(record.lease)
-    return call.bytes_response(record.value, index, store.revision, BYTES, about)
+        headers["X-Key-Lease"] = lease_text(record.lease)
+    return call.bytes_response(record.value, index, store.revision, BYTES, headers)
 
 
 async def _list(call: Call) -> web.StreamResponse:
@@ -105,10 +106,10 @@ async def _list(call: Call) -> web.StreamResponse:
     store = call.store
     page = page_of(call)
     index, revision = store.index_of_prefix(prefix), store.revision
-    found = store.keys(prefix, page.after, page.limit + 1)
-    items, following = await take_page(found, page.limit, lambda item: item[0], lambda item: len(item[1].value))
-    shown = [views.key(name, record) async for name, record in in_slices(items)]
-    return call.read_response(views.page("items", shown, following, revision), index, revision)
+    candidates = store.keys(prefix, page.after, page.limit + 1)
+    items, next_after = await take_page(candidates, page.limit, lambda item: item[0], lambda item: len(item[1].value))
+    key_views = [views.key(name, record) async for name, record in in_slices(items)]
+    return call.read_response(views.page("items", key_views, next_after, revision), index, revision)
 
 
 # Transactions
@@ -134,43 +135,47 @@ _PUT: Final = Body(
     {
         "key": Field(KEY, required=True),
         "value_base64": Field(VALUE, required=True),
-        "lease": Field(nullable(LEASE_ID), "the key goes with it"),
+        "lease": Field(nullable(LEASE_ID), "The key is deleted when this lease ends"),
     }
 )
-_RANGE: Final = Body({"key": Field(TEXT, required=True), "prefix": Field(FLAG, "all keys that begin with key")})
+_RANGE: Final = Body(
+    {"key": Field(TEXT, required=True), "prefix": Field(FLAG, "Apply to all keys that start with key")}
+)
 _COMPARE: Final = Body(
     {
         "key": Field(KEY, required=True),
         "target": Field(choice(*_TARGETS), required=True),
         "op": Field(choice(*_OPERATORS), required=True),
-        "value": Field(ANYTHING, "a number; text for value_base64 and lease; 0 or null: no lease", required=True),
+        "value": Field(
+            ANYTHING, "An integer, or a string for value_base64 and lease (0 or null: no lease)", required=True
+        ),
     }
 )
 
 
 async def transact(call: Call) -> web.StreamResponse:
-    """``POST /api/v1/txn``: if all of ``compare`` hold do ``then``, else ``else``; one revision."""
-    wanted = transaction(call.body)
-    for one in (*wanted.compare, *wanted.then, *wanted.orelse):
-        right: Permission = "read" if isinstance(one, Compare | Get) else "register"
-        call.require(right, AccessTarget(key=one.key, prefix=not isinstance(one, Compare | Put) and one.prefix))
-    for lease in {one.lease for one in (*wanted.then, *wanted.orelse) if isinstance(one, Put)}:
+    """Run a transaction: ``then`` if all comparisons hold, otherwise ``else``, in one revision."""
+    txn = transaction(call.body)
+    for op in (*txn.compare, *txn.then, *txn.orelse):
+        permission: Permission = "read" if isinstance(op, Compare | Get) else "register"
+        call.require(permission, AccessTarget(key=op.key, prefix=not isinstance(op, Compare | Put) and op.prefix))
+    for lease in {op.lease for op in (*txn.then, *txn.orelse) if isinstance(op, Put)}:
         await call.require_lease(lease)
-    result = await call.transact(wanted)
-    shown: Transacted = {
+    result = await call.transact(txn)
+    body: Transacted = {
         "succeeded": result.succeeded,
-        "results": [views.operation(one, result.revision) for one in result.results],
+        "results": [views.operation(op, result.revision) for op in result.results],
         "revision": result.revision,
     }
-    return await call.write_response(result, 200, shown)
+    return await call.write_response(result, 200, body)
 
 
 def transaction(body: bytes) -> Txn:
-    """The body of a ``POST /api/v1/txn``.
+    """Parse the body of ``POST /api/v1/txn``.
 
     Raises:
-        InvalidInput: names the field at fault.
-        TooLarge: a value above its limit.
+        InvalidInput: names the invalid field.
+        TooLarge: a value exceeds its limit.
     """
     fields = TXN.read(body)
     if not any(fields.values()):
@@ -215,7 +220,7 @@ _OPERATIONS: Final = Body(
 
 
 def _operation(field: str, value: object) -> TxnOp:
-    """``{"put": {…}} | {"delete": {…}} | {"get": {…}}``."""
+    """Parse ``{"put": {…}}``, ``{"delete": {…}}`` or ``{"get": {…}}``."""
     operations = list(_OPERATIONS.read_value(field, value).values())
     if len(operations) != 1:
         codec.reject(field, "must be one of put, delete, get", value)
@@ -225,8 +230,8 @@ def _operation(field: str, value: object) -> TxnOp:
 _OPS: Final = list_of(Kind(_operation, _OPERATIONS.schema), limits.TXN_OPS_MAX)
 TXN: Final = Body(
     {
-        "compare": Field(list_of(Kind(_compare, _COMPARE.schema), limits.TXN_OPS_MAX), "all must hold"),
-        "then": Field(_OPS, "done when they do"),
-        "else": Field(_OPS, "done otherwise"),
+        "compare": Field(list_of(Kind(_compare, _COMPARE.schema), limits.TXN_OPS_MAX), "Conditions that must all hold"),
+        "then": Field(_OPS, "Operations to run if they do"),
+        "else": Field(_OPS, "Operations to run otherwise"),
     }
 )

@@ -1,4 +1,4 @@
-"""Leases on their own: grant, renew, look, revoke."""
+"""Handlers for leases: grant, renew, get and revoke."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ def _id(call: Call) -> int:
 
 
 async def grant(call: Call) -> web.StreamResponse:
-    """``POST /api/v1/leases``."""
+    """Grant a lease."""
     result = await call.write(Grant(new_lease_id(), GRANT.read(call.body)["ttl"]))
     assert result.lease is not None
-    shown: Granted = {"id": lease_text(result.lease.id), "ttl": codec.seconds(result.lease.ttl_ms)}
-    return await call.write_response(result, 201, shown)
+    body: Granted = {"id": lease_text(result.lease.id), "ttl": codec.seconds(result.lease.ttl_ms)}
+    return await call.write_response(result, 201, body)
 
 
 async def renew(call: Call) -> web.StreamResponse:
-    """``PUT /api/v1/leases/{id}``."""
+    """Renew a lease."""
     id = _id(call)
     await call.require_lease(id)
     lease = await call.registry.renew_lease(id)
@@ -42,61 +42,64 @@ async def renew(call: Call) -> web.StreamResponse:
 
 
 async def get(call: Call) -> web.StreamResponse:
-    """``GET /api/v1/leases/{id}``: with its attachments. Its index is the node's revision: leases keep no own one."""
+    """Get a lease with its attached instances and keys.
+
+    Leases have no index of their own, so the response has the node's revision as its index.
+    """
     id = _id(call)
     store = call.store
     lease, revision = store.lease(id), store.revision
     if lease is None:
         return call.not_found(NotFound(f"no lease {lease_text(id)}"), revision)
     remaining = codec.seconds((await call.registry.remaining([id])).get(id))
-    shown: LeaseState = {
+    body: LeaseState = {
         "id": lease_text(id),
         "ttl": codec.seconds(lease.ttl_ms),
         "remaining": remaining,
-        "instances": [one for one in lease.instances if call.can_read(one[0], one[1])],
+        "instances": [instance for instance in lease.instances if call.can_read(instance[0], instance[1])],
         "keys": [key for key in lease.keys if call.access.allows("read", AccessTarget(key=key))],
     }
-    return call.read_response(shown, revision, revision)
+    return call.read_response(body, revision, revision)
 
 
 async def list_remaining(call: Call) -> web.StreamResponse:
-    """``GET …/namespaces/{ns}/leases``: what remains of the leases of the instances that are named."""
+    """Get the remaining lease times of the given instances."""
     namespace = requests.label("namespace", call.parameters["namespace"])
     store, records = call.store, list(_requested_instances(call, namespace))
-    held = {record.lease: store.brief_lease(record.lease) for record in records if record.lease}
-    remaining = await call.registry.remaining(tuple(held)) if held else {}
-    shown: Remaining = {
+    leases = {record.lease: store.brief_lease(record.lease) for record in records if record.lease}
+    remaining = await call.registry.remaining(tuple(leases)) if leases else {}
+    body: Remaining = {
         "leases": [
             {
                 "service": record.spec.service,
                 "id": record.spec.id,
-                "ttl": codec.seconds(lease.ttl_ms if (lease := held.get(record.lease)) else None),
+                "ttl": codec.seconds(lease.ttl_ms if (lease := leases.get(record.lease)) else None),
                 "remaining": codec.seconds(remaining.get(record.lease)),
             }
             for record in records
         ],
         "revision": store.revision,
     }
-    return call.read_response(shown, store.revision, store.revision)
+    return call.read_response(body, store.revision, store.revision)
 
 
 def _requested_instances(call: Call, namespace: str) -> Iterator[InstanceRecord]:
-    """The instances of ``?instances=web/web-0,web/web-1`` that are there."""
-    given = call.option("instances") or ""
-    names = given.split(",")
+    """Yield the instances in ``?instances=web/web-0,web/web-1`` that exist and that the client may read."""
+    text = call.option("instances") or ""
+    names = text.split(",")
     if len(names) > limits.LEASES_ASKED_MAX:
-        codec.reject("instances", f"must name at most {limits.LEASES_ASKED_MAX}", len(names))
+        codec.reject("instances", f"must list at most {limits.LEASES_ASKED_MAX} instances", len(names))
     for name in names:
         service, slash, id = name.partition("/")
         if not slash:
-            codec.reject("instances", "must be SERVICE/ID, or several with commas between them", name)
+            codec.reject("instances", "must be a comma-separated list of SERVICE/ID", name)
         record = call.store.instance(*requests.names(namespace, service, id))
         if record is not None and call.can_read(record.spec.namespace, record.spec.service):
             yield record
 
 
 async def revoke(call: Call) -> web.StreamResponse:
-    """``DELETE /api/v1/leases/{id}``: with all that hangs on it."""
+    """Revoke a lease and delete its attached instances and keys."""
     id = _id(call)
     await call.require_lease(id)
     return await call.write_response(await call.write(Revoke(id)), 204)

@@ -1,4 +1,4 @@
-"""Who is in the cluster and who leads it, changed while it runs. Any node takes these and has the leader do them."""
+"""Handlers for membership changes and leadership transfer. Any node accepts them and forwards them to the leader."""
 
 from __future__ import annotations
 
@@ -15,38 +15,38 @@ from discovery.api.schema.types import TEXT, Body, Field, Kind, described
 from discovery.config.validation import HOST_NAME, PEER_RULE, WILDCARDS, listen_address, split_address
 from discovery.errors import NotApplied
 
-_VISIBLE: Final[dict[str, str]] = {VISIBLE: "true"}  # as of every write that touches no name
+_VISIBLE: Final[dict[str, str]] = {VISIBLE: "true"}  # like any write that changes no DNS name
 _URL_RULE: Final = "must be a URL such as http://10.0.0.1:8500"
 
 
 async def add(call: Call) -> web.StreamResponse:
-    """``POST /api/v1/cluster/members``: a node more, as a learner first; again: nothing changes."""
+    """Add a member, at first as a learner. Repeating the request changes nothing."""
     fields = ADD.read(call.body)
     await call.registry.consensus().admin.add(fields["id"], fields["raft"], fields.get("http", ""))
     return await _cluster_response(call)
 
 
 async def update(call: Call) -> web.StreamResponse:
-    """``PUT /api/v1/cluster/members/{id}``: change a member's addresses."""
+    """Change the addresses of a member."""
     node, fields = requests.label("id", call.parameters["id"]), UPDATE.read(call.body)
     await call.registry.consensus().admin.update(node, fields["raft"], fields.get("http", ""))
     return await _cluster_response(call)
 
 
 async def remove(call: Call) -> web.StreamResponse:
-    """``DELETE /api/v1/cluster/members/{id}``: one that leads hands over first."""
+    """Remove a member. A leader transfers its leadership first."""
     await call.registry.consensus().admin.remove(requests.label("id", call.parameters["id"]))
     return call.app.respond(204, None, JSON, _VISIBLE)
 
 
 async def transfer_leadership(call: Call) -> web.StreamResponse:
-    """``POST /api/v1/cluster/leader``: hand leadership to a voter."""
+    """Transfer leadership to a voter."""
     await call.registry.consensus().admin.transfer_leadership(TRANSFER.read(call.body)["to"])
     return await _cluster_response(call)
 
 
 async def _cluster_response(call: Call) -> web.StreamResponse:
-    """The cluster, with what was just done, if this node can know it in time."""
+    """Return the cluster status, which includes the change if this node can catch up in time."""
     with contextlib.suppress(NotApplied):
         await call.registry.barrier()
     response = await operator.cluster(call)
@@ -62,7 +62,7 @@ def _raft(field: str, value: object) -> str:
 
 
 def _http(field: str, value: object) -> str:
-    """Empty, or a URL without path, query and user; nodes say their own as soon as they are connected."""
+    """Validate an empty string or a URL without path, query and user. A node announces its URL once connected."""
     http = codec.text(field, value)
     if not http:
         return http
@@ -70,9 +70,9 @@ def _http(field: str, value: object) -> str:
         url = urlsplit(http)
     except ValueError:
         codec.reject(field, _URL_RULE, http)
-    place = url.netloc if split_address(url.netloc) else f"{url.netloc}:80"
-    plain = url.scheme in ("http", "https") and not (url.path.rstrip("/") or url.query or url.fragment)
-    if not plain or not _can_be_dialed(place):
+    address = url.netloc if split_address(url.netloc) else f"{url.netloc}:80"
+    is_origin = url.scheme in ("http", "https") and not (url.path.rstrip("/") or url.query or url.fragment)
+    if not is_origin or not _can_be_dialed(address):
         codec.reject(field, _URL_RULE, http)
     return http
 
@@ -85,9 +85,9 @@ def _can_be_dialed(address: str) -> bool:
 
 
 _ADDRESSES: Final = {
-    "raft": Field(described(Kind(_raft, TEXT.schema), "HOST:PORT that the other members can dial"), required=True),
-    "http": Field(described(Kind(_http, TEXT.schema), "URL of its API; it says its own once it is connected")),
+    "raft": Field(described(Kind(_raft, TEXT.schema), "The HOST:PORT that other members connect to"), required=True),
+    "http": Field(described(Kind(_http, TEXT.schema), "The URL of its API; the node updates it once connected")),
 }
-ADD: Final = Body({"id": Field(requests.LABEL, "stable, not its address", required=True), **_ADDRESSES})
+ADD: Final = Body({"id": Field(requests.LABEL, "A stable node ID, not an address", required=True), **_ADDRESSES})
 UPDATE: Final = Body(_ADDRESSES)
-TRANSFER: Final = Body({"to": Field(requests.LABEL, "id of a voter", required=True)})
+TRANSFER: Final = Body({"to": Field(requests.LABEL, "The ID of a voter", required=True)})

@@ -1,4 +1,4 @@
-"""Operating: events, cluster, health, readiness, metrics, and DNS answers over HTTP."""
+"""Handlers for operators: events, cluster status, quotas, health, readiness, metrics and DNS lookups over HTTP."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 _ROLES: Final[dict[str, Role]] = {"leader": "leader", "learner": "learner"}
 _TYPE: Final = re.compile(r"[A-Za-z][A-Za-z0-9]{0,9}")
-_NAME_CHARS_MAX: Final = 1024  # presentation form with escapes; the resolver holds it to 255 octets
+_NAME_CHARS_MAX: Final = 1024  # presentation format with escapes; the resolver enforces 255 octets
 
 
 async def events(call: Call) -> web.StreamResponse:
-    """``GET /api/v1/events``: what happened to instances; with ``since`` what came since, with ``limit`` the last."""
+    """List instance events. ``since`` selects those after a revision, ``limit`` the most recent ones."""
     namespace, service, since = call.option("namespace"), call.option("service"), call.number("since")
     namespace = None if namespace is None else requests.label("namespace", namespace)
     service = None if service is None else requests.label("service", service)
@@ -46,27 +46,27 @@ async def events(call: Call) -> web.StreamResponse:
         await blocking.wait_for_revision(call, since, limits.AHEAD_S_MAX)
         store = call.store
     index, revision = index_of(store, topics.events(call)), store.revision
-    happened = await _last_events(call, store.events(since, namespace, service), limit)
-    return call.read_response({"events": happened}, index, revision)
+    items = await _last_events(call, store.events(since, namespace, service), limit)
+    return call.read_response({"events": items}, index, revision)
 
 
-async def _last_events(call: Call, found: Sequence[Event], limit: int) -> list[views.EventView]:
-    """The last events that may be seen, made in slices, between which the loop turns."""
-    shown: list[views.EventView] = []
-    for number, event in enumerate(reversed(found), 1):
+async def _last_events(call: Call, candidates: Sequence[Event], limit: int) -> list[views.EventView]:
+    """Return the last ``limit`` events that the client may read, pausing between slices."""
+    items: list[views.EventView] = []
+    for number, event in enumerate(reversed(candidates), 1):
         if call.can_read(event.namespace, event.service):
-            shown.append(views.event(event))
-            if len(shown) == limit:
+            items.append(views.event(event))
+            if len(items) == limit:
                 break
         if number % SLICE == 0:
             await read_budget.checkpoint()
-    return shown[::-1]
+    return items[::-1]
 
 
 async def cluster(call: Call) -> web.StreamResponse:
-    """``GET /api/v1/cluster``: the members as this node sees them."""
+    """Get the cluster status as this node sees it."""
     status, store = call.registry.status(), call.store
-    shown: Cluster = {
+    body: Cluster = {
         "node": call.registry.node_id,
         "leader": status.leader,
         "term": status.term,
@@ -83,7 +83,7 @@ async def cluster(call: Call) -> web.StreamResponse:
         ],
         "members": [_member(member) for member in status.members],
     }
-    return call.read_response(shown, store.revision, store.revision)
+    return call.read_response(body, store.revision, store.revision)
 
 
 def _member(member: MemberStatus) -> Member:
@@ -92,7 +92,7 @@ def _member(member: MemberStatus) -> Member:
         "raft": member.raft,
         "raft_mismatch": member.raft_mismatch or None,
         "http": member.http,
-        "role": _ROLES.get(member.role, "follower"),  # a candidate leads nobody yet
+        "role": _ROLES.get(member.role, "follower"),  # a candidate is reported as a follower
         "alive": member.alive,
         "last_contact_ms": member.last_contact_ms,
         "applied": member.applied,
@@ -103,7 +103,7 @@ def _member(member: MemberStatus) -> Member:
 
 
 async def quotas(call: Call) -> web.Response:
-    """``GET /api/v1/quotas``: usage and limit of each resource."""
+    """Get the usage and limit of each resource."""
     is_operator = call.access.allows("operate")
     rows: list[Quota] = [
         {
@@ -120,40 +120,40 @@ async def quotas(call: Call) -> web.Response:
 
 
 async def healthz(call: Call) -> web.Response:
-    """``GET /healthz``: the process lives and its loop turns."""
+    """Check that the process is alive and its event loop is running."""
     return call.app.respond(200, b'{"status":"ok"}', JSON)
 
 
 async def readyz(call: Call) -> web.Response:
-    """``GET /readyz``: 200, or 503 that names what is missing; ``?for=dns|reads|writes`` narrows it."""
-    wanted = dict(part.partition("=")[::2] for part in call.raw_query.split("&")).get("for")
-    if wanted is not None and wanted not in READY_FOR:
-        codec.reject("for", f"must be one of {', '.join(READY_FOR)}", wanted)
-    missing = [one for one in call.registry.readiness() if wanted is None or wanted in one.areas]
-    if missing:
-        faults = tuple(FieldError(one.name, one.detail) for one in missing)
-        raise Unavailable("not ready: " + "; ".join(one.detail for one in missing), faults)
+    """Check readiness: 200, or 503 with the reasons. ``?for=dns|reads|writes`` checks one function."""
+    area = dict(part.partition("=")[::2] for part in call.raw_query.split("&")).get("for")
+    if area is not None and area not in READY_FOR:
+        codec.reject("for", f"must be one of {', '.join(READY_FOR)}", area)
+    problems = [problem for problem in call.registry.readiness() if area is None or area in problem.areas]
+    if problems:
+        errors = tuple(FieldError(problem.name, problem.detail) for problem in problems)
+        raise Unavailable("not ready: " + "; ".join(problem.detail for problem in problems), errors)
     return call.app.respond(200, b'{"status":"ready"}', JSON)
 
 
 async def metrics(call: Call) -> web.Response:
-    """``GET /metrics``: Prometheus exposition."""
+    """Get metrics in the Prometheus text format."""
     return call.app.respond(200, call.app.metrics(), METRICS_TYPE)
 
 
 def _client(call: Call) -> str:
-    """Who is thought to ask."""
-    given = call.option("client")
+    """Return the IP address to resolve for: ``?client=``, else the requester."""
+    text = call.option("client")
     try:
-        return str(ipaddress.ip_address(given or (call.request.remote or "").partition("%")[0]))
+        return str(ipaddress.ip_address(text or (call.request.remote or "").partition("%")[0]))
     except ValueError:
-        if given is None:
-            return ""  # not by IP
-    codec.reject("client", "must be an IPv4 or IPv6 address", given)
+        if text is None:
+            return ""  # not an IP connection
+    codec.reject("client", "must be an IPv4 or IPv6 address", text)
 
 
 def _resource_of(call: Call, name: str) -> AccessTarget:
-    """What a domain name tells of: a service or a namespace; of any other one cannot say."""
+    """Return the service or namespace that a DNS name reveals. Any other name could reveal everything."""
     text, suffix = codec.ascii_lower(name).removesuffix("."), f".svc.{call.app.zone.lower()}"
     if not text.endswith(suffix) or "\\" in text or not text.isascii():
         return EVERYTHING
@@ -162,21 +162,21 @@ def _resource_of(call: Call, name: str) -> AccessTarget:
 
 
 async def resolve(call: Call) -> web.StreamResponse:
-    """``GET /api/v1/resolve``: what the DNS answer code says to ``?client=``, else to the requester."""
+    """Resolve a name as the DNS server would for ``?client=`` or the requester."""
     name, kind = call.option("name"), call.option("type") or "A"
     if not name:
         codec.reject("name", "is required", name)
     if len(name) > _NAME_CHARS_MAX:
         codec.reject("name", f"must be at most {_NAME_CHARS_MAX} characters", name)
     if not _TYPE.fullmatch(kind):
-        codec.reject("type", "must be the name of a record type, as A or SRV", kind)
+        codec.reject("type", "must be a record type such as A or SRV", kind)
     call.require("read", _resource_of(call, name))
     store = call.store
     revision, index = store.revision, store.index_of_catalog()
-    found = call.app.resolver.query(name, kind.upper(), _client(call))
-    for owner in {record["name"] for record in found["answers"]}:  # an alias leads to other services
+    result = call.app.resolver.query(name, kind.upper(), _client(call))
+    for owner in {record["name"] for record in result["answers"]}:  # a CNAME can lead to other services
         call.require("read", _resource_of(call, owner))
-    return call.read_response(found, index, revision)
+    return call.read_response(result, index, revision)
 
 
 HEALTH: Final = (

@@ -1,8 +1,8 @@
-"""Targets for Prometheus and what speaks its HTTP service discovery (VictoriaMetrics, Grafana Alloy, OpenTelemetry).
+"""Prometheus HTTP service discovery, also used by VictoriaMetrics, Grafana Alloy and OpenTelemetry.
 
-Source: Prometheus, "Writing HTTP service discovery": a JSON list of ``{"targets": […], "labels": {…}}``, all label
-values strings, ``application/json``. A client keeps its last targets on an error and drops all of them on ``[]``: so a
-node that knows nothing yet answers 503, never an empty list.
+Source: Prometheus, "Writing HTTP service discovery". The response is an ``application/json`` list of ``{"targets": […],
+"labels": {…}}`` whose label values are strings. A client keeps its targets after an error and drops them all on ``[]``,
+so a node without state responds with 503, never with an empty list.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ from aiohttp import web
 from discovery.api.handlers import instances, topics
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
-from discovery.api.schema import codec
-from discovery.api.schema import requests as spec
+from discovery.api.schema import codec, requests
 from discovery.errors import Unavailable
 from discovery.model import InstanceRecord, Port
 from discovery.registry.topics import index_of
@@ -29,44 +28,44 @@ _INVALID_LABEL_CHAR: Final = re.compile(r"[^a-zA-Z0-9_]")
 
 
 async def targets(call: Call) -> web.StreamResponse:
-    """``GET /api/v1/sd/prometheus``: instances by TCP port, chosen by namespace, service, port, status, tag."""
+    """List Prometheus targets, one group per instance and TCP port."""
     namespace, service, port = call.option("namespace"), call.option("service"), call.option("port")
-    namespace = None if namespace is None else spec.label("namespace", namespace)
-    service = None if service is None else spec.label("service", service)
+    namespace = None if namespace is None else requests.label("namespace", namespace)
+    service = None if service is None else requests.label("service", service)
     store = call.store
     if not store.history:
-        raise Unavailable("this node knows no cluster yet: keep the targets you have, and ask again")
+        raise Unavailable("this node has no cluster state yet; keep the current targets and retry")
     revision, index = store.revision, index_of(store, topics.events(call))
-    chosen = instances.apply_filters(call, _records(call, store, namespace, service))
-    groups = [codec.encode(group) async for record in in_slices(chosen) for group in _groups(record, port)]
+    matches = instances.apply_filters(call, _records(call, store, namespace, service))
+    groups = [codec.encode(group) async for record in in_slices(matches) for group in _groups(record, port)]
     return call.bytes_response(b"[" + b",".join(groups) + b"]", index, revision, JSON, {})
 
 
 def _records(call: Call, store: Store, namespace: str | None, service: str | None) -> Iterator[InstanceRecord | None]:
-    """The instances of a namespace and a service by id, of all of them where these are ``None``.
+    """Yield the instances of a namespace and service in ID order. ``None`` selects all namespaces or services.
 
-    It is read while the loop turns, as :func:`discovery.api.handlers.instances.list_all` is; ``None`` for a service, and who has
-    just gone.
+    The state may change during the scan, as in :func:`.instances.list_all`. Each service and each removed instance
+    yields ``None``.
     """
-    for one in store.namespaces() if namespace is None else [namespace]:
-        for name in store.services(one) if service is None else [service]:
+    for ns in store.namespaces() if namespace is None else [namespace]:
+        for name in store.services(ns) if service is None else [service]:
             yield None
-            if call.can_read(one, name):
-                yield from map(store.instances(one, name).get, store.instance_ids(one, name))
+            if call.can_read(ns, name):
+                yield from map(store.instances(ns, name).get, store.instance_ids(ns, name))
 
 
 def _groups(record: InstanceRecord, port: str | None) -> Iterator[dict[str, Any]]:
-    """One group a port, as its labels are; an address of each family is a target of it."""
-    for one in record.spec.ports:
-        if one.protocol == "tcp" and port in (None, one.name, str(one.port)):
+    """Yield one target group per TCP port, because labels differ by port. Each address is one target."""
+    for candidate in record.spec.ports:
+        if candidate.protocol == "tcp" and port in (None, candidate.name, str(candidate.port)):
             yield {
-                "targets": [target(address, one.port) for address in record.spec.addresses],
-                "labels": _labels(record, one),
+                "targets": [target(address, candidate.port) for address in record.spec.addresses],
+                "labels": _labels(record, candidate),
             }
 
 
 def target(address: str, port: int) -> str:
-    """``HOST:PORT``, an IPv6 address in brackets (RFC 3986 section 3.2.2)."""
+    """Return ``HOST:PORT``, with an IPv6 address in brackets (RFC 3986 section 3.2.2)."""
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
 
 
@@ -80,10 +79,10 @@ def _labels(record: InstanceRecord, port: Port) -> dict[str, str]:
         "port_name": port.name or "",
         "port": str(port.port),
         "status": spec.status,
-        "tags": f",{','.join(spec.tags)}," if spec.tags else "",  # commas at both ends, as Consul's SD has it
+        "tags": f",{','.join(spec.tags)}," if spec.tags else "",  # leading and trailing commas, as in consul_sd_config
     }
-    told = {PREFIX + name: value for name, value in labels.items() if value}
-    return told | dict(_meta(spec.meta))
+    prefixed = {PREFIX + name: value for name, value in labels.items() if value}
+    return prefixed | dict(_meta(spec.meta))
 
 
 def _meta(pairs: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:

@@ -1,7 +1,7 @@
-"""Backups: the whole state as a file, and back into a cluster.
+"""Handlers for backup and restore.
 
-Neither is ever whole in memory. A backup is written by a thread, chunk by chunk, as fast as the client takes it; a
-restore is staged part by part through Raft while it comes in, out of sight, and switched to once its checksum is right.
+Neither holds the complete file in memory. A thread writes a backup chunk by chunk, as fast as the client reads. A
+restore is staged through Raft in parts as it arrives, and becomes visible only after its checksum is verified.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ ABORT_TIMEOUT_S: Final = 2.0
 
 
 async def get(call: Call) -> web.StreamResponse:
-    """``GET /api/v1/snapshot``: the state of this node as it is now."""
+    """Download a backup of this node's current state."""
     store = call.store
     headers = {
         **call.read_headers(store.revision),
@@ -43,7 +43,7 @@ async def get(call: Call) -> web.StreamResponse:
     if call.request.method == "HEAD":
         return call.app.respond(200, None, BYTES, {hdrs.CONTENT_TYPE: BYTES, **headers})
     if call.app.backups >= limits.HTTP_BACKUPS_MAX:
-        raise Overloaded(f"this node writes {call.app.backups} backups already: ask again later, or another node")
+        raise Overloaded(f"this node is already sending {call.app.backups} backups; retry later or use another node")
     call.app.backups += 1
     try:
         return await _send(call, headers)
@@ -68,10 +68,10 @@ async def _send(call: Call, headers: dict[str, str]) -> web.StreamResponse:
             await response.write(chunk)
         await response.write_eof()
     except ConnectionError:
-        log.info("a client left before its backup was whole")
+        log.info("client disconnected during a backup download")
     except BaseException:
         if call.request.transport is not None:
-            call.request.transport.abort()  # what was sent must not look whole
+            call.request.transport.abort()  # a truncated file must not look complete
         raise
     return response
 
@@ -81,20 +81,22 @@ def _next(chunks: Iterator[bytes]) -> bytes:
 
 
 async def put(call: Call) -> web.StreamResponse:
-    """``PUT /api/v1/snapshot``: restore a backup under a new history; 409 unless the cluster is empty or ``force``."""
+    """Restore a backup under a new history. 409 unless the cluster is empty or ``force`` is set."""
     if call.app.restoring:
-        raise Overloaded("a backup is being restored through this node already")
+        raise Overloaded("another restore is in progress on this node")
     call.app.restoring = True
     try:
         async with asyncio.timeout(limits.HTTP_RESTORE_S_MAX):
             return await _Restore(call).run()
     except TimeoutError:
-        raise RequestTimeout(f"a restore must end within {limits.HTTP_RESTORE_S_MAX:.0f} s") from None
+        raise RequestTimeout(f"a restore must finish within {limits.HTTP_RESTORE_S_MAX:.0f} s") from None
     finally:
         call.app.restoring = False
 
 
 class _Restore:
+    """One restore request."""
+
     def __init__(self, call: Call) -> None:
         self._call = call
         self._key = call.idempotency_key()
@@ -108,20 +110,23 @@ class _Restore:
         self._parts = 0
 
     async def run(self) -> web.StreamResponse:
-        """Stage, then switch. A cluster that is not empty may hold what this very request restored, by its key."""
+        """Stage the backup, then switch to it.
+
+        With an idempotency key, a non-empty cluster is no immediate error: an earlier attempt may have filled it.
+        """
         await self._call.registry.barrier()
-        refusal = None if self._force else self._call.store.occupied()
-        if refusal is not None and self._key is None:
-            raise Conflict(refusal.detail)
-        self._staging = refusal is None
+        occupied = None if self._force else self._call.store.occupied()
+        if occupied is not None and self._key is None:
+            raise Conflict(occupied.detail)
+        self._staging = occupied is None
         head = await self._stage_body()
         result = await self._switch(head)
-        shown = {
+        body = {
             "revision": result.revision,
             "history": self._call.store.history,
             "from": {"revision": head.revision, "history": head.history, "zone": head.zone, "counts": head.counts},
         }
-        return await self._call.write_response(result, 200, shown)
+        return await self._call.write_response(result, 200, body)
 
     async def _stage_body(self) -> backup.Header:
         try:
@@ -136,7 +141,7 @@ class _Restore:
             if isinstance(error, CorruptData):
                 raise InvalidInput(error.detail) from error
             if isinstance(error, OutcomeUnknown):
-                raise NotApplied(f"the restore was given up and nothing was restored: {error.detail}") from error
+                raise NotApplied(f"the restore was aborted and nothing was restored: {error.detail}") from error
             raise
 
     async def _stage(self, part: bytes) -> None:
@@ -170,7 +175,7 @@ class _Restore:
         return result
 
     async def _abort(self) -> None:
-        """Drop what was staged; where that fails it goes by its age, or when the next restore begins."""
+        """Discard the staged parts. If that fails, they expire or are replaced by the next restore."""
         if not (self._staging and self._parts):
             return
         with contextlib.suppress(RegistryError, TimeoutError):
@@ -179,9 +184,9 @@ class _Restore:
 
 
 async def _body(call: Call) -> AsyncIterator[bytes]:
-    """The body as it comes, each piece within its time."""
+    """Yield the request body as it arrives. The body timeout applies to each chunk."""
     content = call.request.content
-    with translate_read_errors("the next piece of a body"):
+    with translate_read_errors("the next part of the request body"):
         send_continue(call.request)
         while True:
             async with asyncio.timeout(limits.HTTP_BODY_S_MAX):

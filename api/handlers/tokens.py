@@ -1,4 +1,4 @@
-"""Tokens: made, listed, revoked. Their secret is in one answer and nowhere else."""
+"""Handlers for tokens: create, list and revoke. A secret appears only in the response that creates it."""
 
 from __future__ import annotations
 
@@ -30,56 +30,56 @@ def _rule(field: str, value: object) -> str:
     return text
 
 
-RULE: Final = described(Kind(_rule, {"type": "string"}), "a right, and where it holds")
+RULE: Final = described(Kind(_rule, {"type": "string"}), "A permission, optionally followed by its scope")
 CREATE: Final = Body(
     {
-        "name": Field(LABEL, "what it is called; the token begins with it", required=True),
+        "name": Field(LABEL, "The token's name, which is also its prefix", required=True),
         "allow": Field(
             list_of(RULE, limits.TOKEN_RULES_MAX),
-            "such as read, register:default/web, operate:default or read:key:config/*",
+            "Rules such as read, register:default/web, operate:default or read:key:config/*",
             required=True,
         ),
-        "ttl": Field(nullable(DURATION), "after which it is worth nothing; null: never"),
+        "ttl": Field(nullable(DURATION), "Time until the token expires; null means never"),
     }
 )
 
 
 async def create(call: Call) -> web.StreamResponse:
-    """``POST /api/v1/tokens``: the answer has the token, this once.
+    """Create a token. Only this response contains its secret.
 
-    To repeat it is refused: nobody keeps the secret that the first answer had.
+    An ``Idempotency-Key`` is rejected, because the secret of the first response is not stored.
     """
     if call.has_idempotency_key:
-        codec.reject(IDEMPOTENCY_KEY, "must not be given: an answer with a secret is not kept", None)
+        codec.reject(IDEMPOTENCY_KEY, "is not supported here, because a response with a secret is not stored", None)
     fields = CREATE.read(call.body)
     ttl_ms = fields.get("ttl")
     if ttl_ms is not None and not limits.LEASE_TTL_MS_MIN <= ttl_ms <= limits.TOKEN_TTL_MS_MAX:
-        codec.reject("ttl", "must be 1s..876000h, 100 years; null: for ever", codec.seconds(ttl_ms))
+        codec.reject("ttl", "must be 1s..876000h (100 years), or null for no expiry", codec.seconds(ttl_ms))
     expires_ms = 0 if ttl_ms is None else round(time.time() * 1000) + ttl_ms
     text, token = tokens.generate(fields["name"], tuple(fields["allow"]), expires_ms)
-    codec.reject_all(codec.field_error(one.field, one.rule, one.value) for one in validation.token(token))
+    codec.reject_all(codec.field_error(error.field, error.rule, error.value) for error in validation.token(token))
     result = await call.write(PutToken(token))
-    shown: NewToken = {"token": text, "name": token.name, "allow": list(token.rules), "expires": _expires(token)}
-    return await call.write_response(result, 201, shown)
+    body: NewToken = {"token": text, "name": token.name, "allow": list(token.rules), "expires": _expires(token)}
+    return await call.write_response(result, 201, body)
 
 
 async def revoke(call: Call) -> web.StreamResponse:
-    """``DELETE /api/v1/tokens/{name}``: worth nothing from now on, on every node that hears of it."""
+    """Revoke a token. Each node rejects it as soon as it has applied the change."""
     name = codec.ascii_lower(call.parameters["name"])
     result = await call.write(DropToken(name))
     if not result.deleted:
-        raise NotFound(f"no token {codec.excerpt(name)}: `discovery tokens list` shows those there are")
+        raise NotFound(f"no token {codec.excerpt(name)}; see `discovery tokens list`")
     return await call.write_response(result, 204)
 
 
 async def list_tokens(call: Call) -> web.StreamResponse:
-    """``GET /api/v1/tokens``: all of them, without their secrets."""
+    """List tokens, without their secrets."""
     store = call.store
     page = page_of(call)
-    known = {one.name: one for one in store.tokens()}
-    names, following = await take_page(names_after(list(known), page.after), page.limit, str)
-    shown = [_token_view(known[name]) for name in names]
-    return call.read_response(views.page("tokens", shown, following, store.revision), store.revision, store.revision)
+    by_name = {token.name: token for token in store.tokens()}
+    names, next_after = await take_page(names_after(list(by_name), page.after), page.limit, str)
+    items = [_token_view(by_name[name]) for name in names]
+    return call.read_response(views.page("tokens", items, next_after, store.revision), store.revision, store.revision)
 
 
 def _token_view(token: Token) -> TokenView:

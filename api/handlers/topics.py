@@ -1,6 +1,7 @@
-"""Which topic a read is about: what its index is the index of.
+"""Map each read to its topic: the part of the state whose changes advance its index.
 
-These are called before a request begins to wait, so they also refuse what its handler would refuse afterwards.
+These functions run before a blocking query starts to wait, so they also reject what the handler would reject
+afterwards.
 """
 
 from __future__ import annotations
@@ -14,29 +15,29 @@ from discovery.registry.topics import Topic
 
 
 def anything(_: Call) -> Topic:
-    """What has no index of its own moves with the node's revision."""
+    """Return the topic of reads without an index of their own. It advances with the node's revision."""
     return topics.ANYTHING
 
 
 def catalog(_: Call) -> Topic:
-    """All namespaces."""
+    """Return the topic of all namespaces."""
     return topics.CATALOG
 
 
 def namespaces(call: Call) -> Topic:
-    """A page of all namespaces."""
+    """Return the topic of a page of namespaces."""
     page_of(call)
     return topics.CATALOG
 
 
 def all_instances(call: Call) -> Topic:
-    """A page of the instances of all namespaces."""
+    """Return the topic of a page of instances in all namespaces."""
     _check_list(call)
     return topics.CATALOG
 
 
 def instances(call: Call) -> Topic:
-    """A page of the instances of a service."""
+    """Return the topic of a page of one service's instances."""
     _check_list(call)
     return service(call)
 
@@ -49,31 +50,31 @@ def _check_list(call: Call) -> None:
 
 
 def lease(call: Call) -> Topic:
-    """A lease; it has no index of its own."""
+    """Return the topic of a lease, which has no index of its own."""
     codec.lease_id("lease", call.parameters["lease"])
     return topics.ANYTHING
 
 
 def services(call: Call) -> Topic:
-    """A page of the services of a namespace."""
+    """Return the topic of a page of one namespace's services."""
     page_of(call)
     namespace = requests.label("namespace", call.parameters["namespace"])
     return topics.namespace(namespace) if call.access.allows_any_in("read", namespace) else topics.NOTHING
 
 
 def service(call: Call) -> Topic:
-    """A service with its instances."""
+    """Return the topic of a service and its instances."""
     return topics.service(*requests.names(call.parameters["namespace"], call.parameters["service"])[:2])
 
 
 def instance(call: Call) -> Topic:
-    """One instance."""
-    given = call.parameters
-    return topics.instance(*requests.names(given["namespace"], given["service"], given["id"]))
+    """Return the topic of one instance."""
+    parameters = call.parameters
+    return topics.instance(*requests.names(parameters["namespace"], parameters["service"], parameters["id"]))
 
 
 def key(call: Call) -> Topic:
-    """A key, or all that begin with it."""
+    """Return the topic of a key or key prefix."""
     prefixed = kv.is_prefix(call)
     if prefixed:
         page_of(call)
@@ -81,18 +82,24 @@ def key(call: Call) -> Topic:
 
 
 def targets(call: Call) -> Topic:
-    """Targets of a service, a namespace or all."""
+    """Return the topic of Prometheus targets: a service, a namespace or all namespaces."""
     _check_list(call)
     return events(call)
 
 
 def events(call: Call) -> Topic:
-    """The events asked for: of a service, a namespace or all."""
+    """Return the topic of the requested events: a service, a namespace or all namespaces."""
     namespace, service = call.option("namespace"), call.option("service")
     if namespace is None:
         return topics.CATALOG
-    named = requests.label("namespace", namespace)
+    namespace_label = requests.label("namespace", namespace)
     if service is None:
-        return topics.namespace(named) if call.access.allows_any_in("read", named) else topics.NOTHING
-    label = requests.label("service", service)
-    return topics.service(named, label) if call.can_read(named, label) else topics.NOTHING
+        return (
+            topics.namespace(namespace_label) if call.access.allows_any_in("read", namespace_label) else topics.NOTHING
+        )
+    service_label = requests.label("service", service)
+    return (
+        topics.service(namespace_label, service_label)
+        if call.can_read(namespace_label, service_label)
+        else topics.NOTHING
+    )

@@ -1,4 +1,4 @@
-"""``GET /api/v1/watch``: changes as they happen, as lines of JSON or Server-Sent Events."""
+"""``GET /api/v1/watch``: stream changes as newline-delimited JSON or Server-Sent Events."""
 
 from __future__ import annotations
 
@@ -26,32 +26,32 @@ _RESUME: Final = "Last-Event-ID"
 
 
 async def get(call: Call) -> web.StreamResponse:
-    """Send the present state, or what came after ``since``, and then every change, until the client goes."""
+    """Stream the current state, or the changes after ``since``, and then every new change."""
     request = call.request
-    style = Format(EVENTS in request.headers.get(hdrs.ACCEPT, ""), request.version >= HttpVersion11)
+    format = Format(EVENTS in request.headers.get(hdrs.ACCEPT, ""), request.version >= HttpVersion11)
     headers = {
-        hdrs.CONTENT_TYPE: EVENTS if style.sse else LINES,
-        "X-Accel-Buffering": "no",  # nginx would hold back lines until there are many
+        hdrs.CONTENT_TYPE: EVENTS if format.sse else LINES,
+        "X-Accel-Buffering": "no",  # otherwise nginx buffers the stream
     }
-    return await stream_changes(call, _topic(call), style, _since(call), headers)
+    return await stream_changes(call, _topic(call), format, _since(call), headers)
 
 
 async def stream_changes(
-    call: Call, topic: Topic, style: Format, since: int | None, headers: Mapping[str, str]
+    call: Call, topic: Topic, format: Format, since: int | None, headers: Mapping[str, str]
 ) -> web.StreamResponse:
-    """Send what belongs to the topic until the client goes. Raises as it is not begun."""
+    """Stream the changes of a topic until the client disconnects. Request errors are raised before it starts."""
     request = call.request
     connection = request.protocol
     assert isinstance(connection, Connection)
-    _check_history(call)  # before a wait for a revision that never comes
+    _check_history(call)  # before waiting for a revision that may never come
     if since is not None and since > call.store.revision:
         await blocking.wait_for_revision(call, since, limits.AHEAD_S_MAX)
     blocking.check_open(call, connection)
     _check_resumable(call, since)
     with (
         call.app.long_polls.track(connection.peer),
-        call.app.watches.watcher(topic, style, connection, since, call.store.history) as watcher,
-        call.app.on_token_invalid(call, lambda: watcher.terminate("token", "the token has expired, or was revoked")),
+        call.app.watches.watcher(topic, format, connection, since, call.store.history) as watcher,
+        call.app.on_token_invalid(call, lambda: watcher.terminate("token", "the token has expired or was revoked")),
     ):
         response = call.app.stream(headers[hdrs.CONTENT_TYPE], {**_headers(call, topic), **headers})
         response.force_close()
@@ -63,7 +63,10 @@ async def stream_changes(
 
 
 async def _run(watcher: Watcher, connection: Connection) -> None:
-    """As :meth:`Watcher.run`; what ends by a defect must not look whole, nor be followed by an answer that says so."""
+    """Run the watcher, and abort the connection if it fails.
+
+    The stream must not look complete, and no error response may follow it.
+    """
     try:
         await watcher.run()
     except BaseException:
@@ -82,16 +85,16 @@ def _headers(call: Call, topic: Topic) -> dict[str, str]:
 
 
 def _topic(call: Call) -> Topic:
-    """What is watched: a service, a namespace, all of them, or keys."""
+    """Return the watched topic: a service, a namespace, all namespaces or a key prefix."""
     namespace, service, prefix = call.option("namespace"), call.option("service"), call.option("key_prefix")
     if prefix is not None:
         for name, value in (("namespace", namespace), ("service", service)):
             if value is not None:
-                codec.reject(name, "must not stand beside key_prefix: a watch is of services or of keys", value)
+                codec.reject(name, "cannot be combined with key_prefix: a watch covers either services or keys", value)
         return topics.prefix(kv.validate_key("key_prefix", prefix, prefix=True))
     if namespace is None:
         if service is not None:
-            codec.reject("service", "must not stand without namespace", service)
+            codec.reject("service", "requires namespace", service)
         return topics.CATALOG
     if service is None:
         return topics.namespace(requests.label("namespace", namespace))
@@ -99,25 +102,25 @@ def _topic(call: Call) -> Topic:
 
 
 def _since(call: Call) -> int | None:
-    """The revision to go on from; a browser that reconnects says it in a header, beside what the URL still says."""
+    """Return the revision to resume after. A reconnecting browser's ``Last-Event-ID`` overrides ``?since=``."""
     resumed = call.request.headers.get(_RESUME)
     since = call.number("since")
     return since if resumed is None else codec.decimal(_RESUME, resumed)
 
 
 def _check_resumable(call: Call, since: int | None) -> None:
-    """Refuse what cannot be gone on from. Raises Compacted, Unavailable."""
+    """Check that the watch can start after ``since``. Raises Compacted, Unavailable."""
     store = call.store
     if not store.history:
-        raise Unavailable("the cluster is not founded yet")
+        raise Unavailable("the cluster has not formed yet")
     _check_history(call)
     if since is not None and since < store.floor:
         raise Compacted(
-            f"revision {since} was compacted, the log begins after {store.floor}: watch without since to begin anew"
+            f"revision {since} was compacted and the log starts after {store.floor}; watch again without since"
         )
 
 
 def _check_history(call: Call) -> None:
-    known, history = call.option("history"), call.store.history
-    if known is not None and history and known != history:
-        raise Compacted(f"history {codec.excerpt(known)} has ended, {history} goes on: read the state anew")
+    requested, history = call.option("history"), call.store.history
+    if requested is not None and history and requested != history:
+        raise Compacted(f"history {codec.excerpt(requested)} was replaced by {history}; read the state again")

@@ -1,4 +1,4 @@
-"""Spread a burst of read requests over several turns of the event loop.
+"""Spread a burst of read requests over several iterations of the event loop.
 
 A request is parsed, routed and authorized before it reaches the read budget. For thousands that arrive together, that
 alone would stall the loop. Reads are therefore recognized by their first bytes and held back unparsed.
@@ -31,7 +31,7 @@ class Arrivals:
         self._count = 0  # reset only after it reaches the limit, which saves most reads a callback
 
     def feed(self, parser: Parser, data: bytes) -> None:
-        """Pass ``data`` to ``parser``, now or in a later turn, after any bytes already held for it."""
+        """Pass ``data`` to ``parser``, now or in a later iteration, after any bytes already held for it."""
         if parser not in self.held and self._count < limits.READ_ARRIVALS_MAX:
             self._parse(parser, data)
             return

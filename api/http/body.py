@@ -1,4 +1,4 @@
-"""The body of a request: bounded in size, in time, and all slow ones together."""
+"""Read request bodies within limits on their size, their duration and the total size of all incomplete ones."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from discovery.errors import Overloaded, TooLarge
 
 
 class Upload:
-    """One that is under way, of a client; ``crowded`` once it has to make room."""
+    """A request body that is still arriving. ``evicted`` is set when it is aborted to free memory."""
 
     __slots__ = ("client", "deadline", "evicted", "size")
 
@@ -30,9 +30,10 @@ class Upload:
 
 
 class Uploads:
-    """All that are under way. They have one budget; beyond it who holds most of it loses his largest.
+    """All incomplete request bodies, which share one memory limit.
 
-    So nobody who leaves bodies unfinished keeps others from sending theirs.
+    Above the limit, the client with the most buffered bytes loses its largest upload. A client that leaves bodies
+    unfinished therefore cannot block the uploads of others.
     """
 
     def __init__(self) -> None:
@@ -40,19 +41,19 @@ class Uploads:
         self._active: Final[dict[Upload, None]] = {}  # oldest first
 
     def begin(self, client: str, deadline: asyncio.Timeout) -> Upload:
-        """One more is under way, until :meth:`end`."""
+        """Track a new upload until :meth:`end`."""
         body = Upload(client, deadline)
         self._active[body] = None
         return body
 
     def end(self, body: Upload) -> None:
-        """It is whole, or given up; once is enough."""
+        """Stop tracking a complete or aborted upload. Idempotent."""
         if body in self._active:
             del self._active[body]
             self.bytes -= body.size
 
     def grow(self, body: Upload, size: int) -> None:
-        """More of it has come. Raises Overloaded: it has to make room."""
+        """Count ``size`` more bytes of an upload. Raises Overloaded if it was evicted."""
         if not body.evicted:
             body.size += size
             self.bytes += size
@@ -62,12 +63,12 @@ class Uploads:
             raise Overloaded(_TOO_MANY_UPLOADS)
 
     def _largest(self) -> Upload:
-        """Of the client that holds most; the oldest of several."""
-        held: Counter[str] = Counter()
+        """Return the largest upload of the client with the most buffered bytes, the oldest one in a tie."""
+        by_client: Counter[str] = Counter()
         for body in self._active:
-            held[body.client] += body.size
-        [(greediest, _)] = held.most_common(1)
-        return max((body for body in self._active if body.client == greediest), key=lambda body: body.size)
+            by_client[body.client] += body.size
+        [(top_client, _)] = by_client.most_common(1)
+        return max((body for body in self._active if body.client == top_client), key=lambda body: body.size)
 
     def _evict(self, body: Upload) -> None:
         self.end(body)
@@ -76,15 +77,18 @@ class Uploads:
             body.deadline.reschedule(asyncio.get_running_loop().time())
 
 
-_TOO_MANY_UPLOADS: Final = "too many large requests are under way"
+_TOO_MANY_UPLOADS: Final = "too many large uploads are in progress; retry later"
 
 
-async def read_body(bodies: Uploads, request: web.BaseRequest, max_bytes: int) -> bytes:
-    """The whole body, at most ``most`` bytes.
+async def read_body(uploads: Uploads, request: web.BaseRequest, max_bytes: int) -> bytes:
+    """Return the complete request body.
 
     Raises:
-        TooLarge: by ``Content-Length`` before a byte is read, else while it streams in.
-        RequestTimeout, BadRequest, ExpectationFailed, Overloaded: as they say.
+        TooLarge: it exceeds ``max_bytes``. ``Content-Length`` is checked before anything is read.
+        RequestTimeout: it did not arrive in time.
+        BadRequest: it is malformed, or the client disconnected.
+        ExpectationFailed: the ``Expect`` header is not supported.
+        Overloaded: it was evicted to free memory.
     """
     content = request.content
     if content is EMPTY_PAYLOAD:
@@ -93,68 +97,68 @@ async def read_body(bodies: Uploads, request: web.BaseRequest, max_bytes: int) -
     if declared is not None and int(declared) > max_bytes:
         raise _too_large(max_bytes)
     if not content.is_eof():
-        return await _stream(bodies, request, max_bytes)
+        return await _stream(uploads, request, max_bytes)
     body = content.read_nowait()
     if len(body) > max_bytes:
         raise _too_large(max_bytes)
     return body
 
 
-def _too_large(most: int) -> TooLarge:
-    return TooLarge(f"the body must be at most {most} bytes here")
+def _too_large(max_bytes: int) -> TooLarge:
+    return TooLarge(f"the body must be at most {max_bytes} bytes for this endpoint")
 
 
-async def _stream(bodies: Uploads, request: web.BaseRequest, most: int) -> bytes:
-    """The body of a slow or large request, against a deadline; all such bodies together have one budget."""
+async def _stream(uploads: Uploads, request: web.BaseRequest, max_bytes: int) -> bytes:
+    """Read a body that has not fully arrived, within the body timeout and the shared memory limit."""
     connection = request.protocol
     assert isinstance(connection, Connection)
-    with translate_read_errors("a body"):
+    with translate_read_errors("the request body"):
         send_continue(request)
-        return await _read_with_deadline(bodies, connection, request.content, most)
+        return await _read_with_deadline(uploads, connection, request.content, max_bytes)
 
 
-async def _read_with_deadline(bodies: Uploads, connection: Connection, content: StreamReader, most: int) -> bytes:
+async def _read_with_deadline(uploads: Uploads, connection: Connection, content: StreamReader, max_bytes: int) -> bytes:
     chunks: list[bytes] = []
     deadline = asyncio.timeout(None)
-    body = bodies.begin(connection.peer, deadline)
+    upload = uploads.begin(connection.peer, deadline)
     try:
         async with deadline:
             connection.server.expect_body(connection, deadline)
             while chunk := await content.readany():
-                bodies.grow(body, len(chunk))
-                if body.size > most:
-                    raise _too_large(most)
+                uploads.grow(upload, len(chunk))
+                if upload.size > max_bytes:
+                    raise _too_large(max_bytes)
                 chunks.append(chunk)
     except TimeoutError:
-        if body.evicted:
+        if upload.evicted:
             raise Overloaded(_TOO_MANY_UPLOADS) from None
         raise
     finally:
         connection.server.receiving.pop(connection, None)
-        bodies.end(body)
+        uploads.end(upload)
     return b"".join(chunks)
 
 
 @contextlib.contextmanager
-def translate_read_errors(what: str) -> Iterator[None]:
-    """Say in our words what may go wrong while ``what`` arrives. Raises RequestTimeout, BadRequest."""
+def translate_read_errors(subject: str) -> Iterator[None]:
+    """Convert errors while reading ``subject`` to RequestTimeout or BadRequest."""
     try:
         yield
     except TimeoutError:
-        raise RequestTimeout(f"{what} must arrive within {limits.HTTP_BODY_S_MAX:.0f} s") from None
+        raise RequestTimeout(f"{subject} must arrive within {limits.HTTP_BODY_S_MAX:.0f} s") from None
     except ConnectionError:
-        raise BadRequest("the client went away before its body was whole") from None
+        raise BadRequest("the client disconnected before the request body was complete") from None
     except (web.RequestPayloadError, HttpProcessingError) as error:
-        raise BadRequest(f"the body is not what its headers promise: {error}") from None
+        raise BadRequest(f"invalid request body: {error}") from None
 
 
 def send_continue(request: web.BaseRequest) -> None:
-    """Ask for the body when the client waits to be asked (RFC 9110 section 10.1.1); large uploads by curl do."""
+    """Send ``100 Continue`` if the client waits for it (RFC 9110 section 10.1.1), as curl does for large uploads."""
     expect = request.headers.get(hdrs.EXPECT)
     if expect is None or request.version < HttpVersion11:
         return
     if expect.lower() != "100-continue":
-        raise ExpectationFailed("only Expect: 100-continue is understood")
+        raise ExpectationFailed("only Expect: 100-continue is supported")
     if request.transport is None or request.transport.is_closing():
         raise ConnectionResetError
     request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")

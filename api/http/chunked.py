@@ -30,6 +30,8 @@ def is_large(response: web.StreamResponse) -> bool:
 
 
 class _Body(msgspec.Struct):
+    """A response body and the connections that it is being sent to."""
+
     data: bytes
     receivers: set[Connection]
 
@@ -104,7 +106,9 @@ class Transfers:
         limit = limits.READ_BODIES_BYTES_MAX
         if self._bodies and self.size + min(size, limit // 2) > limit:
             return False
-        own = (data for data, body in self._bodies.items() if all(one.peer == client for one in body.receivers))
+        own = (
+            data for data, body in self._bodies.items() if all(receiver.peer == client for receiver in body.receivers)
+        )
         return self.size < limit // 2 or sum(map(len, own)) < limit // 2
 
 

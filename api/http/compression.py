@@ -1,7 +1,7 @@
-"""Large JSON in gzip, for clients that take it: made by a thread, so that the loop is not held up.
+"""Compress large responses with gzip, in a thread so that the event loop is not blocked.
 
-An answer of a thousand instances shrinks to a tenth in a few milliseconds. Small ones are sent as they are, and so are
-those that come while the thread has enough to do: a client never waits for a queue.
+A list of 1,000 instances shrinks to a tenth in a few milliseconds. Small responses are sent uncompressed, and so are
+those that arrive while the thread is busy: a client never waits in a queue.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from aiohttp import hdrs, web
 
 from discovery import limits
 
-LEVEL: Final = 1  # of zlib: nine tenths of what level 6 saves, in a third of the time
-GZIP: Final = 31  # window bits of zlib that stand for the gzip format
+LEVEL: Final = 1  # saves 90% of what level 6 saves, in a third of the time
+GZIP: Final = 31  # the zlib wbits value that selects the gzip format
 
 
 class Compressor:
-    """One thread that compresses."""
+    """A single compression thread."""
 
     def __init__(self) -> None:
         self._thread: Final = ThreadPoolExecutor(1, "gzip")
         self._pending = 0
 
     async def compress(self, request: web.BaseRequest, response: web.Response) -> None:
-        """Compress the body of the response if it is worth it and the client takes it."""
+        """Compress the response body if it is large enough and the client accepts gzip."""
         body = response.body
         if not isinstance(body, bytes) or len(body) < limits.GZIP_BYTES_MIN:
             return
@@ -36,15 +36,17 @@ class Compressor:
             return
         self._pending += 1
         try:
-            small = await asyncio.get_running_loop().run_in_executor(self._thread, zlib.compress, body, LEVEL, GZIP)
+            compressed = await asyncio.get_running_loop().run_in_executor(
+                self._thread, zlib.compress, body, LEVEL, GZIP
+            )
         finally:
             self._pending -= 1
-        response.body = small
+        response.body = compressed
         response.headers[hdrs.CONTENT_ENCODING] = "gzip"
 
 
 def accepts_gzip(request: web.BaseRequest) -> bool:
-    """Whether the client takes gzip (RFC 9110 section 12.5.3)."""
+    """Return whether the client accepts gzip (RFC 9110 section 12.5.3)."""
     for part in request.headers.get(hdrs.ACCEPT_ENCODING, "").lower().split(","):
         coding, _, quality = part.partition(";")
         if coding.strip() in ("gzip", "*"):

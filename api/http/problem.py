@@ -1,4 +1,4 @@
-"""Errors as RFC 9457 ``application/problem+json``. Pure: an error in, status, headers and bytes out."""
+"""Format errors as RFC 9457 ``application/problem+json``. No I/O."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ CONTENT_TYPE: Final = "application/problem+json"
 
 
 class BadRequest(ClientError):
-    """Bytes that are no HTTP request we accept (RFC 9112)."""
+    """A malformed HTTP request (RFC 9112)."""
 
     code, title = "bad_request", "Bad request"
 
 
 class HeadersTooLarge(ClientError):
-    """A request line or header above its limit (RFC 6585 section 5)."""
+    """A request line or header that exceeds its limit (RFC 6585 section 5)."""
 
     code, title, status = "headers_too_large", "Request header fields too large", 431
 
@@ -39,7 +39,7 @@ class ReadRejected(Overloaded):
 
 
 def body(error: RegistryError) -> bytes:
-    """The problem document: type, title, status, detail, and for bad input the fields at fault."""
+    """Return the problem document: type, title, status, detail and, for invalid input, the invalid fields."""
     document: dict[str, Any] = {
         "type": error.type,
         "title": error.title,
@@ -54,17 +54,17 @@ def body(error: RegistryError) -> bytes:
 
 
 def encodable_detail(detail: str) -> str:
-    """``detail`` as UTF-8 can carry it."""
+    """Return ``detail`` with the characters that UTF-8 cannot encode replaced."""
     return detail.encode("utf-8", "replace").decode()
 
 
 def headers(error: RegistryError) -> dict[str, str]:
-    """What an error adds: ``Retry-After`` (whole seconds) when a retry makes sense, or how a token is sent."""
+    """Return the headers of an error: ``WWW-Authenticate``, or ``Retry-After`` in seconds if a retry may help."""
     if isinstance(error, Unauthorized):
         return {"WWW-Authenticate": 'Bearer realm="discovery"'}  # RFC 6750 section 3
     return {} if error.retry_after_s is None else {"Retry-After": str(error.retry_after_s)}
 
 
 def internal_error(error: Exception) -> RegistryError:
-    """What a caller may know of a defect; the rest is in the log."""
-    return RegistryError(f"the node failed to answer ({type(error).__name__}); its log says more")
+    """Return the error that a client sees for an unexpected exception. The details stay in the log."""
+    return RegistryError(f"internal error ({type(error).__name__}); see the node's log")

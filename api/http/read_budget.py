@@ -1,6 +1,6 @@
-"""The time that all reads together may take in one turn of the event loop.
+"""The read budget: the time that all reads together may take in one iteration of the event loop.
 
-Raft, heartbeats and writes never wait here. However many clients read, they delay a turn by at most
+Raft, heartbeats and writes never wait here. However many clients read, they delay an iteration by at most
 ``limits.READ_TURN_S_MAX`` plus the one step that was running when that time ran out.
 
 Reads wait in lanes, one per request path. Lanes are served round-robin, so a popular service does not hold up the
@@ -21,7 +21,7 @@ from weakref import WeakKeyDictionary
 
 from discovery import limits
 
-WAKEUPS_PER_ITERATION: Final = 64  # per turn; those that find the time used up keep their place
+WAKEUPS_PER_ITERATION: Final = 64  # reads that find the time used up keep their place
 REST_ITERATIONS: Final = 8  # without reads after the budget was used up; nearly free when there is nothing else to do
 
 
@@ -33,6 +33,8 @@ class Ticket(NamedTuple):
 
 
 class _Waiter:
+    """A queued read."""
+
     __slots__ = ("number", "wakeup")
 
     def __init__(self, number: int) -> None:
@@ -46,11 +48,14 @@ class Budget:
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self.now = now
         self._lanes: Final[dict[str, list[_Waiter]]] = {}  # the lane to serve next comes first
-        self._deadline: float | None = None  # None until a read runs in this turn
+        self._deadline: float | None = None  # None until a read runs in this iteration
         self._scheduled = False
 
     def has_time(self) -> bool:
-        """Return whether a read may take another step in this turn. The first call of a turn starts its clock."""
+        """Return whether a read may take another step in this iteration.
+
+        The first call starts the iteration's clock.
+        """
         if self._deadline is not None:
             return self.now() < self._deadline
         self._deadline = self.now() + limits.READ_TURN_S_MAX
@@ -62,7 +67,7 @@ class Budget:
         return not self._lanes and self.has_time()
 
     async def wait(self, ticket: Ticket) -> None:
-        """Queue until a later turn has time for ``ticket``."""
+        """Queue until a later iteration has time for ``ticket``."""
         waiter = _Waiter(ticket.number)
         insort(self._lanes.setdefault(ticket.lane, []), waiter, key=attrgetter("number"))
         self._schedule()
@@ -87,10 +92,10 @@ class Budget:
         used_up = self._deadline is not None and now >= self._deadline
         self._rest(REST_ITERATIONS if used_up else 0, now + limits.READ_TURN_S_MAX)
 
-    def _rest(self, turns: int, end: float) -> None:
-        """Keep reads paused for a few short turns: a heartbeat needs several, and each accepts few connections."""
-        if turns and self.now() < end:
-            asyncio.get_running_loop().call_soon(self._rest, turns - 1, end)
+    def _rest(self, iterations: int, end: float) -> None:
+        """Pause reads for a few short iterations: a heartbeat needs several, and each accepts few connections."""
+        if iterations and self.now() < end:
+            asyncio.get_running_loop().call_soon(self._rest, iterations - 1, end)
         else:
             self._next_iteration()
 
@@ -125,16 +130,16 @@ def take_ticket(lane: str) -> Ticket:
 
 
 async def wait_in_lane(lane: str) -> None:
-    """Wait at the end of ``lane``. Streams call this before each piece of work."""
+    """Wait at the end of ``lane``. Streams call this before each unit of work."""
     await current().wait(take_ticket(lane))
 
 
 async def pause() -> None:
-    """Continue the current read in a later turn."""
+    """Continue the current read in a later loop iteration."""
     await current().wait(_ticket.get() or take_ticket(""))
 
 
 async def checkpoint() -> None:
-    """Pause the current read if this turn's time is used up. The state may change meanwhile."""
+    """Pause the current read if this iteration's time is used up. The state may change meanwhile."""
     if not current().has_time():
         await pause()

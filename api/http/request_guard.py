@@ -1,8 +1,8 @@
-"""Who may ask, judged by headers alone: the browser's word on where a request comes from, and its encoding.
+"""Checks before routing: cross-site requests, ``Host``, body encodings and the rate limit.
 
-A page of a foreign site can make a browser send requests to a daemon on loopback, and by DNS rebinding even read the
-answers. So: a foreign ``Origin``, ``Sec-Fetch-Site: cross-site``, or a ``Host`` that is no IP address, not
-``localhost`` and no name of the node are refused (CONTRACT section 2).
+A page on another site can make a browser send requests to a daemon on loopback and, with DNS rebinding, read the
+responses. The guard therefore rejects a foreign ``Origin``, ``Sec-Fetch-Site: cross-site``, and any ``Host`` other than
+an IP address, ``localhost`` or a name of this node (``docs/reference/api.md``).
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ _AUTHORITY: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]+))(?::[
 
 
 def host_of(authority: str) -> str | None:
-    """The host of ``host[:port]`` in lower case, brackets off, or ``None`` when it is none (RFC 3986 section 3.2)."""
+    """Return the host of ``host[:port]`` in lower case without brackets, or ``None`` (RFC 3986 section 3.2)."""
     match = _AUTHORITY.fullmatch(authority)
     return (match[1] or match[2]).lower() if match else None
 
 
 def is_address(host: str) -> bool:
-    """Whether ``host`` is an IPv4 or IPv6 literal."""
+    """Return whether ``host`` is an IPv4 or IPv6 literal."""
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -40,14 +40,14 @@ def is_address(host: str) -> bool:
 
 
 class RateLimiter:
-    """Refuses clients that ask too often: so many requests each in one second of the clock.
+    """A per-client request limit with a fixed one-second window.
 
     Args:
-        most: requests a second of one client.
+        limit: requests per second and client.
     """
 
-    def __init__(self, most: int) -> None:
-        self._limit: Final = most
+    def __init__(self, limit: int) -> None:
+        self._limit: Final = limit
         self._second = 0
         self._counts: dict[str, int] = {}
 
@@ -55,18 +55,19 @@ class RateLimiter:
         """Count a request at ``now`` (monotonic seconds), or raise TooManyRequests."""
         if int(now) != self._second:
             self._second = int(now)
-            self._counts = {}  # no larger than connections are many
+            self._counts = {}  # bounded by the number of connections
         count = self._counts[client] = self._counts.get(client, 0) + 1
         if count > self._limit:
-            raise TooManyRequests(f"at most {self._limit} requests a second from one address are taken", (), 1)
+            raise TooManyRequests(f"rate limit exceeded: at most {self._limit} requests per second per address", (), 1)
 
 
 class RequestGuard:
-    """Refuses what a browser should not have sent here.
+    """A filter for cross-site requests and unsupported body encodings.
 
     Args:
-        names: advertised host names, lower case. They count as origins too: a proxy before us may have another port.
-        own: names that DNS gives this node, lower case.
+        names: advertised host names in lower case. They are accepted as origins too, because a proxy in front of the
+            node may use another port.
+        own: this node's DNS names in lower case.
     """
 
     def __init__(self, names: frozenset[str], own: frozenset[str] = frozenset()) -> None:
@@ -75,7 +76,7 @@ class RequestGuard:
         self._accepted_hosts: set[str] = set()
 
     def check(self, headers: Headers) -> None:
-        """Pass, or raise. Of a header that stands more than once every value is judged.
+        """Check the request headers, including every value of a repeated header.
 
         Raises:
             Forbidden: foreign origin or host.
@@ -87,19 +88,19 @@ class RequestGuard:
         for origin in headers.getall(hdrs.ORIGIN, ()):
             self._check_origin(origin, host)
         if "cross-site" in headers.getall(SEC_FETCH_SITE, ()):
-            raise Forbidden("a request from another site (Sec-Fetch-Site: cross-site) is refused")
+            raise Forbidden("cross-site requests (Sec-Fetch-Site: cross-site) are not allowed")
         for coding in headers.getall(hdrs.CONTENT_ENCODING, ()):
             if coding.lower() != "identity":
-                raise UnsupportedMedia("Content-Encoding is not accepted: send the body as it is")
+                raise UnsupportedMedia("Content-Encoding is not supported; send the body uncompressed")
         for coding in headers.getall(hdrs.TRANSFER_ENCODING, ()):
             if coding.lower() != "chunked":
-                raise UnsupportedMedia("no Transfer-Encoding but chunked is accepted: send the body as it is")
+                raise UnsupportedMedia("only Transfer-Encoding: chunked is supported; send the body uncompressed")
         kind = headers.get(hdrs.CONTENT_TYPE)
         if kind is not None and kind[:10].lower() == "multipart/":
-            raise UnsupportedMedia("a multipart body is not accepted: send the value or the JSON itself")
+            raise UnsupportedMedia("multipart bodies are not supported; send the value or JSON as the body")
 
     def _check_host(self, authority: str) -> None:
-        """Remember a good ``Host``; the memory is bounded because a client chooses its port."""
+        """Check ``Host`` and cache the result. The cache is bounded because a client can send any port."""
         if not self.accepts(authority):
             raise Forbidden("the Host header must be an IP address, localhost or a name of this node (http.advertise)")
         if len(self._accepted_hosts) >= HOST_CACHE_MAX:
@@ -107,14 +108,14 @@ class RequestGuard:
         self._accepted_hosts.add(authority)
 
     def accepts(self, authority: str) -> bool:
-        """Whether a ``Host`` may be asked for here."""
+        """Return whether ``authority`` is an accepted ``Host`` value."""
         host = host_of(authority)
         return host is not None and (host.removesuffix(".") in self._names or is_address(host))
 
     def _check_origin(self, origin: str, host: str | None) -> None:
-        """An origin is ours when it is the host asked, or an advertised name (a proxy in front of us)."""
+        """Accept an origin that equals ``Host`` or is an advertised name (of a proxy in front of the node)."""
         scheme, separator, authority = origin.partition("://")
-        ours = separator and scheme in ("http", "https")
-        if ours and (authority.lower() == (host or "").lower() or host_of(authority) in self._origins):
+        is_http = separator and scheme in ("http", "https")
+        if is_http and (authority.lower() == (host or "").lower() or host_of(authority) in self._origins):
             return
-        raise Forbidden("a request from a foreign Origin is refused")
+        raise Forbidden("requests from a foreign Origin are not allowed")

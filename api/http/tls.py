@@ -1,4 +1,4 @@
-"""HTTPS: the certificate of the moment for every new connection, whichever was in use when the socket was opened."""
+"""TLS for the HTTP listener. Each new connection gets the current certificate, so a reload needs no new socket."""
 
 from __future__ import annotations
 
@@ -7,23 +7,25 @@ from collections.abc import Callable
 
 
 def context(current: Callable[[], ssl.SSLContext | None], *, require_client_cert: bool) -> ssl.SSLContext:
-    """For listening sockets; connections that stand go on with what they began with.
+    """Return the context for listening sockets. Established connections keep their certificate.
 
     Args:
-        current: with the certificate, and the authorities of clients; ``None``: there is none that fits.
-        asks: whether clients must show one.
+        current: returns the context with the certificate and client CAs, or ``None`` if there is no valid certificate.
+        require_client_cert: whether clients must present a certificate.
     """
 
-    def choose(connection: ssl.SSLObject | ssl.SSLSocket, name: str | None, former: ssl.SSLContext) -> int | None:
-        chosen = current()
-        if chosen is None:
+    def select_context(
+        connection: ssl.SSLObject | ssl.SSLSocket, name: str | None, _initial: ssl.SSLContext
+    ) -> int | None:
+        selected = current()
+        if selected is None:
             return ssl.ALERT_DESCRIPTION_INTERNAL_ERROR
-        connection.context = chosen
+        connection.context = selected
         return None
 
-    front = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    front.minimum_version = ssl.TLSVersion.TLSv1_3
-    front.verify_mode = ssl.CERT_REQUIRED if require_client_cert else ssl.CERT_NONE
-    front.num_tickets = 0  # every connection shows its certificate anew
-    front.sni_callback = choose
-    return front
+    listening = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    listening.minimum_version = ssl.TLSVersion.TLSv1_3
+    listening.verify_mode = ssl.CERT_REQUIRED if require_client_cert else ssl.CERT_NONE
+    listening.num_tickets = 0  # no session resumption, so certificates are verified on every connection
+    listening.sni_callback = select_context
+    return listening

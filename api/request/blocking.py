@@ -1,7 +1,7 @@
-"""Blocking queries: a read with ``?index=N&wait=30s`` is answered once what it asks for changes, or after the wait.
+"""Blocking queries: a read with ``?index=N&wait=30s`` returns when its topic changes or the wait ends.
 
-The handler itself knows nothing of it: it is called when the wait is over. Who waits is counted, for a node and for a
-client, so that connections are left for those who do not.
+The handler is unaware of this and is called after the wait. Waiting requests are limited per node and per client, so
+that connections remain for other requests.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ QUERY: Final = frozenset({"index", "wait"})
 
 
 class LongPolls:
-    """How many requests wait for something to happen, by client."""
+    """The number of blocking queries and watches, in total and by client."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -33,16 +33,16 @@ class LongPolls:
 
     @contextlib.contextmanager
     def track(self, client: str) -> Iterator[None]:
-        """One more of ``client`` within the block. Raises Overloaded."""
-        mine = self._clients.get(client, 0)
-        if self.count >= limits.FOLLOWERS_MAX or (client and mine >= limits.FOLLOWERS_PER_CLIENT_MAX):
+        """Count one request of ``client`` within the block. Raises Overloaded at a limit."""
+        client_count = self._clients.get(client, 0)
+        if self.count >= limits.FOLLOWERS_MAX or (client and client_count >= limits.FOLLOWERS_PER_CLIENT_MAX):
             self.refused += 1
             raise Overloaded(
-                f"{self.count} requests wait for changes here, {mine} of them yours; at most "
-                f"{limits.FOLLOWERS_MAX} and {limits.FOLLOWERS_PER_CLIENT_MAX} may: ask another node, "
-                "or watch more by one request"
+                f"too many blocking queries and watches: {self.count} on this node (limit {limits.FOLLOWERS_MAX}), "
+                f"{client_count} from this client (limit {limits.FOLLOWERS_PER_CLIENT_MAX}); "
+                "use another node, or combine them into fewer watches"
             )
-        self._clients[client] = mine + 1
+        self._clients[client] = client_count + 1
         self.count += 1
         try:
             yield
@@ -54,26 +54,26 @@ class LongPolls:
 
 
 async def wait(call: Call, topic: Topic, key: Key | None) -> bool:
-    """Return once the topic's index exceeds ``?index=``, or after ``?wait=``; at once without ``index``.
+    """Wait until the topic's index exceeds ``?index=``, for at most ``?wait=``. Without ``index``, return at once.
 
     Args:
-        key: of the answer, when it may be that of others.
+        key: identifies the response if it may be shared with other requests.
 
     Returns:
-        Whether it waited, and a change came.
+        Whether a change ended the wait.
 
     Raises:
-        InvalidInput: a parameter breaks its rule.
-        Unavailable: this node has not reached the index, or is ending.
-        Overloaded: too many wait.
-        BadRequest: the client went away.
-        Told: the client was answered meanwhile.
+        InvalidInput: a parameter is invalid.
+        Unavailable: this node has not reached the index, or is shutting down.
+        Overloaded: too many requests are waiting.
+        BadRequest: the client disconnected.
+        ResponseReady: a shared response was sent to the client meanwhile.
     """
     index = call.number("index")
     text = call.option("wait")
     if index is None:
         if text is not None:
-            codec.reject("wait", "is only for ?index=N, the index that you know", text)
+            codec.reject("wait", "requires ?index=N, the last index that the client has seen", text)
         return False
     wait_s = limits.WAIT_S_DEFAULT if text is None else codec.duration_ms("wait", text) / 1000
     if not 0 <= wait_s <= limits.WAIT_S_MAX:
@@ -86,17 +86,17 @@ async def wait(call: Call, topic: Topic, key: Key | None) -> bool:
 
 
 async def wait_for_revision(call: Call, revision: int, wait_s: float) -> None:
-    """Return once this node has applied ``revision``. Raises Unavailable after the wait, BadRequest, Overloaded."""
+    """Wait until this node has applied ``revision``. Raises Unavailable on timeout, BadRequest, Overloaded."""
     if not await _wait_for_change(call, ANYTHING, revision - 1, wait_s):
         raise Unavailable(
-            f"this node is at revision {call.store.revision}, before {revision}: ask another node, or ask again"
+            f"this node is at revision {call.store.revision} and has not reached {revision}; retry or use another node"
         )
 
 
 async def _wait_for_change(call: Call, topic: Topic, index: int, wait_s: float, key: Key | None = None) -> bool:
-    """Whether the topic's index exceeded ``index`` within the time."""
-    waiting = call.registry.waiting
-    waiter = waiting.add_waiter(topic, index) if wait_s > 0 and not waiting.closed else None
+    """Return whether the topic's index exceeded ``index`` within ``wait_s``."""
+    notifier = call.registry.waiting
+    waiter = notifier.add_waiter(topic, index) if wait_s > 0 and not notifier.closed else None
     if waiter is None:
         check_open(call, None)
         return topic is not ANYTHING or call.store.revision > index
@@ -117,8 +117,8 @@ async def _wait_for_change(call: Call, topic: Topic, index: int, wait_s: float, 
 
 
 def check_open(call: Call, connection: Connection | None) -> None:
-    """Raise BadRequest, Unavailable: nobody is there to be answered any more, or nothing will happen here."""
+    """Raise BadRequest if the client has disconnected, or Unavailable if the node is shutting down."""
     if connection is not None and (connection.transport is None or connection.transport.is_closing()):
-        raise BadRequest("the client went away")
+        raise BadRequest("the client disconnected")
     if call.registry.waiting.closed:
-        raise Unavailable("this node is ending: ask another")
+        raise Unavailable("this node is shutting down; use another node")

@@ -1,11 +1,11 @@
 """Admit reads to the read budget, and build one response for identical reads.
 
 A read joins an identical one that is still queued. The response is then built after both arrived, so it is as fresh as
-one of its own: sharing cannot break read-your-writes or a consistent read.
+a separate one: sharing cannot break read-your-writes or a consistent read.
 
-Thousands that wait for one thing are woken by one change. The first of them has the answer made; its bytes, head and
-all, go to everybody who sits with him. Their next questions are read only afterwards, some at a time: most of what a
-change costs is to take up the next question, and nobody should wait for that of another to hear what happened.
+One change can wake thousands of identical blocking queries. The first builds the response, and its bytes, head
+included, are written to all subscribers. Their next requests are read only afterwards, a few at a time. Handling those
+requests is most of the cost of a change, and it must not delay the notification of other clients.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from discovery.api.http.raw_response import RawEncoder, RawResponse, has_bytes_b
 from discovery.api.http.server import Connection
 from discovery.registry.waiters import ChangeNotifier
 
-REUSE_S: Final = 0.5  # for which an answer is shared, as long as the revision does not move
+REUSE_S: Final = 0.5  # how long a response may be reused if the revision has not changed
 RELEASE_S: Final = 1.0
-WRITES_PER_ITERATION: Final = 200  # in a turn: they reach the kernel after it, each in some 0.01 ms
+WRITES_PER_ITERATION: Final = 200  # they reach the kernel after the iteration, at about 0.01 ms each
 _QUEUE_TIMEOUT: Final = "timed out waiting for other reads on this node; retry later or use another node"
 
 Key = tuple[object, ...]
-"""What makes an answer, but for what was waited for."""
+"""Everything that a response depends on, apart from the state and the index that was waited for."""
 
 
 class ResponseReady(Exception):
-    """Who waited has his answer: ``response`` ends the request."""
+    """A signal that the request was served by a shared response. The handler must return ``response``."""
 
     def __init__(self, response: web.StreamResponse) -> None:
         super().__init__()
@@ -44,7 +44,7 @@ class ResponseReady(Exception):
 
 
 class Subscriber:
-    """One who waits until the index of what he asks for exceeds the one that he knows."""
+    """A blocking query that waits for its topic's index to exceed ``index``."""
 
     __slots__ = ("connection", "gone", "index", "served")
 
@@ -100,12 +100,12 @@ class Coalescer:
     """
 
     def __init__(
-        self, waiting: ChangeNotifier, revision: Callable[[], int], now: Callable[[], float], heads: RawEncoder
+        self, notifier: ChangeNotifier, revision: Callable[[], int], now: Callable[[], float], raw: RawEncoder
     ) -> None:
-        self._waiters: Final = waiting
+        self._waiters: Final = notifier
         self._revision: Final = revision
         self._budget: Final = read_budget.current()
-        self._raw: Final = heads
+        self._raw: Final = raw
         self._now: Final = now
         self._subscribers: Final[dict[Key, dict[Subscriber, None]]] = {}
         self._flights: Final[dict[Key, Flight]] = {}
@@ -116,33 +116,33 @@ class Coalescer:
 
     @contextlib.contextmanager
     def subscribe(self, key: Key | None, connection: Connection, index: int) -> Iterator[None]:
-        """Who waits within the block may be told meanwhile what others are told.
+        """Let a blocking query receive a shared response while it waits within the block.
 
         Args:
-            key: ``None``: he wants an answer of his own.
+            key: ``None`` if the request needs its own response.
 
         Raises:
-            Told: he was, whatever else became of the wait.
+            ResponseReady: it received one. This overrides any other outcome of the wait.
         """
         if key is None:
             yield
             return
-        seat = Subscriber(connection, index)
-        self._subscribers.setdefault(key, {})[seat] = None
+        subscriber = Subscriber(connection, index)
+        self._subscribers.setdefault(key, {})[subscriber] = None
         try:
             yield
         except Exception:
-            if not seat.served:
+            if not subscriber.served:
                 raise
         finally:
-            seat.gone = True
-            seats = self._subscribers[key]
-            del seats[seat]
-            if not seats:
+            subscriber.gone = True
+            subscribers = self._subscribers[key]
+            del subscribers[subscriber]
+            if not subscribers:
                 del self._subscribers[key]
-            if seat.served:
+            if subscriber.served:
                 connection.resume_requests()
-        if seat.served:
+        if subscriber.served:
             raise ResponseReady(RawResponse())
 
     async def admit(
@@ -155,10 +155,11 @@ class Coalescer:
             woken: it is a blocking query that a change has woken, and any response of this revision will do.
 
         Returns:
-            The response that the caller builds for others too, if any. It must :meth:`publish` and finally :meth:`release`.
+            The flight, if the caller builds the response for others too. The caller must then :meth:`publish` it and
+                finally :meth:`release` it.
 
         Raises:
-            Told: an identical read has built the response.
+            ResponseReady: an identical read has built the response.
             ReadRejected: the read was queued for too long.
             BadRequest: the client disconnected.
         """
@@ -179,8 +180,8 @@ class Coalescer:
         deadline = self._now() + limits.READ_QUEUE_S_MAX
         if key is None:
             await read_budget.pause()
-        elif (made := self._joinable(key, woken)) is not None:
-            await self._join(request, made, woken)
+        elif (flight := self._joinable(key, woken)) is not None:
+            await self._join(request, flight, woken)
         else:
             return await self._lead(request, key, woken, deadline)
         if self._now() > deadline:
@@ -188,18 +189,18 @@ class Coalescer:
         return None
 
     def _joinable(self, key: Key, woken: bool) -> Flight | None:
-        made = self._flights.get(key)
-        if made is None or made.revision is None:
-            return made
-        return made if woken and made.revision == self._revision() and made.until > self._now() else None
+        flight = self._flights.get(key)
+        if flight is None or flight.revision is None:
+            return flight
+        return flight if woken and flight.revision == self._revision() and flight.until > self._now() else None
 
-    async def _join(self, request: web.BaseRequest, made: Flight, woken: bool) -> None:
-        """Raise the outcome of ``made``, or return if the request has to build its own response."""
-        made.joined = True
-        made.woken |= woken
-        result = await asyncio.shield(made.result)
+    async def _join(self, request: web.BaseRequest, flight: Flight, woken: bool) -> None:
+        """Raise the outcome of ``flight``, or return if the request has to build its own response."""
+        flight.joined = True
+        flight.woken |= woken
+        result = await asyncio.shield(flight.result)
         await read_budget.pause()
-        if made.rejected:
+        if flight.rejected:
             raise ReadRejected(_QUEUE_TIMEOUT)
         if result is not None:
             self.shared += 1
@@ -207,85 +208,91 @@ class Coalescer:
 
     async def _lead(self, request: web.BaseRequest, key: Key, woken: bool, deadline: float) -> Flight:
         self._forget(key)
-        made = self._flights[key] = Flight(key, asyncio.get_running_loop().create_future(), woken)
+        flight = self._flights[key] = Flight(key, asyncio.get_running_loop().create_future(), woken)
         try:
             if not self._budget.is_free():
                 await read_budget.pause()
             if self._now() > deadline:
-                made.rejected = True
+                flight.rejected = True
                 raise ReadRejected(_QUEUE_TIMEOUT)
-            if request.transport is None and not made.joined:
-                raise BadRequest("the client went away")
+            if request.transport is None and not flight.joined:
+                raise BadRequest("the client disconnected")
         except BaseException:
-            self.release(made)
+            self.release(flight)
             raise
-        made.revision = self._revision()
-        return made
+        flight.revision = self._revision()
+        return flight
 
-    def release(self, made: Flight | None) -> None:
-        """Stop building ``made``. Unless it was finished, the requests that joined build their own responses."""
-        if made is not None and not made.result.done():
-            made.result.set_result(None)
-            if self._flights.get(made.key) is made:
-                self._forget(made.key)
+    def release(self, flight: Flight | None) -> None:
+        """Stop building ``flight``. Unless it was finished, the requests that joined build their own responses."""
+        if flight is not None and not flight.result.done():
+            flight.result.set_result(None)
+            if self._flights.get(flight.key) is flight:
+                self._forget(flight.key)
 
     async def publish(
-        self, made: Flight | None, response: web.StreamResponse, index: int, request: web.BaseRequest
+        self, flight: Flight | None, response: web.StreamResponse, index: int, request: web.BaseRequest
     ) -> None:
-        """Pass ``response`` to the requests that joined, and to blocking queries that know less than ``index``.
+        """Pass ``response`` to the requests that joined, and to blocking queries whose index is below ``index``.
 
         Raises:
-            Told: the response was written to ``request`` as well.
+            ResponseReady: the response was written to ``request`` as well.
         """
-        if made is None or not (made.joined or made.woken) or not isinstance(response, web.Response):
+        if flight is None or not (flight.joined or flight.woken) or not isinstance(response, web.Response):
             return
         body = response.body
         assert body is None or isinstance(body, bytes)
         raw = self._raw.encode(response).data if has_bytes_body(response) and not is_large(response) else None
-        self._finish(made, _Result(response.status, response.headers.copy(), body, raw))
+        self._finish(flight, _Result(response.status, response.headers.copy(), body, raw))
         transport = request.transport
-        if not made.woken or raw is None or response.status != 200 or not is_shareable(request):
+        if not flight.woken or raw is None or response.status != 200 or not is_shareable(request):
             return
         if transport is not None and not transport.is_closing():
             transport.write(raw)
-        seats = [seat for seat in self._subscribers.get(made.key, ()) if seat.index < index]
-        if seats:
+        subscribers = [subscriber for subscriber in self._subscribers.get(flight.key, ()) if subscriber.index < index]
+        if subscribers:
             with self._waiters.paused():
-                await self._write(seats, raw)
-            asyncio.get_running_loop().call_later(RELEASE_S, _release_served, seats)
+                await self._write(subscribers, raw)
+            asyncio.get_running_loop().call_later(RELEASE_S, _release_served, subscribers)
         raise ResponseReady(RawResponse())
 
-    async def _write(self, seats: list[Subscriber], data: bytes) -> None:
-        for count, seat in enumerate(seats, 1):
+    async def _write(self, subscribers: list[Subscriber], data: bytes) -> None:
+        for count, subscriber in enumerate(subscribers, 1):
             if count % WRITES_PER_ITERATION == 0 or not self._budget.has_time():
                 await read_budget.pause()
-            connection = seat.connection
+            connection = subscriber.connection
             transport = connection.transport
-            if seat.gone or seat.served or transport is None or transport.is_closing() or connection.writing_paused:
+            if (
+                subscriber.gone
+                or subscriber.served
+                or transport is None
+                or transport.is_closing()
+                or connection.writing_paused
+            ):
                 continue
-            seat.served = True
+            subscriber.served = True
             transport.write(data)
             connection.pause_requests()
             self.shared += 1
 
-    # What is kept for those who are woken a moment later
+    # Responses cached for blocking queries that are woken slightly later
 
     def _forget(self, key: Key) -> None:
-        if (made := self._flights.pop(key, None)) is not None:
-            self._bytes -= made.size
+        if (flight := self._flights.pop(key, None)) is not None:
+            self._bytes -= flight.size
 
-    def _finish(self, made: Flight, result: _Result) -> None:
-        made.result.set_result(result)
-        if self._flights.get(made.key) is not made:
+    def _finish(self, flight: Flight, result: _Result) -> None:
+        flight.result.set_result(result)
+        if self._flights.get(flight.key) is not flight:
             return
-        if not made.woken:
-            self._forget(made.key)
+        if not flight.woken:
+            self._forget(flight.key)
             return
-        made.until = self._now() + REUSE_S
-        made.size = len(result.body or b"") + len(result.raw or b"")
-        self._bytes += made.size
+        flight.until = self._now() + REUSE_S
+        flight.size = len(result.body or b"") + len(result.raw or b"")
+        self._bytes += flight.size
         while self._bytes > limits.SHARED_ANSWERS_BYTES_MAX:
-            self._forget(next(key for key, one in self._flights.items() if one.size))
+            self._forget(next(key for key, cached in self._flights.items() if cached.size))
         self._schedule_expiry()
 
     def _schedule_expiry(self) -> None:
@@ -293,17 +300,17 @@ class Coalescer:
             self._expiry_timer = asyncio.get_running_loop().call_later(REUSE_S, self._expire)
 
     def _expire(self) -> None:
-        """Forget what is too old to be shared."""
+        """Drop the responses that are too old to be shared."""
         self._expiry_timer = None
         now = self._now()
-        for key in [key for key, made in self._flights.items() if made.until <= now]:
+        for key in [key for key, flight in self._flights.items() if flight.until <= now]:
             self._forget(key)
         if self._flights:
             self._schedule_expiry()
 
 
-def _release_served(seats: list[Subscriber]) -> None:
-    """Whoever was told and not woken, as what he waits for did not change alone, may ask again."""
-    for seat in seats:
-        if seat.served and not seat.gone and seat.connection.long_poll is not None:
-            seat.connection.long_poll.close()
+def _release_served(subscribers: list[Subscriber]) -> None:
+    """End the wait of subscribers that were served but never woken, so that they can send their next request."""
+    for subscriber in subscribers:
+        if subscriber.served and not subscriber.gone and subscriber.connection.long_poll is not None:
+            subscriber.connection.long_poll.close()

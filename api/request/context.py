@@ -1,7 +1,7 @@
-"""One request on its way: what a handler is given, and the answers it makes.
+"""The request context: a handler's inputs, permission checks and response builders.
 
-The registry and the DNS answer code are reached through two protocols only, :class:`Registry` and :class:`Resolver`:
-the API never imports Raft's engine or DNS.
+The API reaches the registry and the DNS lookup code only through the protocols :class:`Registry` and :class:`Resolver`.
+It never imports the Raft engine or the DNS server.
 """
 
 from __future__ import annotations
@@ -51,14 +51,14 @@ _KEY: Final = re.compile(rf"[!-~]{{1,{limits.IDEMPOTENCY_KEY_CHARS_MAX}}}")
 
 
 class Resolver(Protocol):
-    """The DNS answer code over this node's own view (``GET /api/v1/resolve``)."""
+    """The DNS lookup code, applied to this node's state (``GET /api/v1/resolve``)."""
 
     def query(self, name: str, type: str, client: str = "") -> Mapping[str, Any]:
-        """``{"rcode", "answers", "stale"}``; raises InvalidInput for a name or type that no query can carry."""
+        """Return ``{"rcode", "answers", "stale"}``. Raises InvalidInput for an invalid name or type."""
 
 
 class Registry(NodeStats, Protocol):
-    """What the API asks of ``discovery.registry.service.Registry``: what ``/metrics`` shows, and this."""
+    """The part of ``discovery.registry.Registry`` that the API uses, in addition to the metrics."""
 
     async def write(
         self,
@@ -68,114 +68,114 @@ class Registry(NodeStats, Protocol):
         actor: str = "",
         timeout_s: float = limits.WRITE_TIMEOUT_S,
     ) -> Written | TxnDone:
-        """Apply a command through Raft; raises :mod:`discovery.errors`."""
+        """Apply a command through Raft. Raises the errors in :mod:`discovery.errors`."""
 
     async def visible(self, result: Written | TxnDone, *, cluster: bool = False) -> tuple[bool, list[str]]:
-        """Whether DNS shows the write, and which nodes were not reached."""
+        """Return whether DNS serves the write, and which nodes did not confirm it."""
 
     async def heartbeat(self, items: Sequence[Beat], records: Records | None = None) -> HeartbeatResult:
-        """Renew the leases of instances (namespace, service, id, holder or 0), whose records are at hand or not."""
+        """Renew the leases of instances (namespace, service, id, lease or 0). ``records`` saves looking them up."""
 
     async def renew_lease(self, id: int) -> Lease:
-        """Renew one lease; raises NotFound."""
+        """Renew one lease. Raises NotFound."""
 
     async def remaining(self, lease_ids: Sequence[int]) -> dict[int, int | None]:
-        """Remaining milliseconds by the leader's clocks, ``None`` when unknown."""
+        """Return the remaining milliseconds on the leader's clock, ``None`` if unknown."""
 
     async def barrier(self) -> None:
-        """Wait until local reads are linearizable; raises Unavailable."""
+        """Wait until local reads are linearizable. Raises Unavailable."""
 
     async def tokens(self) -> None:
-        """Wait until every token that was made before this call is known here; raises Unavailable."""
+        """Wait until this node knows every token created before this call. Raises Unavailable."""
 
     def readiness(self) -> Sequence[Problem]:
-        """What keeps this node from being ready."""
+        """Return the reasons why this node is not ready."""
 
     @property
     def waiting(self) -> ChangeNotifier:
-        """Who wants to hear of changes of the state."""
+        """The source of change notifications."""
 
     def consensus(self) -> Consensus:
-        """Raft, for who changes its members; raises NotApplied before it is there."""
+        """Return Raft, for membership changes. Raises NotApplied if it has not started."""
 
 
 class LongPolls(Protocol):
-    """Counts the requests that wait for something to happen."""
+    """A counter of blocking queries and watches."""
 
     def track(self, client: str) -> AbstractContextManager[None]:
-        """One more of ``client`` within the block. Raises Overloaded."""
+        """Count one request of ``client`` within the block. Raises Overloaded at a limit."""
 
 
 class Application(Protocol):
-    """What a call needs of the application."""
+    """The part of :class:`discovery.api.app.App` that handlers use."""
 
     backups: int
     restoring: bool
 
     @property
     def bodies(self) -> Uploads:
-        """Those that are under way."""
+        """The request bodies that are still arriving."""
 
     @property
     def long_polls(self) -> LongPolls:
-        """Who waits for changes."""
+        """The counter of blocking queries and watches."""
 
     @property
     def list_cache(self) -> ListCache:
-        """Lists of services that are there as text."""
+        """The cache of encoded instance lists."""
 
     @property
     def coalescer(self) -> Coalescer:
-        """Answers that many wait for."""
+        """The queued and shared reads."""
 
     @property
     def watches(self) -> WatchManager:
-        """Who is told of them."""
+        """The open watches."""
 
     @property
     def registry(self) -> Registry:
-        """Where reads and writes go."""
+        """The target of reads and writes."""
 
     @property
     def resolver(self) -> Resolver:
-        """Who answers as DNS does."""
+        """The DNS lookup code."""
 
     @property
     def allowed(self) -> Allowlist:
-        """Where checks may go."""
+        """The addresses that health checks may connect to."""
 
     @property
     def zone(self) -> str:
-        """The DNS suffix served."""
+        """The DNS suffix."""
 
     def recheck_token(self, call: Call) -> None:
-        """Of who has waited. Raises Unauthorized: his token is worth nothing any more."""
+        """Check the token again after a wait. Raises Unauthorized if it has expired or was revoked."""
 
     def on_token_invalid(self, call: Call, end: Callable[[], object]) -> AbstractContextManager[None]:
-        """Have ``end`` called once the token of who watches within the block is worth nothing."""
+        """Call ``end`` if the request's token expires or is revoked within the block."""
 
     def respond(
         self, status: int, body: bytes | None, content_type: str, headers: Mapping[str, str] | None = None
     ) -> web.Response:
-        """A response with the headers that every answer carries."""
+        """Return a response with the common headers."""
 
     def respond_json(
         self, request: web.BaseRequest, status: int, body: bytes | None, headers: Mapping[str, str]
     ) -> web.StreamResponse:
-        """The same for JSON, as writes and heartbeats are answered."""
+        """Return a JSON response like :meth:`respond`, but already serialized for most clients."""
 
     def stream(self, content_type: str, headers: Mapping[str, str]) -> web.StreamResponse:
-        """A 200 whose body comes piece by piece."""
+        """Return a streamed 200 response with the common headers."""
 
     def problem(self, error: RegistryError) -> web.Response:
-        """An error as problem+json."""
+        """Return the error as problem+json."""
 
     def metrics(self) -> bytes:
-        """The exposition of ``/metrics``."""
+        """Return the body of ``/metrics``."""
 
 
 class Call:
-    """One request: decoded path parameters and query, body, and the ways to answer it."""
+    """The context of one request: decoded path parameters, query and body, and methods that build its response."""
 
     __slots__ = (
         "access",
@@ -200,74 +200,75 @@ class Call:
         self.query: Mapping[str, str | list[str]] = {}
         self.body = b""
         self.strong = False
-        self.with_etag = False  # whether its answer carries an ETag
-        self.allow_raw = False  # whether its answer, if small, may be made as bytes at once
+        self.with_etag = False
+        self.allow_raw = False  # whether a small response may be serialized at once
         self.access: Access = acl.FULL
 
     @property
     def store(self) -> Store:
-        """The state machine as it is now (a snapshot from the leader may have put another in its place)."""
+        """The current state machine. A snapshot from the leader can replace it, so do not keep it across a wait."""
         return self.registry.store
 
-    # Rights
+    # Permissions
 
     def can_read(self, namespace: str, service: str) -> bool:
-        """Whether who asks may read of the service; lists pass over the others."""
+        """Return whether the client may read the service. Lists skip the services that it may not read."""
         return self.access is acl.FULL or self.access.allows("read", AccessTarget(namespace, service))
 
-    def require(self, right: Permission, what: AccessTarget) -> None:
-        """Refuse who has not got the right over ``what``. Raises Unauthorized, Forbidden."""
+    def require(self, permission: Permission, resource: AccessTarget) -> None:
+        """Check that the client has ``permission`` on ``resource``. Raises Unauthorized, Forbidden."""
         if self.access is acl.FULL:
             return
-        right, what = consul_names.required_permission(right, what)
-        if not self.access.allows(right, what):
-            raise permission_error(self.access, right, str(what))
+        permission, resource = consul_names.required_permission(permission, resource)
+        if not self.access.allows(permission, resource):
+            raise permission_error(self.access, permission, str(resource))
 
     async def require_lease(self, lease_id: int) -> None:
-        """Refuse who may not register all that hangs on a lease, without a word of what that is.
+        """Check that the client may register everything attached to a lease, without revealing what that is.
 
-        Who hangs something on it could renew it for the others, or keep them from it. Raises Unavailable: who knows it?
+        A client that attaches something to another's lease could keep it alive, or prevent its owner from renewing it.
+        Raises Unauthorized, Forbidden, or Unavailable if this node cannot catch up.
         """
         if not lease_id or self.access.allows("operate"):
             return
-        await self.registry.barrier()  # what hangs on it may do so for a moment only, and not be known here
-        if (held := self.store.lease(lease_id)) is None:
+        await self.registry.barrier()  # this node may not have applied the latest attachments yet
+        if (lease := self.store.lease(lease_id)) is None:
             return
-        hanging = [
-            *(AccessTarget(one[0], one[1]) for one in held.instances),
-            *(AccessTarget(key=key) for key in held.keys),
+        attached = [
+            *(AccessTarget(item[0], item[1]) for item in lease.instances),
+            *(AccessTarget(key=key) for key in lease.keys),
         ]
-        if not all(self.access.allows(*consul_names.required_permission("register", one)) for one in hanging):
-            raise permission_error(self.access, "register", "what hangs on this lease")
+        if not all(self.access.allows(*consul_names.required_permission("register", item)) for item in attached):
+            raise permission_error(self.access, "register", "everything attached to this lease")
 
     # Query
 
     def option(self, name: str) -> str | None:
-        """A parameter of the query, or ``None``."""
+        """Return a query parameter, or ``None``."""
         value = self.query.get(name)
         assert not isinstance(value, list)
         return value
 
     def number(self, name: str) -> int | None:
-        """A decimal parameter of the query, or ``None``."""
+        """Return a decimal query parameter, or ``None``."""
         value = self.option(name)
         return None if value is None else codec.decimal(name, value)
 
     def lease_option(self) -> int:
-        """``?lease=`` as a number, 0 when absent."""
+        """Return ``?lease=`` as a number, or 0 if it is absent."""
         value = self.option("lease")
         return 0 if value is None else codec.lease_id("lease", value)
 
-    # Reading
+    # Reads
 
     def read_response(self, value: object, index: int, revision: int) -> web.StreamResponse:
-        """200 with ``value`` as JSON, as it stood at ``revision``."""
+        """Return a 200 response with ``value`` as JSON, as of ``revision``."""
         return self.bytes_response(codec.encode(value), index, revision, JSON, {})
 
     def bytes_response(
         self, body: bytes, index: int, revision: int, content_type: str, extra: Mapping[str, str]
     ) -> web.StreamResponse:
-        """200 with ``body``. The revision is that of the reading: the registry may have moved on since."""
+        """Return a 200 response with ``body``. ``revision`` is that of the read; the store may have advanced since."""
         headers = {**self.read_headers(index), REVISION: str(revision), **extra}
         if self.with_etag:
             headers[hdrs.ETAG] = f'W/"{self.etag(index)}"'
@@ -276,24 +277,24 @@ class Call:
         return self.app.respond(200, body, content_type, headers)
 
     def etag(self, index: int) -> str:
-        """Equal for equal things: a history has one state at each index, of which everybody sees what he may read."""
+        """Return the ETag value. History, index and the client's read permissions determine the content."""
         view = self.access.view
         return f"{self.store.history}-{index}-{view}" if view else f"{self.store.history}-{index}"
 
     def not_found(self, error: RegistryError, index: int) -> web.Response:
-        """A 404 that carries what a reading carries: absence has an index too."""
+        """Return a 404 response with the headers of a read, because a missing resource has an index too."""
         response = self.app.problem(error)
         response.headers.update(self.read_headers(index))
         return response
 
     def read_headers(self, index: int) -> dict[str, str]:
-        """How fresh a reading is, and its index. A strong reading is as fresh as can be."""
+        """Return the staleness and index headers of a read. A strong read has a staleness of 0."""
         return {STALENESS: "0" if self.strong else str(self.registry.staleness_ms()), INDEX: str(index)}
 
-    # Writing
+    # Writes
 
     async def write(self, command: Command) -> Written:
-        """Apply a command that answers :class:`Written`."""
+        """Apply a command whose result is :class:`Written`."""
         result = await self._write(command)
         assert isinstance(result, Written)
         return result
@@ -306,7 +307,7 @@ class Call:
 
     @property
     def actor(self) -> str:
-        """Who asks, for events and the log: his address, and the name of his token."""
+        """The client's address and token name, for events and the log."""
         remote = self.request.remote or ""
         return f"{remote} {self.access.name}" if self.access.name else remote
 
@@ -323,22 +324,23 @@ class Call:
 
     @property
     def has_idempotency_key(self) -> bool:
-        """Whether the request carries an ``Idempotency-Key``, so that its answer may be that of an earlier one."""
+        """Whether the request has an ``Idempotency-Key``, so that its result may be that of an earlier request."""
         return _KEY_HEADER in self.request.headers
 
     def _idempotency(self) -> Idempotency | None:
-        """The request's ``Idempotency-Key`` with a digest of all that makes the request: method, target, body."""
+        """Return the request's ``Idempotency-Key`` with a digest of its method, target and body."""
         key = self.idempotency_key()
         if key is None:
             return None
-        if self.access.name:  # a key is its user's: others could guess it, and take his answer or his place
+        # scope the key to the token: another client could guess it, and read the result or block the key
+        if self.access.name:
             key = hashlib.blake2b(f"{self.access.name} {key}".encode(), digest_size=32).hexdigest()
         target = self.request.raw_path.encode("utf-8", "surrogateescape")
         material = b"\0".join((self.request.method.encode(), target, self.body))
         return Idempotency(key, hashlib.blake2b(material, digest_size=16).digest())
 
     def idempotency_key(self) -> str | None:
-        """The request's ``Idempotency-Key``, if any."""
+        """Return the request's ``Idempotency-Key``, if any. Raises InvalidInput."""
         key = self.request.headers.get(_KEY_HEADER)
         if key is not None and not _KEY.fullmatch(key):
             rule = f"must be 1..{limits.IDEMPOTENCY_KEY_CHARS_MAX} visible ASCII characters"
@@ -346,29 +348,29 @@ class Call:
         return key
 
     async def write_response(self, result: Written | TxnDone, status: int, value: object = None) -> web.StreamResponse:
-        """The answer to a write, once DNS shows it (or the wait was given up): 204 when there is no ``value``."""
+        """Return the response to a write once DNS serves it or the wait times out. Without ``value`` it has no body."""
         cluster = self.option("visible") is not None
-        seen, missing = await self.registry.visible(result, cluster=cluster)
-        headers: dict[str, str] = {VISIBLE: "true" if seen else "false"}
+        is_visible, missing = await self.registry.visible(result, cluster=cluster)
+        headers: dict[str, str] = {VISIBLE: "true" if is_visible else "false"}
         if missing:
             headers[MISSING] = ", ".join(missing)
         body = None if value is None else codec.encode(value)
         return self.app.respond_json(self.request, status, body, headers)
 
     def heartbeat_response(self, value: object) -> web.StreamResponse:
-        """The answer to a heartbeat: it touches no name, so nothing has to become visible."""
+        """Return the response to a heartbeat. It changes no DNS name, so there is nothing to wait for."""
         return self.app.respond_json(self.request, 200, codec.encode(value), {VISIBLE: "true"})
 
 
 def _conditional(command: Command, headers: Mapping[str, str]) -> Command:
-    """The command on the condition of the request's headers, which must not be passed over (RFC 9110 section 13.2.1).
+    """Apply the request's precondition headers to the command. They must not be ignored (RFC 9110 section 13.2.1).
 
-    ``If-None-Match: *`` is ``if_revision=0``. Our tags are weak ones, which never hold for ``If-Match``.
+    ``If-None-Match: *`` means ``if_revision=0``. Our ETags are weak, so they never match ``If-Match``.
     """
     name = hdrs.IF_MATCH if hdrs.IF_MATCH in headers else hdrs.IF_NONE_MATCH
-    new = name is hdrs.IF_NONE_MATCH and headers[name].strip() == "*"
-    if not new or not isinstance(command, _CONDITIONAL_COMMANDS) or command.if_revision:
-        rule = "is no condition of this write: keys, instances and services take ?if_revision=N, or If-None-Match: *"
+    create_only = name is hdrs.IF_NONE_MATCH and headers[name].strip() == "*"
+    if not create_only or not isinstance(command, _CONDITIONAL_COMMANDS) or command.if_revision:
+        rule = "is not supported here; keys, instances and services accept ?if_revision=N or If-None-Match: *"
         codec.reject(str(name), rule, headers[name])
     return msgspec.structs.replace(command, if_revision=0)
 
@@ -376,22 +378,25 @@ def _conditional(command: Command, headers: Mapping[str, str]) -> Command:
 _CONDITIONAL_COMMANDS: Final = (Register, Deregister, SetService, Put, Delete)
 
 
-def permission_error(access: Access, right: Permission, what: str) -> RegistryError:
-    """What is said to who lacks a right: which one, and never whether there is what he asked for."""
+def permission_error(access: Access, permission: Permission, resource: str) -> RegistryError:
+    """Return the error for a missing permission. It never reveals whether the resource exists."""
     if not access.name:
-        return Unauthorized(f"this takes a token with the right to {right} {what}: Authorization: Bearer TOKEN")
-    return Forbidden(f"this token lacks the right to {right} {what}")
+        return Unauthorized(
+            f"a token with permission to {permission} {resource} is required: "
+            "send the header Authorization: Bearer TOKEN (CLI: --token-file)"
+        )
+    return Forbidden(f"this token does not have permission to {permission} {resource}")
 
 
 def new_lease_id() -> int:
-    """A random 63-bit lease id, never 0."""
+    """Return a random, nonzero 63-bit lease ID."""
     return next(_lease_ids)
 
 
 def _random_ids() -> Iterator[int]:
-    """Asked of the kernel by the hundred: a registration would notice a system call of its own."""
+    """Yield random IDs, read in batches: a system call per ID would slow down registrations."""
     while True:
-        yield from (one >> 1 or 1 for one in _RANDOM.unpack(os.urandom(_RANDOM.size)))
+        yield from (number >> 1 or 1 for number in _RANDOM.unpack(os.urandom(_RANDOM.size)))
 
 
 _RANDOM: Final = struct.Struct("256Q")

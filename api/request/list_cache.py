@@ -1,7 +1,7 @@
-"""Lists as text that is kept: who balances load asks for the same service again and again. Pure.
+"""A cache of encoded instance lists, for load balancers that poll the same service. No I/O.
 
-While a service stays as it is, so does the list of its instances, but for what hangs on time or on others: the leases
-and the revision. These are put into the text for each answer.
+While a service is unchanged, only the lease times and the revision in its list vary. They are filled into a cached
+template for each response.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from discovery.api.schema import views
 from discovery.api.schema.codec import encode, seconds
 from discovery.model import InstanceRecord, lease_text
 
-_NULL_LEASE: Final = b'"lease":null'  # no value that a client chose can hold this: its quotes would be escaped
+_NULL_LEASE: Final = b'"lease":null'  # cannot occur in a client's value, whose quotes would be escaped
 _LEASE: Final = '"lease":{"id":"%s","ttl":%%b,"remaining":%%b}'
 Service = tuple[str, str]
 """Namespace and name."""
 State = tuple[str, int]
-"""A history and the index of a service in it: as long as it is the same, so is the list."""
+"""A history and the service's index in it. The list is unchanged as long as these are."""
 
 
 class CachedList(msgspec.Struct, frozen=True, gc=False):
-    """All instances of a service.
+    """The encoded instances of one service.
 
     Args:
-        leases: of the instances, in their order, without those that have none.
-        form: the list with places for the TTL of each lease, for what remains of it, and for the revision.
+        leases: the lease IDs of the instances that have one, in list order.
+        template: the JSON, with placeholders for each lease's TTL and remaining time, and for the revision.
     """
 
     state: State
@@ -38,7 +38,7 @@ class CachedList(msgspec.Struct, frozen=True, gc=False):
     template: bytes
 
     def render(self, ttls: Sequence[int], remaining: Mapping[int, int | None], revision: int) -> bytes:
-        """The list as it stands at a revision, with the TTL of each lease (0: unknown) and its rest, milliseconds."""
+        """Return the JSON at ``revision``. ``ttls`` (0 if unknown) and ``remaining`` are in milliseconds."""
         leases = zip(self.leases, ttls, strict=True)
         numbers = [seconds(milliseconds) for id, ttl_ms in leases for milliseconds in (ttl_ms or None, remaining[id])]
         numbers.append(revision)
@@ -46,18 +46,18 @@ class CachedList(msgspec.Struct, frozen=True, gc=False):
 
 
 def build_list(state: State, records: Sequence[InstanceRecord], zone: str) -> CachedList:
-    """The list of these instances."""
-    shown = [views.instance(record, None, None, zone) for record in records]
-    first, *others = encode(views.page("instances", shown, None, 0)).replace(b"%", b"%%").split(_NULL_LEASE)
+    """Encode the instances as a template."""
+    items = [views.instance(record, None, None, zone) for record in records]
+    first, *others = encode(views.page("instances", items, None, 0)).replace(b"%", b"%%").split(_NULL_LEASE)
     leases = [(_LEASE % lease_text(record.lease)).encode() if record.lease else _NULL_LEASE for record in records]
-    form = first + b"".join([part for both in zip(leases, others, strict=True) for part in both])
+    template = first + b"".join([part for pair in zip(leases, others, strict=True) for part in pair])
     return CachedList(
-        state, tuple([record.lease for record in records if record.lease]), form.removesuffix(b"0}") + b"%b}"
+        state, tuple([record.lease for record in records if record.lease]), template.removesuffix(b"0}") + b"%b}"
     )
 
 
 class ListCache:
-    """The lists that were asked for last, as far as ``limits.LISTS_BYTES_MAX`` goes."""
+    """The most recently built lists, up to ``limits.LISTS_BYTES_MAX``."""
 
     def __init__(self) -> None:
         self._entries: Final[dict[Service, CachedList]] = {}
@@ -65,27 +65,28 @@ class ListCache:
         self.bytes = 0
 
     def for_store(self, store: object) -> ListCache:
-        """These lists, which are all made anew once another state is in the place of ``store``."""
-        if self._store() is not store:  # an edge that went wrong reads the same revisions again, rightly
+        """Return the cache, after clearing it if the store was replaced."""
+        # an edge that reloads a corrupt state sees the same revisions with other content
+        if self._store() is not store:
             self._store = weakref.ref(store)
             self._entries.clear()
             self.bytes = 0
         return self
 
     def __contains__(self, service: Service) -> bool:
-        """Whether there is a list of it, of whatever state."""
+        """Return whether the service has a cached list, current or not."""
         return service in self._entries
 
     def get(self, service: Service, state: State) -> CachedList | None:
-        """The list of a service in this state, if it is there."""
-        known = self._entries.get(service)
-        return known if known is not None and known.state == state else None
+        """Return the cached list of the service if it is from ``state``."""
+        entry = self._entries.get(service)
+        return entry if entry is not None and entry.state == state else None
 
-    def put(self, service: Service, made: CachedList) -> None:
-        """Keep it, and let the oldest go for it."""
+    def put(self, service: Service, entry: CachedList) -> None:
+        """Cache a list, evicting the oldest ones if necessary."""
         self._drop(service)
-        self._entries[service] = made
-        self.bytes += _size(made)
+        self._entries[service] = entry
+        self.bytes += _size(entry)
         while self.bytes > limits.LISTS_BYTES_MAX:
             self._drop(next(iter(self._entries)))
 
@@ -94,5 +95,5 @@ class ListCache:
         self.bytes -= 0 if old is None else _size(old)
 
 
-def _size(made: CachedList) -> int:
-    return 500 + len(made.template) + 50 * len(made.leases)
+def _size(entry: CachedList) -> int:
+    return 500 + len(entry.template) + 50 * len(entry.leases)

@@ -1,4 +1,4 @@
-"""Pages of lists: ``?limit=`` and ``?after=``, over names that are sorted."""
+"""Pagination of sorted lists with ``?limit=`` and ``?after=``."""
 
 from __future__ import annotations
 
@@ -15,44 +15,44 @@ from discovery.api.schema.codec import decimal
 
 _Item = TypeVar("_Item")
 SLICE: Final = 200  # native list items that take about a millisecond to format
-SCAN_STEP: Final = 1_000  # things that are passed over: the same
-CHECKPOINT_ITEMS: Final = 32  # the same for the most expensive items, those of Consul's health lists
+SCAN_STEP: Final = 1_000  # skipped items that take about as long to scan
+CHECKPOINT_ITEMS: Final = 32  # the same for the most expensive items, those of Consul health lists
 PAGE_QUERY: Final = frozenset({"limit", "after"})
 
 
 class Page(msgspec.Struct, frozen=True):
-    """What part of a list is wanted: at most ``limit`` items, those whose name is greater than ``after``."""
+    """A requested page: at most ``limit`` items whose name is greater than ``after``."""
 
     limit: int
     after: str | None
 
 
 def page_of(call: Call) -> Page:
-    """The page that a request asks for."""
+    """Return the requested page. Raises InvalidInput."""
     limit = call.option("limit")
-    wanted = limits.LIST_LIMIT_DEFAULT if limit is None else decimal("limit", limit, 1, limits.LIST_LIMIT_MAX)
-    return Page(wanted, call.option("after"))
+    count = limits.LIST_LIMIT_DEFAULT if limit is None else decimal("limit", limit, 1, limits.LIST_LIMIT_MAX)
+    return Page(count, call.option("after"))
 
 
 def names_after(names: Sequence[str], after: str | None) -> Iterator[str]:
-    """The names greater than ``after`` in a sorted sequence."""
+    """Yield the names greater than ``after`` from a sorted sequence."""
     start = 0 if after is None else bisect_right(names, after)
     return (names[position] for position in range(start, len(names)))
 
 
-def filter_names(names: Iterable[str], wanted: Callable[[str], bool]) -> Iterator[str | None]:
-    """The names that are wanted. ``None`` stands where :data:`SCAN_STEP` were looked at: the loop may turn then."""
+def filter_names(names: Iterable[str], matches: Callable[[str], bool]) -> Iterator[str | None]:
+    """Yield the matching names, and ``None`` after every :data:`SCAN_STEP` names so that the caller can pause."""
     for number, name in enumerate(names, 1):
         if number % SCAN_STEP == 0:
             yield None
-        if wanted(name):
+        if matches(name):
             yield name
 
 
 async def in_slices(items: Iterable[_Item | None]) -> AsyncIterator[_Item]:
-    """Yield the same items, pausing whenever the read budget of this loop turn is used up.
+    """Yield the items, pausing whenever the read budget of this loop iteration is used up.
 
-    ``None`` is no item: much was looked at for it.
+    ``None`` is not an item. It marks a point to pause after many items were skipped.
     """
     for number, item in enumerate(items, 1):
         if item is not None:
@@ -62,7 +62,7 @@ async def in_slices(items: Iterable[_Item | None]) -> AsyncIterator[_Item]:
 
 
 def zero_size(_: object) -> int:
-    """The size of items that are short by their nature."""
+    """Return 0, the size of items that are always small."""
     return 0
 
 
@@ -72,19 +72,19 @@ async def take_page(
     name: Callable[[_Item], str],
     size: Callable[[_Item], int] = zero_size,
 ) -> tuple[list[_Item], str | None]:
-    """The first ``limit`` items, and the name of the last one when there are more.
+    """Return the first ``limit`` items and, if there are more, the name of the last one.
 
-    A page ends early when its items would pass ``limits.LIST_BYTES_MAX`` by ``size``, but never empty. At a ``None``,
-    for which much was looked at in vain, others have their turn.
+    A page ends early if the total ``size`` of its items would exceed ``limits.LIST_BYTES_MAX``, but it is never empty.
+    A ``None`` item marks a point to pause.
     """
-    found: list[_Item] = []
+    page: list[_Item] = []
     total = 0
     for item in items:
         if item is None:
             await read_budget.checkpoint()
             continue
         total += size(item)
-        if found and (len(found) == limit or total > limits.LIST_BYTES_MAX):
-            return found, name(found[-1])
-        found.append(item)
-    return found, None
+        if page and (len(page) == limit or total > limits.LIST_BYTES_MAX):
+            return page, name(page[-1])
+        page.append(item)
+    return page, None

@@ -1,12 +1,12 @@
-"""The route table: raw path segments to an endpoint, each with the query and body it takes. Pure.
+"""Routes, endpoints and the router that matches raw paths. No I/O.
 
-Segments are compared as they came, percent-encoding and all: only parameters are decoded, once, after the path was
-split (so ``%2F`` never becomes a separator). A parameter written ``{name}`` takes one segment, ``{name*}`` the rest
-of the raw path.
+Segments are compared without decoding. Only parameters are percent-decoded, once, after the path is split, so ``%2F``
+never becomes a separator. ``{name}`` matches one segment and ``{name*}`` the rest of the raw path.
 """
 
 from __future__ import annotations
 
+import difflib
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, Literal
 
@@ -16,18 +16,23 @@ from discovery.api.schema.codec import percent_decode
 from discovery.api.schema.types import Body
 from discovery.core.acl import Permission
 
-Kind = Literal["read", "write", "follow", "plain"]
+Kind = Literal["read", "write", "stream", "plain"]
 Scope = Literal["path", "query", "each", "all", "default", "consul key", "consul keys"]
+
+_PREFIX_WORDS: Final = frozenset({"api", "v1", "v3"})  # too common to suggest a path on their own
+_SUGGEST_CHARS_MAX: Final = 128
+_SUGGEST_SEGMENTS_MAX: Final = 10
+_SIMILARITY_MIN: Final = 0.8
 
 
 class AccessRule(msgspec.Struct, frozen=True, kw_only=True):
-    """What every endpoint must say: which right it takes, and over what (:mod:`discovery.api.auth`).
+    """The permission that an endpoint requires, and on which resources (:mod:`discovery.api.auth`).
 
     Args:
-        right: ``open`` takes none.
-        over: what the right must hold for: what the ``path`` names (namespace and service, or key) or the ``query``;
-            ``each`` thing that it touches, which the handler judges, and lists show only what may be read; ``all``
-            there is. Of Consul's API: the namespace ``default``, the key in the path, or all of Consul's keys.
+        permission: ``open`` requires none.
+        scope: ``path`` or ``query`` for the service or key named there. ``each`` if the handler checks every resource
+            that it touches and filters its lists. ``all`` for everything. For the Consul API: ``default`` for that
+            namespace, ``consul key`` for the key in the path, ``consul keys`` for all Consul keys.
     """
 
     permission: Permission
@@ -38,20 +43,21 @@ class Endpoint(AccessRule, frozen=True):
     """One method of one path.
 
     Args:
-        handler: ``async def handler(call) -> Reply``.
-        kind: ``read`` takes ``?consistency=``, ``?index=`` and ``?wait=``; ``follow``, which has no end and so no HEAD,
-            takes ``?consistency=``; ``write`` takes ``?visible=``, ``plain`` none of these and any query.
-        query: names of the parameters it takes besides those.
-        body_max: bytes; 0 for an endpoint whose body must be empty.
-        streams: the handler reads the body itself, piece by piece.
-        topic: ``def topic(call) -> Topic`` of a read: what its index is of.
-        tagged: its answers carry an ETag: they are alike as long as the index is.
-        personal: its answers depend on the address of who asks, so that others do not get them.
+        handler: ``async def handler(call) -> web.StreamResponse``. The first line of its docstring is the OpenAPI
+            summary.
+        kind: ``read`` accepts ``?consistency=``, ``?index=`` and ``?wait=``. ``stream`` accepts ``?consistency=``; it
+            never ends, so it has no HEAD. ``write`` accepts ``?visible=``. The query of ``plain`` is not parsed.
+        query: the names of its other query parameters.
+        body_max: in bytes; 0 if the body must be empty.
+        streams_body: the handler reads the body itself, chunk by chunk.
+        topic: for a read, ``def topic(call) -> Topic``, which determines its index.
+        etag: its responses have an ETag, because they are equal as long as the index is.
+        per_client: its responses depend on the client's address and are not shared with other addresses.
         urgent: a cheap read that must work during an overload. It skips the read queue unless a change woke it.
-        body: the shape that the handler reads its JSON by, for the description; ``None``: bytes, or nothing.
-        answers: the type of the body by status, ``None`` for an empty one, ``bytes`` for what is no JSON, or a type for
-            each media type.
-        media: of ``bytes`` and types among the answers.
+        body: the schema of its JSON body, for OpenAPI; ``None`` for raw bytes or no body.
+        responses: the body type by status: ``None`` if empty, ``bytes`` if not JSON, or a mapping of media types to
+            types.
+        media: the media type of the responses that have no such mapping.
     """
 
     handler: Any
@@ -69,7 +75,7 @@ class Endpoint(AccessRule, frozen=True):
 
 
 class Route(msgspec.Struct, frozen=True):
-    """A path pattern with its methods; ``name`` labels metrics."""
+    """A path pattern and its endpoints by method. ``name`` is the label in metrics."""
 
     name: str
     pattern: str
@@ -77,14 +83,16 @@ class Route(msgspec.Struct, frozen=True):
 
     @property
     def allow(self) -> str:
-        """The ``Allow`` header: HEAD where there is GET, OPTIONS always."""
+        """The ``Allow`` header. It includes OPTIONS, and HEAD if there is a GET that ends."""
         names = set(self.methods) | {"OPTIONS"}
-        if "GET" in names and self.methods["GET"].kind != "follow":
+        if "GET" in names and self.methods["GET"].kind != "stream":
             names.add("HEAD")
         return ", ".join(sorted(names))
 
 
 class _Node:
+    """One path segment in the route tree."""
+
     __slots__ = ("children", "parameter", "parameter_child", "rest", "route")
 
     def __init__(self) -> None:
@@ -96,10 +104,15 @@ class _Node:
 
 
 class Router:
-    """Finds the route of a raw path by walking its segments once."""
+    """A tree of routes that matches a raw path in one pass over its segments."""
 
     def __init__(self, routes: Iterable[Route]) -> None:
         self.routes: Final = tuple(routes)
+        self._literals: Final = {
+            route.name: frozenset(part for part in route.pattern.split("/") if part and not part.startswith("{"))
+            for route in self.routes
+        }
+        self._words: Final = frozenset[str]().union(*self._literals.values())
         self._root = _Node()
         for route in self.routes:
             self._add(route)
@@ -118,10 +131,10 @@ class Router:
         node.route = route
 
     def match(self, path: str) -> tuple[Route, dict[str, str]] | None:
-        """The route and its decoded parameters (``{name*}`` stays raw), or ``None``.
+        """Return the route and its decoded parameters (``{name*}`` stays raw), or ``None``.
 
         Raises:
-            InvalidInput: a parameter is not well percent-encoded.
+            InvalidInput: a parameter has invalid percent-encoding.
         """
         node = self._root
         parameters: dict[str, str] = {}
@@ -140,6 +153,30 @@ class Router:
             else:
                 return None
         return None if node.route is None else (node.route, parameters)
+
+    def nearest(self, path: str) -> str | None:
+        """Return the pattern that is most similar to an unmatched path, or ``None`` if none is similar.
+
+        The cost is bounded, because any client can cause a 404.
+        """
+        segments = [segment for segment in path[:_SUGGEST_CHARS_MAX].lower().split("/") if segment]
+        matches = {word: _closest(word, self._words) for word in set(segments[:_SUGGEST_SEGMENTS_MAX])}
+        words = {match for match in matches.values() if match}
+        if words <= _PREFIX_WORDS:
+            return None
+
+        def rank(route: Route) -> tuple[int, int, int]:
+            literals = self._literals[route.name]
+            return -len(literals & words), len(literals - words), abs(route.pattern.count("/") - len(segments))
+
+        candidates = (route for route in self.routes if self._literals[route.name] & words - _PREFIX_WORDS)
+        return min(candidates, key=rank).pattern
+
+
+def _closest(word: str, words: frozenset[str]) -> str | None:
+    if word in words:
+        return word
+    return next(iter(difflib.get_close_matches(word, words, 1, _SIMILARITY_MIN)), None)
 
 
 def _parameter_child(node: _Node, parameter: str) -> _Node:

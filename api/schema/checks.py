@@ -1,4 +1,4 @@
-"""Checks of an instance between JSON and the state. Pure; the rules of the values are ``validate``'s."""
+"""Convert health checks between JSON and the data model. No I/O. :mod:`discovery.core.validation` checks values."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from discovery.model import Check, Checks, Instance, Port
 
 
 class CheckView(msgspec.Struct, gc=False):
-    """A check; ``path`` and ``service`` are left out where its type has none. Durations in seconds."""
+    """A health check. Durations are in seconds. Only ``http`` has ``path``, and only ``grpc`` has ``service``."""
 
     type: str
     address: str
@@ -28,51 +28,55 @@ class CheckView(msgspec.Struct, gc=False):
 
 
 def check_views(spec: Instance) -> tuple[CheckView, ...]:
-    """The checks of an instance as it is shown."""
-    return tuple([_check_view(one, spec.addresses[one.place]) for one in spec.checks.items]) if spec.checks else ()
+    """Return the checks of an instance for a response."""
+    return (
+        tuple([_check_view(check, spec.addresses[check.place]) for check in spec.checks.items]) if spec.checks else ()
+    )
 
 
-def _check_view(one: Check, address: str) -> CheckView:
+def _check_view(check: Check, address: str) -> CheckView:
     return CheckView(
-        one.type,
+        check.type,
         address,
-        one.port,
-        seconds(one.interval_ms),
-        seconds(one.timeout_ms),
-        one.successes,
-        one.failures,
-        one.on_failure,
-        one.path if one.type == "http" else msgspec.UNSET,
-        one.service if one.type == "grpc" else msgspec.UNSET,
+        check.port,
+        seconds(check.interval_ms),
+        seconds(check.timeout_ms),
+        check.successes,
+        check.failures,
+        check.on_failure,
+        check.path if check.type == "http" else msgspec.UNSET,
+        check.service if check.type == "grpc" else msgspec.UNSET,
     )
 
 
 def parse_checks(
-    given: Sequence[Mapping[str, Any]], addresses: tuple[str, ...], ports: tuple[Port, ...], node: str
+    items: Sequence[Mapping[str, Any]], addresses: tuple[str, ...], ports: tuple[Port, ...], node: str
 ) -> Checks | None:
-    """What a registration says of checks, for an instance with these addresses and ports; ``node`` takes it.
+    """Return the checks of a registration with these addresses and ports. ``node`` is the node that received it.
 
     Raises:
-        InvalidInput: an address that is not the instance's, or no port.
+        InvalidInput: a check has an address that is not the instance's, or no port.
     """
-    if not given:
+    if not items:
         return None
-    return Checks(node, tuple([_check(f"checks[{at}]", one, addresses, ports) for at, one in enumerate(given)]))
+    return Checks(
+        node, tuple([_check(f"checks[{position}]", item, addresses, ports) for position, item in enumerate(items)])
+    )
 
 
-def _check(field: str, given: Mapping[str, Any], addresses: tuple[str, ...], ports: tuple[Port, ...]) -> Check:
-    interval_ms = given.get("interval", limits.CHECK_INTERVAL_MS_DEFAULT)
+def _check(field: str, fields: Mapping[str, Any], addresses: tuple[str, ...], ports: tuple[Port, ...]) -> Check:
+    interval_ms = fields.get("interval", limits.CHECK_INTERVAL_MS_DEFAULT)
     return Check(
-        type=given["type"],
-        port=_port(field, given.get("port"), ports),
-        place=_address_index(field, given.get("address"), addresses),
-        path=given.get("path", "/" if given["type"] == "http" else ""),
-        service=given.get("service", ""),
+        type=fields["type"],
+        port=_port(field, fields.get("port"), ports),
+        place=_address_index(field, fields.get("address"), addresses),
+        path=fields.get("path", "/" if fields["type"] == "http" else ""),
+        service=fields.get("service", ""),
         interval_ms=interval_ms,
-        timeout_ms=given.get("timeout", min(interval_ms, limits.CHECK_TIMEOUT_MS_DEFAULT)),
-        successes=given.get("success_threshold", 1),
-        failures=given.get("failure_threshold", limits.CHECK_FAILURES_DEFAULT),
-        on_failure=given.get("on_failure", "not_ready"),
+        timeout_ms=fields.get("timeout", min(interval_ms, limits.CHECK_TIMEOUT_MS_DEFAULT)),
+        successes=fields.get("success_threshold", 1),
+        failures=fields.get("failure_threshold", limits.CHECK_FAILURES_DEFAULT),
+        on_failure=fields.get("on_failure", "not_ready"),
     )
 
 
@@ -87,9 +91,11 @@ def _address_index(field: str, address: str | None, addresses: tuple[str, ...]) 
 def _port(field: str, port: int | str | None, ports: tuple[Port, ...]) -> int:
     if isinstance(port, int):
         return port
-    found = next((one.port for one in ports if one.protocol == "tcp" and port in (None, one.name)), None)
-    if found is None and port is None:
+    number = next(
+        (candidate.port for candidate in ports if candidate.protocol == "tcp" and port in (None, candidate.name)), None
+    )
+    if number is None and port is None:
         reject(f"{field}.port", "is required: the instance has no TCP port")
-    if found is None:
+    if number is None:
         reject(f"{field}.port", "must be a number, or the name of a TCP port of the instance", port)
-    return found
+    return number

@@ -1,7 +1,7 @@
-"""Strict JSON, durations, numbers and percent-encoding: outside text to values, or a refusal that names the field.
+"""Strict parsers for JSON, durations, numbers and percent-encoding. No I/O.
 
-Pure. Every function raises :class:`discovery.errors.InvalidInput` whose ``errors`` name field, rule and value;
-nothing here is lenient, because what is ignored today cannot be given a meaning tomorrow.
+Every parser raises :class:`discovery.errors.InvalidInput`, whose ``errors`` give the field, rule and value. Nothing is
+lenient, because input that is ignored today cannot be given a meaning later.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ encode: Final[Callable[[Any], bytes]] = _encoder.encode
 
 
 def excerpt(value: object) -> object:
-    """``value`` as a problem may repeat it: bounded, encodable, containers by their kind only."""
+    """Return ``value`` in a form that an error can quote: truncated and encodable, containers only by their type."""
     if value is None or isinstance(value, bool):
         return value
     if isinstance(value, int):
@@ -53,7 +53,7 @@ def excerpt(value: object) -> object:
 
 
 def field_error(field: str, rule: str, value: object = None) -> FieldError:
-    """A :class:`FieldError` whose value is safe to repeat."""
+    """Return a :class:`FieldError` whose value is safe to quote."""
     return FieldError(field, rule, excerpt(value))
 
 
@@ -62,50 +62,51 @@ def reject(field: str, rule: str, value: object = None) -> NoReturn:
     raise InvalidInput(f"{field} {rule}", (field_error(field, rule, value),))
 
 
-def reject_all(faults: Iterable[FieldError]) -> None:
-    """Raise :class:`InvalidInput` when there is any fault; its detail is the first one, and not too many are told."""
-    found = tuple(islice(faults, limits.PROBLEM_ERRORS_MAX))
-    if found:
-        raise InvalidInput(f"{found[0].field} {found[0].rule}", found)
+def reject_all(errors: Iterable[FieldError]) -> None:
+    """Raise :class:`InvalidInput` if there are any errors. Its detail is the first one, and the list is truncated."""
+    reported = tuple(islice(errors, limits.PROBLEM_ERRORS_MAX))
+    if reported:
+        raise InvalidInput(f"{reported[0].field} {reported[0].rule}", reported)
 
 
 # JSON
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(pairs)
-    if len(found) != len(pairs):
+    members = dict(pairs)
+    if len(members) != len(pairs):
         seen: set[str] = set()
         for name, _ in pairs:
             if name in seen:
-                reject(str(excerpt(name)), "stands twice in one object")
+                reject(str(excerpt(name)), "appears twice in one object")
             seen.add(name)
-    return found
+    return members
 
 
 def _no_constant(name: str) -> NoReturn:
-    reject("body", f"must be JSON: {name} is no JSON number (RFC 8259 section 6)", name)
+    reject("body", f"must be JSON: {name} is not a JSON number (RFC 8259 section 6)", name)
 
 
 _decoder: Final = json.JSONDecoder(object_pairs_hook=_unique, parse_constant=_no_constant)
 
 
 def has_too_many_values(body: bytes) -> bool:
-    """Whether JSON holds more values than any that is accepted: to decode them would keep all others waiting.
+    """Return whether the JSON has more values than any valid request. Decoding it would block the event loop.
 
-    Commas are counted, which takes a moment. Only where there are many it is looked which of them are part of a text.
+    This counts commas, which is fast. Only if there are many does it exclude those inside strings.
     """
-    most = limits.JSON_VALUES_MAX
-    if len(body) <= most or body.count(b",") <= most:
+    limit = limits.JSON_VALUES_MAX
+    if len(body) <= limit or body.count(b",") <= limit:
         return False
-    return next(islice(_TEXT_OR_COMMA.finditer(body), 2 * most, None), None) is not None
+    return next(islice(_TEXT_OR_COMMA.finditer(body), 2 * limit, None), None) is not None
 
 
 def decode_json(body: bytes) -> Any:
-    """The one JSON value in ``body`` (UTF-8, RFC 8259): no duplicate name, no NaN, no lone surrogate.
+    """Decode one JSON value (UTF-8, RFC 8259).
 
     Raises:
-        InvalidInput: anything else, and nesting deeper than ``limits.JSON_DEPTH_MAX``.
+        InvalidInput: malformed JSON, a duplicate name, NaN, a lone surrogate, or nesting deeper than
+            ``limits.JSON_DEPTH_MAX``.
     """
     containers = body.count(b"[") + body.count(b"{")
     if containers > limits.JSON_CONTAINERS_MAX:
@@ -115,23 +116,23 @@ def decode_json(body: bytes) -> Any:
     try:
         value = _decoder.decode(body.decode())
     except UnicodeDecodeError as error:
-        reject("body", f"must be UTF-8: byte {error.start} is not")
+        reject("body", f"must be UTF-8: byte {error.start} is invalid")
     except json.JSONDecodeError as error:
         reject("body", f"must be JSON: {error.msg} at line {error.lineno} column {error.colno}")
     except RecursionError:
         reject("body", f"must not nest deeper than {limits.JSON_DEPTH_MAX}")
     except ValueError:  # Python refuses to convert thousands of digits
-        reject("body", "must hold no number beyond 64 bits")
+        reject("body", "must not contain a number beyond 64 bits")
     if b"\\u" in body or containers > limits.JSON_DEPTH_MAX:
         _inspect(value, 0)
     return value
 
 
 def _inspect(value: object, depth: int) -> None:
-    """Refuse what the decoder lets pass: deep nesting, and text that no UTF-8 can carry."""
+    """Reject what the decoder accepts: deep nesting, and text that UTF-8 cannot encode."""
     if isinstance(value, str):
         if _SURROGATE.search(value):
-            reject("body", "must hold no lone surrogate (RFC 8259 section 8.2)", value)
+            reject("body", "must not contain a lone surrogate (RFC 8259 section 8.2)", value)
         return
     if not isinstance(value, (dict, list)):
         return
@@ -142,47 +143,48 @@ def _inspect(value: object, depth: int) -> None:
             _inspect(item, depth + 1)
 
 
-def decode_object(body: bytes, known: frozenset[str], later: Mapping[str, str] | None = None) -> dict[str, Any]:
-    """The JSON object in ``body``, whose names are all in ``known``.
+def decode_object(body: bytes, known: frozenset[str], reserved: Mapping[str, str] | None = None) -> dict[str, Any]:
+    """Decode a JSON object that has only known fields.
 
     Args:
-        body: the request's body.
-        known: the names that it may hold.
-        later: names that are reserved, with the text that says so.
+        body: the request body.
+        known: the allowed field names.
+        reserved: reserved field names, each with its error text.
     """
-    return check_object(decode_json(body), "", known, later)
+    return check_object(decode_json(body), "", known, reserved)
 
 
 def check_object(
-    value: object, field: str, known: frozenset[str], later: Mapping[str, str] | None = None
+    value: object, field: str, known: frozenset[str], reserved: Mapping[str, str] | None = None
 ) -> dict[str, Any]:
-    """``value`` as an object whose names are all in ``known``; ``field`` is its place, empty for the body."""
+    """Return ``value`` if it is an object with only known fields. ``field`` is its path, empty for the body."""
     if not isinstance(value, dict):
         reject(field or "body", "must be a JSON object", value)
     if not value.keys() <= known:
         prefix = f"{field}." if field else ""
         unknown = [name for name in value if name not in known]
         reject_all(
-            field_error(prefix + str(excerpt(name)), _unknown_rule(name, known, later), value[name]) for name in unknown
+            field_error(prefix + str(excerpt(name)), _unknown_rule(name, known, reserved), value[name])
+            for name in unknown
         )
     return value
 
 
-def _unknown_rule(name: str, known: frozenset[str], later: Mapping[str, str] | None) -> str:
-    if later and name in later:
-        return later[name]
-    return f"is not known here; known are {', '.join(sorted(known))}"
+def _unknown_rule(name: str, known: frozenset[str], reserved: Mapping[str, str] | None) -> str:
+    if reserved and name in reserved:
+        return reserved[name]
+    return f"is unknown; valid names are {', '.join(sorted(known))}"
 
 
 # Scalars
 
 
 def duration_ms(field: str, value: object) -> int:
-    """Milliseconds of a duration: seconds as a number, or text as ``"10s"``, ``"1500ms"``, ``"2m"``."""
-    found = _milliseconds(value)
-    if found is None or abs(found) > INTEGER_MAX:
-        reject(field, 'must be a duration: seconds, or text as "10s", "1500ms", "2m"', value)
-    return found
+    """Parse a duration to milliseconds: a number of seconds, or a string such as ``"10s"``, ``"1500ms"``, ``"2m"``."""
+    milliseconds = _milliseconds(value)
+    if milliseconds is None or abs(milliseconds) > INTEGER_MAX:
+        reject(field, 'must be a duration: seconds, or a string such as "10s", "1500ms", "2m"', value)
+    return milliseconds
 
 
 def _milliseconds(value: object) -> int | None:
@@ -200,7 +202,7 @@ def _milliseconds(value: object) -> int | None:
 
 
 def lease_ttl_ms(field: str, value: object) -> int:
-    """Milliseconds of a lease's TTL, 1 s to 24 h."""
+    """Parse a lease TTL of 1 s to 24 h to milliseconds."""
     ttl_ms = duration_ms(field, value)
     if not limits.LEASE_TTL_MS_MIN <= ttl_ms <= limits.LEASE_TTL_MS_MAX:
         reject(field, "must be 1s..24h", value)
@@ -208,56 +210,56 @@ def lease_ttl_ms(field: str, value: object) -> int:
 
 
 def seconds(milliseconds: int | None) -> float | int | None:
-    """Milliseconds as the API shows durations: seconds, whole when they are."""
+    """Convert milliseconds to seconds for a response, as an integer if possible."""
     if milliseconds is None:
         return None
     return milliseconds / 1000 if milliseconds % 1000 else milliseconds // 1000
 
 
-def integer(field: str, value: object, least: int, most: int) -> int:
-    """A whole JSON number in ``least..most`` (``65534.0`` is one for JSON Schema, so for us)."""
+def integer(field: str, value: object, minimum: int, maximum: int) -> int:
+    """Parse an integer in ``minimum..maximum``. As in JSON Schema, ``65534.0`` is an integer."""
     if isinstance(value, float) and value.is_integer():
         value = int(value)
     if not isinstance(value, int) or isinstance(value, bool):
-        reject(field, f"must be a whole number {least}..{most}", value)
-    if not least <= value <= most:
-        reject(field, f"must be {least}..{most}", value)
+        reject(field, f"must be a whole number {minimum}..{maximum}", value)
+    if not minimum <= value <= maximum:
+        reject(field, f"must be {minimum}..{maximum}", value)
     return value
 
 
 def text(field: str, value: object) -> str:
-    """A JSON string."""
+    """Parse a JSON string."""
     if not isinstance(value, str):
         reject(field, "must be a string", value)
     return value
 
 
 def ascii_lower(name: str) -> str:
-    """``name`` in lower case as DNS compares names: ASCII letters alone (RFC 4343 section 3).
+    """Return an ASCII ``name`` in lower case, as DNS compares names (RFC 4343 section 3), and any other unchanged.
 
-    Python would make an ASCII letter of the Kelvin sign too, and a label of what is none.
+    ``str.lower`` would turn the Kelvin sign into an ASCII letter, and so an invalid name into a valid label.
     """
     return name.lower() if name.isascii() else name
 
 
 def flag(field: str, value: object) -> bool:
-    """A JSON boolean."""
+    """Parse a JSON boolean."""
     if not isinstance(value, bool):
         reject(field, "must be true or false", value)
     return value
 
 
-def array(field: str, value: object, most: int) -> list[Any]:
-    """A JSON array of at most ``most`` items."""
+def array(field: str, value: object, max_items: int) -> list[Any]:
+    """Parse a JSON array of at most ``max_items`` items."""
     if not isinstance(value, list):
         reject(field, "must be an array", value)
-    if len(value) > most:
-        reject(field, f"must hold at most {most} items", len(value))
+    if len(value) > max_items:
+        reject(field, f"must hold at most {max_items} items", len(value))
     return value
 
 
 def lease_id(field: str, value: object) -> int:
-    """A lease id: 1 to 16 hexadecimal digits, not zero, 63 bits."""
+    """Parse a lease ID: 1 to 16 hexadecimal digits, nonzero, at most 63 bits."""
     if isinstance(value, str) and _LEASE.fullmatch(value):
         number = int(value, 16)
         if 0 < number <= INTEGER_MAX:
@@ -266,7 +268,7 @@ def lease_id(field: str, value: object) -> int:
 
 
 def decode_base64(field: str, value: object) -> bytes:
-    """The bytes of a standard base64 text (RFC 4648 section 4, padded)."""
+    """Decode standard, padded base64 (RFC 4648 section 4)."""
     try:
         return base64.b64decode(text(field, value), validate=True)
     except (binascii.Error, ValueError):
@@ -274,7 +276,7 @@ def decode_base64(field: str, value: object) -> bytes:
 
 
 def encode_base64(value: bytes) -> str:
-    """Standard base64 text of ``value``."""
+    """Encode ``value`` as standard base64."""
     return base64.b64encode(value).decode("ascii")
 
 
@@ -282,62 +284,62 @@ def encode_base64(value: bytes) -> str:
 
 
 def percent_decode(field: str, raw: str) -> str:
-    """``raw`` percent-decoded once as UTF-8 (RFC 3986 section 2.1); ``+`` is a literal plus."""
+    """Percent-decode ``raw`` once, as UTF-8 (RFC 3986 section 2.1). ``+`` is a literal plus."""
     if "%" not in raw and raw.isascii():
         return raw
     data = raw.encode("utf-8", "surrogateescape")
     if _BAD_ESCAPE.search(data):
-        reject(field, "must be percent-encoded: % stands before two hexadecimal digits", raw)
+        reject(field, "must be percent-encoded: % must be followed by two hexadecimal digits", raw)
     try:
         return _ESCAPE.sub(lambda match: bytes((int(match[1], 16),)), data).decode()
     except UnicodeDecodeError:
         reject(field, "must be UTF-8", raw)
 
 
-def parse_query(raw: str, known: frozenset[str], later: Mapping[str, str]) -> dict[str, str | list[str]]:
-    """The query's parameters; all known, none twice (but ``tag``, which gives a list).
+def parse_query(raw: str, known: frozenset[str], reserved: Mapping[str, str]) -> dict[str, str | list[str]]:
+    """Parse a query string. Every parameter must be known, and only ``tag`` may repeat; its value is a list.
 
     Args:
-        raw: the query as it came, without the question mark; ``+`` is a space (HTML forms, curl ``-G``).
-        known: names this endpoint takes.
-        later: names that other endpoints or versions take, with the text that says so.
+        raw: the query without the question mark. ``+`` is a space, as in HTML forms and ``curl -G``.
+        known: the parameters that this endpoint accepts.
+        reserved: parameters of other endpoints or versions, each with its error text.
     """
-    found: dict[str, str | list[str]] = {}
+    parameters: dict[str, str | list[str]] = {}
     parts = raw.split("&", limits.QUERY_PARAMETERS_MAX + 1)
     if len(parts) > limits.QUERY_PARAMETERS_MAX:
         reject("query", f"must hold at most {limits.QUERY_PARAMETERS_MAX} parameters", len(parts))
     for part in parts:
         if part:
             name, _, value = part.replace("+", " ").partition("=")
-            _add(found, percent_decode("query", name), value, known, later)
-    return found
+            _add(parameters, percent_decode("query", name), value, known, reserved)
+    return parameters
 
 
 def _add(
-    found: dict[str, str | list[str]], name: str, raw: str, known: frozenset[str], later: Mapping[str, str]
+    parameters: dict[str, str | list[str]], name: str, raw: str, known: frozenset[str], reserved: Mapping[str, str]
 ) -> None:
     if name not in known:
-        reject(str(excerpt(name)), _unknown_rule(name, known, later) if known or later else "is not known here", raw)
+        reject(str(excerpt(name)), _unknown_rule(name, known, reserved) if known or reserved else "is unknown", raw)
     value = percent_decode(name, raw)
     if name == "tag":
-        tags = found.setdefault(name, [])
+        tags = parameters.setdefault(name, [])
         assert isinstance(tags, list)
         tags.append(value)
         return
-    if name in found:
-        reject(name, "stands twice in the query", value)
-    found[name] = value
+    if name in parameters:
+        reject(name, "appears twice in the query", value)
+    parameters[name] = value
 
 
-def decimal(field: str, value: str, least: int = 0, most: int = INTEGER_MAX) -> int:
-    """A decimal number of the query in ``least..most``."""
-    if not _DECIMAL.fullmatch(value) or not least <= int(value) <= most:
-        reject(field, f"must be a whole number {least}..{most}", value)
+def decimal(field: str, value: str, minimum: int = 0, maximum: int = INTEGER_MAX) -> int:
+    """Parse a decimal query parameter in ``minimum..maximum``."""
+    if not _DECIMAL.fullmatch(value) or not minimum <= int(value) <= maximum:
+        reject(field, f"must be a whole number {minimum}..{maximum}", value)
     return int(value)
 
 
 def query_flag(field: str, value: str) -> bool:
-    """``true`` or ``false`` of the query."""
+    """Parse a query parameter that is ``true`` or ``false``."""
     if value not in ("true", "false"):
         reject(field, "must be true or false", value)
     return value == "true"

@@ -1,4 +1,4 @@
-"""Every parameter of paths and queries: its schema and what it is for. Pure."""
+"""The OpenAPI schema and description of every path and query parameter. No I/O."""
 
 from __future__ import annotations
 
@@ -13,47 +13,47 @@ _TEXT: Final[Schema] = {"type": "string"}
 _FLAG: Final[Schema] = {"type": "string", "enum": ["true", "false"]}
 
 
-def _number(least: int, most: int = INTEGER_MAX) -> dict[str, Any]:
-    return {"type": "integer", "minimum": least, "maximum": most}
+def _number(minimum: int, maximum: int = INTEGER_MAX) -> dict[str, Any]:
+    return {"type": "integer", "minimum": minimum, "maximum": maximum}
 
 
 QUERY: Final[dict[str, tuple[Schema, str]]] = {
-    "after": (_TEXT, "the page after this entry: `next` of the page before"),
-    "client": (_TEXT, "the address that asks, for networks; default: the requester's"),
-    "consistency": ({"type": "string", "enum": ["stale", "strong"]}, "strong: linearizable, through the leader"),
-    "detail": ({"type": "string", "maxLength": limits.EVENT_DETAIL_CHARS_MAX}, "of the reason, for people"),
-    "for": ({"type": "string", "enum": ["dns", "reads", "writes"]}, "ready for this alone"),
-    "force": (_FLAG, "replace the contents of a cluster that is not empty"),
-    "history": (_TEXT, "410 when the revisions are of another history"),
-    "if_revision": (_number(0), "only if its revision is this; 0: only if it is not there"),
-    "index": (_number(0), "answer once the index of what is asked exceeds this, or after the wait"),
-    "instances": (_TEXT, "SERVICE/ID, several with commas between them"),
-    "key_prefix": (_TEXT, "watch keys that begin with this"),
-    "lease": ({"type": "string", "pattern": LEASE_PATTERN}, "the lease that holds it"),
-    "limit": (_number(1, limits.LIST_LIMIT_MAX), "most entries of a page"),
-    "meta": (_TEXT, "only those whose meta holds KEY=VALUE"),
-    "name": (_TEXT, "a DNS name"),
-    "namespace": (LABEL_SCHEMA, "of this namespace only"),
-    "port": (_TEXT, "name or number of a port"),
-    "prefix": (_FLAG, "all keys that begin with the one given"),
+    "after": (_TEXT, "Start after this item; use `next` from the previous page"),
+    "client": (_TEXT, "Resolve for this client address, which selects the network (default: the requester)"),
+    "consistency": ({"type": "string", "enum": ["stale", "strong"]}, "strong: a linearizable read through the leader"),
+    "detail": ({"type": "string", "maxLength": limits.EVENT_DETAIL_CHARS_MAX}, "Human-readable detail of the reason"),
+    "for": ({"type": "string", "enum": ["dns", "reads", "writes"]}, "Check readiness for this function only"),
+    "force": (_FLAG, "Replace the contents of a cluster that is not empty"),
+    "history": (_TEXT, "Fail with 410 unless this is the current history ID"),
+    "if_revision": (_number(0), "Write only if the resource has this revision; 0: only if it does not exist"),
+    "index": (_number(0), "Block until the index of the resource exceeds this value, or until the wait ends"),
+    "instances": (_TEXT, "Comma-separated list of SERVICE/ID"),
+    "key_prefix": (_TEXT, "Watch the keys with this prefix"),
+    "lease": ({"type": "string", "pattern": LEASE_PATTERN}, "The lease that the instance or key is attached to"),
+    "limit": (_number(1, limits.LIST_LIMIT_MAX), "Maximum number of items"),
+    "meta": (_TEXT, "Only instances whose metadata contains KEY=VALUE"),
+    "name": (_TEXT, "The DNS name to resolve"),
+    "namespace": (LABEL_SCHEMA, "Only this namespace"),
+    "port": (_TEXT, "Only the port with this name or number"),
+    "prefix": (_FLAG, "Apply to all keys that start with the given key"),
     "reason": (
         {"type": "string", "enum": ["deregistered", "drained", "container_died", "check_failed"]},
-        "the kind of the event",
+        "The kind of event to record",
     ),
-    "service": (LABEL_SCHEMA, "of this service only"),
-    "since": (_number(0), "what came after this revision"),
-    "status": ({"type": "string", "enum": list(STATUSES)}, "only those that are so"),
-    "tag": ({"type": "array", "items": {"type": "string"}}, "only those with every tag"),
-    "type": ({"type": "string", "pattern": "^[A-Za-z][A-Za-z0-9]{0,9}$"}, "a DNS record type, default A"),
-    "visible": ({"type": "string", "enum": ["cluster"]}, "wait until DNS shows it on every live node"),
-    "wait": ({"type": "string", "pattern": DURATION_PATTERN}, "longest wait for index, default 60s, at most 10m"),
+    "service": (LABEL_SCHEMA, "Only this service"),
+    "since": (_number(0), "Only changes after this revision"),
+    "status": ({"type": "string", "enum": list(STATUSES)}, "Only instances with this status"),
+    "tag": ({"type": "array", "items": {"type": "string"}}, "Only instances with all of these tags"),
+    "type": ({"type": "string", "pattern": "^[A-Za-z][A-Za-z0-9]{0,9}$"}, "The DNS record type (default A)"),
+    "visible": ({"type": "string", "enum": ["cluster"]}, "Wait until DNS serves the change on every live node"),
+    "wait": ({"type": "string", "pattern": DURATION_PATTERN}, "How long to block with index (default 60s, up to 10m)"),
 }
 PATH: Final[dict[str, tuple[Schema, str]]] = {
-    "namespace": (LABEL_SCHEMA, "an RFC 1123 label; taken in lower case"),
-    "service": (LABEL_SCHEMA, "an RFC 1123 label; taken in lower case"),
-    "file": (_TEXT, "of the page"),
-    "id": ({"type": "string", "pattern": f"^{INSTANCE_ID.pattern}$"}, "of an instance, or of a member"),
-    "lease": ({"type": "string", "pattern": LEASE_PATTERN}, "16 hex digits"),
-    "name": (LABEL_SCHEMA, "of a token"),
-    "key": ({"type": "string", "minLength": 1}, "the rest of the path, percent-decoded once; slashes belong to it"),
+    "namespace": (LABEL_SCHEMA, "An RFC 1123 label, converted to lower case"),
+    "service": (LABEL_SCHEMA, "An RFC 1123 label, converted to lower case"),
+    "file": (_TEXT, "A file of the web UI"),
+    "id": ({"type": "string", "pattern": f"^{INSTANCE_ID.pattern}$"}, "The ID of the instance or member"),
+    "lease": ({"type": "string", "pattern": LEASE_PATTERN}, "A lease ID of 16 hexadecimal digits"),
+    "name": (LABEL_SCHEMA, "The name of the token"),
+    "key": ({"type": "string", "minLength": 1}, "The rest of the path, percent-decoded once; may contain slashes"),
 }

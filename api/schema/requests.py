@@ -1,4 +1,7 @@
-"""Bodies of registrations and service settings to specifications. Pure; the rules themselves are ``validate``'s."""
+"""Parse registrations and service settings into the data model. No I/O.
+
+:mod:`discovery.core.validation` has the rules for the values.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ def _lower(field: str, value: object) -> str:
 
 
 def _dns_ttl(field: str, value: object) -> int:
-    """Whole seconds of a record TTL (RFC 2181 section 8)."""
+    """Parse a record TTL in whole seconds (RFC 2181 section 8)."""
     seconds, rest = divmod(codec.duration_ms(field, value), 1000)
     if rest or not 0 <= seconds <= limits.DNS_TTL_S_MAX:
         reject(field, f"must be whole seconds 0..{limits.DNS_TTL_S_MAX}", value)
@@ -49,7 +52,7 @@ def _dns_ttl(field: str, value: object) -> int:
 
 
 def _fraction(field: str, value: object) -> int:
-    """A fraction as the state keeps it: in millionths, so that every node computes with it alike."""
+    """Parse a fraction to parts per million, so that all nodes compute with the same integer."""
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= 1:
         reject(field, "must be a fraction 0..1", value)
     return round(value * views.PPM)
@@ -63,22 +66,22 @@ def _label(field: str, value: object) -> str:
     return label(field, text(field, value))
 
 
-LABEL: Final = described(Kind(_label, LABEL_SCHEMA), "an RFC 1123 label; taken in lower case")
-HOST_LABEL: Final = described(Kind(_lower, LABEL_SCHEMA), "an RFC 1123 label; taken in lower case")
-_SERVICE_NAME: Final = "^([0-9]-?)*[A-Za-z](-?[A-Za-z0-9])*$"  # what stands before its first letter, that, the rest
+LABEL: Final = described(Kind(_label, LABEL_SCHEMA), "An RFC 1123 label, converted to lower case")
+HOST_LABEL: Final = described(Kind(_lower, LABEL_SCHEMA), "An RFC 1123 label, converted to lower case")
+_SERVICE_NAME: Final = "^([0-9]-?)*[A-Za-z](-?[A-Za-z0-9])*$"  # digits, the first letter, the rest
 PORT_NAME: Final = described(
     Kind(_lower, {"type": "string", "maxLength": limits.PORT_NAME_CHARS_MAX, "pattern": _SERVICE_NAME}),
-    "an RFC 6335 service name, at most 15 characters; taken in lower case",
+    "An RFC 6335 service name of at most 15 characters, converted to lower case",
 )
-HOST_NAME: Final = described(Kind(_lower, TEXT.schema), "a host name; taken in lower case")
+HOST_NAME: Final = described(Kind(_lower, TEXT.schema), "A host name, converted to lower case")
 _LITERAL: Final = {"type": "string", "anyOf": [{"format": "ipv4"}, {"format": "ipv6"}]}
-ADDRESS: Final = described(Kind(_canonical, _LITERAL), "an IPv4 or IPv6 literal")
-DNS_TTL: Final = Kind(_dns_ttl, {**DURATION_SCHEMA, "description": "whole seconds"})
+ADDRESS: Final = described(Kind(_canonical, _LITERAL), "An IPv4 or IPv6 address")
+DNS_TTL: Final = Kind(_dns_ttl, {**DURATION_SCHEMA, "description": "DNS record TTL in whole seconds"})
 FRACTION: Final = Kind(_fraction, {"type": "number", "minimum": 0, "maximum": 1})
 PORT: Final = Body(
     {
         "port": Field(integer_range(1, validation.PORT_MAX), required=True),
-        "name": Field(nullable(PORT_NAME), "RFC 6335 service name; without one there is no SRV record"),
+        "name": Field(nullable(PORT_NAME), "An RFC 6335 service name; an unnamed port has no SRV record"),
         "protocol": Field(choice(*PROTOCOLS)),
     }
 )
@@ -91,38 +94,38 @@ _THRESHOLD: Final = integer_range(1, limits.CHECK_THRESHOLD_MAX)
 CHECK: Final = Body(
     {
         "type": Field(choice(*CHECK_TYPES), required=True),
-        "address": Field(ADDRESS, "one of the instance's, by default its first; names are not resolved"),
+        "address": Field(ADDRESS, "One of the instance's IP addresses (default: the first)"),
         "port": Field(
             number_or_text(integer_range(1, validation.PORT_MAX), PORT_NAME),
-            "a number, or the name of one of the instance's ports; by default its first TCP port",
+            "A port number or the name of one of the instance's ports (default: its first TCP port)",
         ),
-        "path": Field(TEXT, "of type http: what is asked for, default /; passed by 200 to 299, redirects are none"),
-        "service": Field(TEXT, "of type grpc: for grpc.health.v1, by default the server as a whole"),
-        "interval": Field(DURATION, "between two tries, 1 s to 1 h, default 10 s"),
-        "timeout": Field(DURATION, "of a try, at most the interval and 60 s, default 2 s"),
-        "success_threshold": Field(_THRESHOLD, "passes in a row that bring the instance back, default 1"),
-        "failure_threshold": Field(_THRESHOLD, "failures in a row that count, default 3"),
-        "on_failure": Field(choice(*ON_FAILURE), "default not_ready"),
+        "path": Field(TEXT, "For http: the request path (default /). Only 2xx passes; redirects fail"),
+        "service": Field(TEXT, "For grpc: the grpc.health.v1 service name (default: the entire server)"),
+        "interval": Field(DURATION, "Time between probes, 1 s to 1 h (default 10 s)"),
+        "timeout": Field(DURATION, "Probe timeout, at most the interval and 60 s (default 2 s)"),
+        "success_threshold": Field(_THRESHOLD, "Consecutive passes after which the check passes (default 1)"),
+        "failure_threshold": Field(_THRESHOLD, "Consecutive failures after which the check fails (default 3)"),
+        "on_failure": Field(choice(*ON_FAILURE), "The action when the check fails (default not_ready)"),
     }
 )
 STATUS: Final = choice(*STATUSES)
 INSTANCE: Final = Body(
     {
-        "address": Field(ADDRESS, "either this or addresses"),
+        "address": Field(ADDRESS, "Required unless addresses is given"),
         "addresses": Field(list_of(object_or(NETWORK_ADDRESS.kind, ADDRESS), limits.ADDRESSES_PER_INSTANCE_MAX)),
         "ports": Field(PORTS),
-        "ttl": Field(nullable(LEASE_TTL), "of a lease of its own; null: for ever; default 15 s, or null with checks"),
-        "lease": Field(nullable(LEASE_ID), "joins this lease, instead of ttl"),
-        "hostname": Field(nullable(HOST_LABEL), "its label below the service's name"),
-        "weight": Field(integer_range(0, validation.UINT16_MAX), "of its SRV records, default 1"),
-        "priority": Field(integer_range(0, validation.UINT16_MAX), "of its SRV records, default 0"),
+        "ttl": Field(nullable(LEASE_TTL), "Lease TTL; null means no expiry (default 15 s, or null with checks)"),
+        "lease": Field(nullable(LEASE_ID), "Attach to this existing lease instead of setting ttl"),
+        "hostname": Field(nullable(HOST_LABEL), "The instance's DNS label under the service name"),
+        "weight": Field(integer_range(0, validation.UINT16_MAX), "SRV weight (default 1)"),
+        "priority": Field(integer_range(0, validation.UINT16_MAX), "SRV priority (default 0)"),
         "dns_ttl": Field(nullable(DNS_TTL)),
         "tags": Field(list_of(TEXT, limits.TAGS_PER_INSTANCE_MAX)),
         "meta": Field(map_of(TEXT, limits.META_PAIRS_MAX)),
-        "status": Field(STATUS, "default ready; left out on a replace, it stays"),
+        "status": Field(STATUS, "If omitted: ready for a new instance, unchanged for an existing one"),
         "checks": Field(
             list_of(CHECK.kind, limits.CHECKS_PER_INSTANCE_MAX),
-            "run by the nodes: while all pass, they renew a lease of its own",
+            "Health checks run by the nodes. While all pass, they renew the instance's own lease",
         ),
     },
     extra_schema={"oneOf": [{"required": ["address"]}, {"required": ["addresses"]}]},
@@ -131,20 +134,20 @@ SET_STATUS: Final = Body({"status": Field(STATUS, required=True)})
 SERVICE: Final = Body(
     {
         "type": Field(choice("headless", "virtual", "external")),
-        "virtual_ips": Field(list_of(ADDRESS, limits.VIRTUAL_IPS_MAX), "answered also without instances"),
-        "ports": Field(PORTS, "of a virtual service"),
-        "external_name": Field(nullable(HOST_NAME), "a host name, for type external"),
+        "virtual_ips": Field(list_of(ADDRESS, limits.VIRTUAL_IPS_MAX), "Returned by DNS even without instances"),
+        "ports": Field(PORTS, "The ports of a virtual service"),
+        "external_name": Field(nullable(HOST_NAME), "The CNAME target of an external service"),
         "dns_ttl": Field(nullable(DNS_TTL)),
-        "default_ttl": Field(nullable(LEASE_TTL), "of registrations that name none"),
+        "default_ttl": Field(nullable(LEASE_TTL), "Lease TTL for registrations without one"),
         "publish_not_ready": Field(FLAG),
-        "min_healthy": Field(nullable(FRACTION), "brake on mass expiry: this fraction stays"),
-        "brake_timeout": Field(nullable(DURATION), "how long, 1 s to 1 h, default 5 min"),
+        "min_healthy": Field(nullable(FRACTION), "Eviction brake: the fraction of ready instances to keep"),
+        "brake_timeout": Field(nullable(DURATION), "How long the brake holds, 1 s to 1 h (default 5 min)"),
     }
 )
 
 
 class Registration(msgspec.Struct, frozen=True):
-    """A registration's body: the instance, and which lease it wants (see :class:`discovery.command.Register`)."""
+    """A parsed registration: the instance and its requested lease (see :class:`discovery.command.Register`)."""
 
     instance: Instance
     status_given: bool
@@ -154,11 +157,11 @@ class Registration(msgspec.Struct, frozen=True):
 
 
 _Small = Annotated[int, msgspec.Meta(ge=0, le=limits.LEASE_TTL_MS_MAX // 1000)]
-"""As large as a TTL in seconds may be; so no port or weight that is right is refused by it."""
+"""Bounded by the largest TTL in seconds, which is above every valid port and weight."""
 
 
 class _FastFields(TypedDict, total=False):
-    """The fields of a registration that need no other judgement than :mod:`discovery.core.validation`'s."""
+    """The fields of a registration that need only the checks in :mod:`discovery.core.validation`."""
 
     address: str
     ports: dict[str, _Small]
@@ -171,24 +174,24 @@ _fast_decoder: Final = msgspec.json.Decoder(_FastFields)
 
 
 def names(namespace: str, service: str, instance_id: str | None = None) -> tuple[str, str, str]:
-    """Names of a path as the state knows them: namespace and service in lower case, all of them valid."""
+    """Validate the names in a path, and return them with namespace and service in lower case."""
     namespace, service = codec.ascii_lower(namespace), codec.ascii_lower(service)
     reject_all(validation.names(namespace, service, instance_id))
     return namespace, service, instance_id or ""
 
 
 def label(field: str, raw: str) -> str:
-    """A name that is one label, in lower case."""
+    """Validate a DNS label and return it in lower case."""
     name = codec.ascii_lower(raw)
     reject_all(validation.label(name, field))
     return name
 
 
 def registration(namespace: str, service: str, instance_id: str, body: bytes, node: str) -> Registration:
-    """The names of a path and the body of its ``PUT …/instances/{id}``, taken by ``node``.
+    """Parse the path and body of ``PUT …/instances/{id}``. ``node`` is the node that received the request.
 
     Raises:
-        InvalidInput: names every field at fault.
+        InvalidInput: names every invalid field.
     """
     return _parse_fast(namespace, service, instance_id, body) or _parse_strict(
         namespace, service, instance_id, body, node
@@ -196,25 +199,25 @@ def registration(namespace: str, service: str, instance_id: str, body: bytes, no
 
 
 def _parse_fast(namespace: str, service: str, instance_id: str, body: bytes) -> Registration | None:
-    """A short, well-formed registration at an IPv4 address, decoded by its type in a fifth of the time.
+    """Parse a short, valid registration with an IPv4 address on the fast path, which takes a fifth of the time.
 
-    Whatever is unusual or wrong is ``None``, and left to the strict way, which names the fault. Every name in an object
-    is followed by a colon: as many colons as names means that none of them stands twice.
+    Return ``None`` for anything else; the strict parser then handles it and reports errors. Every field name is
+    followed by a colon, so as many colons as names means that no name is duplicated.
     """
     if len(body) > limits.USUAL_BODY_BYTES_MAX or b"\\" in body:
         return None
     try:
-        given = _fast_decoder.decode(body)
+        fields = _fast_decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return None
-    named, address = given.get("ports"), given.get("address")
-    if address is None or body.count(b":") != len(given) + len(named or ()):
+    port_numbers, address = fields.get("ports"), fields.get("address")
+    if address is None or body.count(b":") != len(fields) + len(port_numbers or ()):
         return None
-    ttl_ms = given["ttl"] * 1000 if "ttl" in given else None
-    ports = _cached_ports(tuple(named.items())) if named else ()
+    ttl_ms = fields["ttl"] * 1000 if "ttl" in fields else None
+    ports = _cached_ports(tuple(port_numbers.items())) if port_numbers else ()
     if ports is None or (ttl_ms is not None and validation.ttl(ttl_ms)):
         return None
-    tags, weight = given.get("tags", ()), given.get("weight", 1)
+    tags, weight = fields.get("tags", ()), fields.get("weight", 1)
     spec = Instance(
         codec.ascii_lower(namespace),
         codec.ascii_lower(service),
@@ -231,9 +234,9 @@ def _parse_fast(namespace: str, service: str, instance_id: str, body: bytes) -> 
 
 
 @lru_cache(limits.USUAL_PORTS_MAX)
-def _cached_ports(named: tuple[tuple[str, int], ...]) -> tuple[Port, ...] | None:
-    """Ports by name, which all instances of a service have alike; ``None`` when they break a rule."""
-    ports = _ports(dict(named))
+def _cached_ports(pairs: tuple[tuple[str, int], ...]) -> tuple[Port, ...] | None:
+    """Return the ports for (name, number) pairs, or ``None`` if invalid. Instances of a service repeat them."""
+    ports = _ports(dict(pairs))
     return None if validation.ports(ports) else ports
 
 
@@ -263,22 +266,22 @@ def _parse_strict(namespace: str, service: str, instance_id: str, body: bytes, n
 
 
 def _lease(fields: dict[str, Any]) -> tuple[int | None, bool, int]:
-    """(``ttl_ms``, ``ttl_given``, ``join``): at most one of ``ttl`` and ``lease`` may be given."""
+    """Return (``ttl_ms``, ``ttl_given``, ``join``). At most one of ``ttl`` and ``lease`` may be given."""
     ttl_given = "ttl" in fields
     join = fields.get("lease")
     if join is None:
         # Checks without a TTL mean no lease: there is no client to register the instance again after an outage.
         return fields.get("ttl"), ttl_given or bool(fields.get("checks")), 0
     if ttl_given:
-        reject("lease", "must not stand beside ttl: an instance joins a lease or has its own", f"{join:016x}")
+        reject("lease", "cannot be combined with ttl: an instance either joins a lease or has its own", f"{join:016x}")
     return None, True, join
 
 
 def _addresses(fields: dict[str, Any]) -> tuple[tuple[str, ...], tuple[str | None, ...]]:
-    """Addresses, and the networks that they name, if any does."""
+    """Return the addresses and their networks. The networks are empty if no address has one."""
     if "address" in fields:
         if "addresses" in fields:
-            reject("addresses", "must not stand beside address: give one of them")
+            reject("addresses", "cannot be combined with address; use one of them")
         return (fields["address"],), ()
     if "addresses" not in fields:
         reject("address", "is required (or addresses)")
@@ -288,39 +291,41 @@ def _addresses(fields: dict[str, Any]) -> tuple[tuple[str, ...], tuple[str | Non
 
 
 def _address_and_network(item: str | dict[str, Any]) -> tuple[str, str | None]:
-    """One address and its network: ``"10.0.0.7"`` or ``{"address": "10.1.0.7", "network": "blue"}``."""
+    """Parse ``"10.0.0.7"`` or ``{"address": "10.1.0.7", "network": "blue"}``."""
     return (item, None) if isinstance(item, str) else (item["address"], item.get("network"))
 
 
-def _ports(given: Any) -> tuple[Port, ...]:
-    """Ports from ``[{"name", "port", "protocol"}]`` or ``{"http": 8080}``."""
-    if isinstance(given, dict):
-        return tuple([Port(codec.ascii_lower(name), number) for name, number in given.items()])
-    return tuple([Port(one.get("name"), one["port"], one.get("protocol", "tcp")) for one in given])
+def _ports(value: Any) -> tuple[Port, ...]:
+    """Parse ``[{"name", "port", "protocol"}]`` or ``{"http": 8080}``."""
+    if isinstance(value, dict):
+        return tuple([Port(codec.ascii_lower(name), number) for name, number in value.items()])
+    return tuple([Port(item.get("name"), item["port"], item.get("protocol", "tcp")) for item in value])
 
 
-def _rename_address_errors(faults: list[FieldError], single: bool) -> list[FieldError]:
-    """Faults under the name that the client used: ``address`` instead of ``addresses[0]``."""
+def _rename_address_errors(errors: list[FieldError], single: bool) -> list[FieldError]:
+    """Report errors under the field name that the client used: ``address`` instead of ``addresses[0]``."""
     if not single:
-        return faults
-    return [msgspec.structs.replace(one, field="address") if one.field == "addresses[0]" else one for one in faults]
+        return errors
+    return [
+        msgspec.structs.replace(error, field="address") if error.field == "addresses[0]" else error for error in errors
+    ]
 
 
 def status(value: object) -> Status:
-    """An instance's status."""
+    """Parse an instance status."""
     return cast(Status, STATUS.read("status", value))
 
 
 def status_body(body: bytes) -> Status:
-    """The body of a ``PUT …/status``."""
+    """Parse the body of ``PUT …/status``."""
     return cast(Status, SET_STATUS.read(body)["status"])
 
 
 def service(namespace: str, name: str, body: bytes) -> Service:
-    """The body of a ``PUT …/services/{svc}``.
+    """Parse the body of ``PUT …/services/{svc}``.
 
     Raises:
-        InvalidInput: names every field at fault.
+        InvalidInput: names every invalid field.
     """
     fields = SERVICE.read(body)
     external = fields.get("external_name")

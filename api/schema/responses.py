@@ -1,4 +1,7 @@
-"""The bodies of answers as types: mypy holds the handlers to them, and ``/openapi.json`` is made of them. Pure."""
+"""Response body types. mypy checks the handlers against them, and ``/openapi.json`` is generated from them.
+
+The class names are public OpenAPI schema names, and the docstrings are their descriptions.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +12,14 @@ from discovery.api.schema.views import EventView, InstanceView, KeyView
 
 
 class Namespaces(TypedDict):
-    """A page of namespaces; ``next`` only while there is more."""
+    """A page of namespaces. ``next`` is present only if there are more."""
 
     namespaces: list[str]
     next: NotRequired[str]
 
 
 class ServiceCount(TypedDict):
-    """A service in a list."""
+    """A service in a list, with its instance counts."""
 
     name: str
     instances: int
@@ -41,14 +44,17 @@ class Instances(TypedDict):
 
 
 class Heartbeat(TypedDict):
-    """A renewed lease, seconds; nulls for a permanent instance."""
+    """A renewed lease, in seconds. Both fields are null for an instance without a lease."""
 
     ttl: float | int | None
     remaining: float | int | None
 
 
 class Heartbeats(TypedDict):
-    """What became of a batch: (namespace, service, id) of those that are gone, or held by another."""
+    """The result of a heartbeat batch.
+
+    ``missing`` and ``conflict`` list [namespace, service, id] of instances that do not exist or have another lease.
+    """
 
     renewed: int
     missing: Sequence[Sequence[str]]
@@ -72,7 +78,7 @@ class TokenView(TypedDict):
 
 
 class NewToken(TypedDict):
-    """A token as it is shown once."""
+    """A new token, including its secret."""
 
     token: str
     name: str
@@ -89,7 +95,7 @@ class Tokens(TypedDict):
 
 
 class LeaseState(TypedDict):
-    """A lease with what hangs on it."""
+    """A lease with its attached instances and keys."""
 
     id: str
     ttl: float | int | None
@@ -99,7 +105,7 @@ class LeaseState(TypedDict):
 
 
 class InstanceLease(TypedDict):
-    """What remains of the lease of an instance, seconds; nulls for a permanent one, or when unknown."""
+    """The lease of an instance, in seconds. The times are null if it has no lease or they are unknown."""
 
     service: str
     id: str
@@ -108,7 +114,7 @@ class InstanceLease(TypedDict):
 
 
 class Remaining(TypedDict):
-    """The leases of some instances of a namespace."""
+    """The leases of the requested instances."""
 
     leases: list[InstanceLease]
     revision: int
@@ -129,7 +135,7 @@ class Keys(TypedDict):
 
 
 class Deleted(TypedDict):
-    """How many keys went; ``more`` with a limit."""
+    """The number of deleted keys. ``more`` is present if the request had a limit."""
 
     deleted: int
     revision: int
@@ -137,7 +143,7 @@ class Deleted(TypedDict):
 
 
 class Transacted(TypedDict):
-    """What a transaction did, an object for each operation under its name."""
+    """The result of a transaction. Each result is an object with the operation's name as its key."""
 
     succeeded: bool
     results: list[dict[str, Any]]
@@ -145,7 +151,7 @@ class Transacted(TypedDict):
 
 
 class Events(TypedDict):
-    """What happened, oldest first."""
+    """Instance events, oldest first."""
 
     events: list[EventView]
 
@@ -154,7 +160,7 @@ Role = Literal["leader", "follower", "learner"]
 
 
 class Process(TypedDict):
-    """A process of the node, and how often it was started."""
+    """A process of the node: how often it was started, and the seconds by which its restart is delayed."""
 
     name: str
     starts: int
@@ -162,7 +168,7 @@ class Process(TypedDict):
 
 
 class DnsWorker(TypedDict):
-    """A DNS worker of the node: the revision that it serves, and whether no change of a name is missing there."""
+    """A DNS worker of the node: the revision that it serves, and whether it has every DNS change."""
 
     worker: int
     revision: int | None
@@ -170,7 +176,7 @@ class DnsWorker(TypedDict):
 
 
 class Member(TypedDict):
-    """A member of the cluster as the node sees it."""
+    """A cluster member as the responding node sees it."""
 
     id: str
     raft: str
@@ -186,7 +192,7 @@ class Member(TypedDict):
 
 
 class Cluster(TypedDict):
-    """The cluster as the node sees it."""
+    """The cluster as the responding node sees it."""
 
     node: str
     leader: str | None
@@ -218,14 +224,14 @@ class Quotas(TypedDict):
 
 
 class Restored(TypedDict):
-    """What a backup became."""
+    """The revision and history after a restore."""
 
     revision: int
     history: str
 
 
 class Resolved(TypedDict):
-    """What DNS answers."""
+    """The result of a DNS lookup."""
 
     rcode: str
     answers: list[Any]
@@ -233,14 +239,14 @@ class Resolved(TypedDict):
 
 
 class Targets(TypedDict):
-    """A group of targets with their labels."""
+    """A Prometheus target group."""
 
     targets: list[str]
     labels: dict[str, str]
 
 
 class Endpoints(TypedDict):
-    """A DiscoveryResponse of Envoy."""
+    """An Envoy DiscoveryResponse."""
 
     version_info: str
     type_url: str
@@ -248,13 +254,13 @@ class Endpoints(TypedDict):
 
 
 class Health(TypedDict):
-    """The process lives, or is ready."""
+    """The result of a successful liveness or readiness check."""
 
     status: Literal["ok", "ready"]
 
 
 class Fault(TypedDict):
-    """A field at fault."""
+    """An invalid field, the rule that it breaks, and its value."""
 
     field: str
     rule: str

@@ -1,4 +1,7 @@
-"""Records as the API shows them (CONTRACT section 2). Pure: a record in, what JSON carries out."""
+"""Convert records to their JSON representation (``docs/reference/api.md``). No I/O.
+
+The class names are public OpenAPI schema names, and the docstrings are their descriptions.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +32,9 @@ from discovery.model import (
 
 
 def host_label(spec: Instance) -> str:
-    """The label of an instance below its service: hostname, else the id when it is a label, else the dashed address.
+    """Return an instance's DNS label: its hostname, else its ID if that is a valid label, else its dashed address.
 
-    Kubernetes DNS specification 1.1.0, section 2.4.1; an IPv6 address has its eight full groups.
+    See the Kubernetes DNS specification 1.1.0, section 2.4.1. An IPv6 address is written with all eight groups.
     """
     if spec.hostname is not None:
         return spec.hostname
@@ -42,7 +45,7 @@ def host_label(spec: Instance) -> str:
 
 
 def service_name(namespace: str, service: str, zone: str) -> str:
-    """The DNS name of a service."""
+    """Return the DNS name of a service."""
     return f"{service}.{namespace}.svc.{zone}"
 
 
@@ -55,20 +58,19 @@ class PortView(msgspec.Struct, gc=False):
 
 
 class LeaseView(msgspec.Struct, gc=False):
-    """A lease with what remains of it, seconds; ``None``: unknown."""
+    """A lease with its TTL and remaining time in seconds. A time is null if it is unknown."""
 
     id: str
     ttl: float | int | None
     remaining: float | int | None
 
 
+# A Struct rather than a TypedDict, because lists of 10,000 are built at once.
 class InstanceView(msgspec.Struct, gc=False):
-    """An instance, its lease (``None`` for a permanent one) and its DNS names.
+    """An instance with its lease (null if it has none) and DNS names.
 
-    ``networks``, those of the addresses in their order, is left out where no address names one; ``checks`` where there
+    ``networks`` has the network of each address, and is omitted if no address has one. ``checks`` is omitted if there
     are none.
-
-    A struct where the others are dictionaries: lists of 10,000 of them are made in one go.
     """
 
     namespace: str
@@ -91,23 +93,22 @@ class InstanceView(msgspec.Struct, gc=False):
     checks: tuple[CheckView, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
-def ports(many: Iterable[Port]) -> tuple[PortView, ...]:
-    """Ports as objects."""
-    return tuple([PortView(port.name, port.port, port.protocol) for port in many])
+def ports(items: Iterable[Port]) -> tuple[PortView, ...]:
+    return tuple([PortView(port.name, port.port, port.protocol) for port in items])
 
 
 def lease(id: int, ttl_ms: int, remaining_ms: int | None) -> LeaseView:
-    """A lease as an object; an edge may not know the TTL of one that has just ended."""
+    """Return the view of a lease. An edge may not know the TTL of a lease that has just ended."""
     return LeaseView(lease_text(id), seconds(ttl_ms or None), seconds(remaining_ms))
 
 
-def lease_of(held: Lease | None, remaining_ms: int | None) -> LeaseView | None:
-    """The lease of an instance, ``None`` when it has none."""
-    return None if held is None else lease(held.id, held.ttl_ms, remaining_ms)
+def lease_of(record: Lease | None, remaining_ms: int | None) -> LeaseView | None:
+    """Return the view of an instance's lease, or ``None`` if it has none."""
+    return None if record is None else lease(record.id, record.ttl_ms, remaining_ms)
 
 
-def instance(record: InstanceRecord, held: Lease | None, remaining_ms: int | None, zone: str) -> InstanceView:
-    """An instance as an object."""
+def instance(record: InstanceRecord, attached_lease: Lease | None, remaining_ms: int | None, zone: str) -> InstanceView:
+    """Return the view of an instance."""
     spec = record.spec
     name = service_name(spec.namespace, spec.service, zone)
     return InstanceView(
@@ -123,7 +124,7 @@ def instance(record: InstanceRecord, held: Lease | None, remaining_ms: int | Non
         spec.tags,
         dict(spec.meta),
         spec.status,
-        lease_of(held, remaining_ms),
+        lease_of(attached_lease, remaining_ms),
         record.create_revision,
         record.mod_revision,
         (name, f"{host_label(spec)}.{name}"),
@@ -136,7 +137,7 @@ PPM: Final = 1_000_000
 
 
 class SettingsView(TypedDict):
-    """What can be set of a service."""
+    """The settings of a service."""
 
     type: ServiceType
     virtual_ips: tuple[str, ...]
@@ -150,7 +151,7 @@ class SettingsView(TypedDict):
 
 
 class ServiceView(SettingsView):
-    """A service: its settings, how many instances it has, how many are ready, how many of these are held back."""
+    """A service with its settings and its numbers of instances: all, ready, and held back by the brake."""
 
     namespace: str
     name: str
@@ -165,9 +166,9 @@ class ServiceView(SettingsView):
 def service(
     namespace: str, name: str, record: ServiceRecord | None, counts: tuple[int, int], braked: int, zone: str
 ) -> ServiceView:
-    """A service, with the defaults when it has no settings.
+    """Return the view of a service, with default settings if it has none.
 
-    ``braked`` of its instances have expired and are held back.
+    ``braked`` is the number of expired instances that the brake holds back.
     """
     spec = Service(namespace, name) if record is None else record.spec
     return {
@@ -184,7 +185,7 @@ def service(
 
 
 def settings(spec: Service) -> SettingsView:
-    """What can be set of a service."""
+    """Return the view of a service's settings."""
     return {
         "type": spec.type,
         "virtual_ips": spec.virtual_ips,
@@ -210,7 +211,7 @@ class KeyView(TypedDict):
 
 
 def key(name: str, record: KeyRecord) -> KeyView:
-    """A key-value pair as a list item."""
+    """Return the view of a key in a list."""
     return {
         "key": name,
         "value_base64": encode_base64(record.value),
@@ -222,7 +223,7 @@ def key(name: str, record: KeyRecord) -> KeyView:
 
 
 def operation(result: OpResult, revision: int) -> dict[str, Any]:
-    """What one operation of a transaction did, under the operation's own name."""
+    """Return the result of one transaction operation, keyed by the operation's name."""
     if result.kind == "get":
         return {"get": {"items": [key(name, record) for name, record in result.items]}}
     if result.kind == "delete":
@@ -231,20 +232,20 @@ def operation(result: OpResult, revision: int) -> dict[str, Any]:
 
 
 _TIMESTAMP_MS_MAX: Final = 253_402_300_799_999
-"""The end of the year 9999: RFC 3339 has no later one."""
+"""The end of the year 9999, the latest time that RFC 3339 can represent."""
 
 
 def timestamp(milliseconds: int | None) -> str | None:
-    """Unix milliseconds as RFC 3339 in UTC; what that cannot say as the nearest that it can."""
+    """Format Unix milliseconds as RFC 3339 in UTC, clamped to the range from 1970 to 9999."""
     if milliseconds is None:
         return None
-    whole, rest = divmod(min(max(milliseconds, 0), _TIMESTAMP_MS_MAX), 1000)
-    when = datetime.datetime.fromtimestamp(whole, datetime.UTC).replace(microsecond=rest * 1000)
-    return when.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    unix_s, fraction_ms = divmod(min(max(milliseconds, 0), _TIMESTAMP_MS_MAX), 1000)
+    time = datetime.datetime.fromtimestamp(unix_s, datetime.UTC).replace(microsecond=fraction_ms * 1000)
+    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 class EventView(TypedDict):
-    """What happened to an instance; times in RFC 3339."""
+    """An instance event. Times are in RFC 3339 format."""
 
     kind: EventKind
     namespace: str
@@ -257,24 +258,24 @@ class EventView(TypedDict):
     detail: str
 
 
-def event(happened: Event) -> EventView:
-    """An event."""
+def event(record: Event) -> EventView:
+    """Return the view of an event."""
     return {
-        "kind": happened.kind,
-        "namespace": happened.namespace,
-        "service": happened.service,
-        "id": happened.id,
-        "revision": happened.revision,
-        "time": timestamp(happened.time_ms),
-        "actor": happened.actor,
-        "last_heartbeat": timestamp(happened.last_heartbeat_ms),
-        "detail": happened.detail,
+        "kind": record.kind,
+        "namespace": record.namespace,
+        "service": record.service,
+        "id": record.id,
+        "revision": record.revision,
+        "time": timestamp(record.time_ms),
+        "actor": record.actor,
+        "last_heartbeat": timestamp(record.last_heartbeat_ms),
+        "detail": record.detail,
     }
 
 
-def page(name: str, items: list[Any], following: str | None, revision: int) -> Mapping[str, Any]:
-    """One page of a list; ``next`` only while there is more."""
-    found = {name: items, "revision": revision}
-    if following is not None:
-        found["next"] = following
-    return found
+def page(name: str, items: list[Any], next_after: str | None, revision: int) -> Mapping[str, Any]:
+    """Return one page of a list. It has ``next`` only if there are more items."""
+    body = {name: items, "revision": revision}
+    if next_after is not None:
+        body["next"] = next_after
+    return body

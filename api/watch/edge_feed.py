@@ -1,7 +1,7 @@
-"""What edges are sent: the frames of the feed, in the pieces in which watches are written, and whole states.
+"""Encode the change feed for edges: feed frames as watch chunks, and complete states as files.
 
-Edges are watchers of everything (:mod:`discovery.api.watch.manager`): a group of changes is made into bytes once for all of
-them, who does not read is passed over, and who was away goes on from the change log.
+An edge is a watcher of all topics (:mod:`.manager`). Each revision is encoded once for all edges. An edge that does not
+read is skipped, and one that reconnects resumes from the change log.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from discovery.model import Group, Token
 from discovery.raft.protocol.types import RaftStatus
 from discovery.store import Store
 
-STEP: Final = 100  # changes made into bytes before the loop may turn: about a millisecond
-REUSE_S: Final = 5.0  # for which a state is given to others who come
+STEP: Final = 100  # changes encoded before yielding to the event loop: about a millisecond
+REUSE_S: Final = 5.0  # how long a state file is reused for other edges
 
 
 class ClusterView(Protocol):
-    """Who knows about the cluster: the registry."""
+    """The part of the registry that reports the cluster's status."""
 
     def staleness_ms(self) -> int:
-        """Milliseconds since this node last heard from a leader."""
+        """Return the milliseconds since this node's last contact with a leader."""
 
     def status(self) -> RaftStatus:
-        """The cluster as this node sees it."""
+        """Return the cluster status as this node sees it."""
 
 
-def encode_groups(store: Store, groups: Sequence[Group], style: Format) -> Iterator[Chunk]:
-    """The groups as frames, each whole in one."""
+def encode_groups(store: Store, groups: Sequence[Group], format: Format) -> Iterator[Chunk]:
+    """Encode change groups as frames. A group is never split across frames."""
     part: list[Group] = []
     size = 0
     for group in groups:
@@ -42,33 +42,33 @@ def encode_groups(store: Store, groups: Sequence[Group], style: Format) -> Itera
         size += len(group.changes)
         if size >= STEP or group is groups[-1]:
             yield Chunk(
-                encoding.transfer_encode(edge_frames.groups_frame(store, part), style), group.revision, group.revision
+                encoding.transfer_encode(edge_frames.groups_frame(store, part), format), group.revision, group.revision
             )
             part, size = [], 0
 
 
-def state_chunk(node: ClusterView, tokens: Mapping[str, Token] | None, style: Format) -> Chunk:
-    """How the node stands; it says nothing of revisions, and may come between any two frames."""
+def state_chunk(node: ClusterView, tokens: Mapping[str, Token] | None, format: Format) -> Chunk:
+    """Encode the node's status. This frame has no revision and may be sent between any two others."""
     status = node.status()
-    told = None if tokens is None else tuple(tokens.values())
+    token_list = None if tokens is None else tuple(tokens.values())
     frame = edge_frames.State(
-        status.leader, status.term, node.staleness_ms(), status.level, tuple(status.members), told
+        status.leader, status.term, node.staleness_ms(), status.level, tuple(status.members), token_list
     )
-    return Chunk(encoding.transfer_encode(frames.encode(frame), style), 0, 0, True)
+    return Chunk(encoding.transfer_encode(frames.encode(frame), format), 0, 0, True)
 
 
-def end_chunk(reason: str, detail: str, style: Format) -> bytes:
-    """The last frame."""
-    return encoding.transfer_encode(frames.encode(edge_frames.End(reason, detail)), style)
+def end_chunk(reason: str, detail: str, format: Format) -> bytes:
+    """Encode the last frame of a feed."""
+    return encoding.transfer_encode(frames.encode(edge_frames.End(reason, detail)), format)
 
 
 class StateFile:
-    """A whole state as a file, made once, while the first who reads it does.
+    """A complete state as a file. It is encoded once, at the pace of its fastest reader.
 
     Attributes:
-        history, revision: of the state.
-        made_at: monotonic seconds.
-        readers: how many read it.
+        history, revision: identify the state.
+        created_at: monotonic seconds.
+        readers: the number of current readers.
     """
 
     def __init__(self, store: Store, now: float) -> None:
@@ -81,46 +81,46 @@ class StateFile:
         self._lock: Final = asyncio.Lock()
 
     async def chunks(self) -> AsyncIterator[bytes]:
-        """All of it."""
+        """Yield the file from its start."""
         position = 0
         while position < len(self._chunks) or await self._produce(position):
             yield self._chunks[position]
             position += 1
 
     async def _produce(self, position: int) -> bool:
-        """Have the piece of that number made, in a thread; whether there is one."""
+        """Encode the chunk at ``position`` in a thread if necessary. Return whether it exists."""
         async with self._lock:
             if position == len(self._chunks) and self._source is not None:
-                piece = await asyncio.to_thread(next, self._source, b"")
-                if piece:
-                    self._chunks.append(piece)
+                chunk = await asyncio.to_thread(next, self._source, b"")
+                if chunk:
+                    self._chunks.append(chunk)
                 else:
-                    self._source = None  # and with it the copy of the state
+                    self._source = None  # releases the copy of the state
         return position < len(self._chunks)
 
 
 class StateFiles:
-    """States that edges read now. Many that come at once, after an outage, share one."""
+    """The state files that edges are reading. Edges that connect together, as after an outage, share one."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now: Final = now
         self._files: list[StateFile] = []
 
     def open(self, store: Store) -> StateFile:
-        """A file that is young enough; :meth:`close` must follow. Raises Overloaded."""
+        """Return a recent file. The caller must :meth:`close` it. Raises Overloaded."""
         self._prune()
         newest = self._files[-1] if self._files else None
-        known = newest is not None and newest.history == store.history and newest.revision >= store.floor
-        if newest is None or not known or not self._is_recent(newest):
+        resumable = newest is not None and newest.history == store.history and newest.revision >= store.floor
+        if newest is None or not resumable or not self._is_recent(newest):
             if len(self._files) >= limits.FEED_STATES_MAX:
-                raise Overloaded(f"{len(self._files)} edges or more read the state already: ask again later")
+                raise Overloaded(f"at least {len(self._files)} edges are already downloading the state; retry later")
             newest = StateFile(store, self._now())
             self._files.append(newest)
         newest.readers += 1
         return newest
 
     def close(self, file: StateFile) -> None:
-        """One has read it, or gave up. It is kept for others while it is young, and no longer."""
+        """Release a file. It stays cached for other edges while it is recent."""
         file.readers -= 1
         self._prune()
         if file in self._files and not file.readers:

@@ -1,7 +1,7 @@
-"""What a watch sends: changes as lines of JSON (NDJSON) or Server-Sent Events, packed into pieces. Pure.
+"""Encode the changes of a watch as NDJSON lines or Server-Sent Events, packed into chunks. No I/O.
 
-A *piece* is some lines, ready for the wire. All changes of one revision stand together, all but the last with ``"more":
-true``; only the last carries an SSE ``id``, so that a client resumes after a whole group.
+The changes of one revision are adjacent, and all but the last have ``"more": true``. Only the last has an SSE ``id``,
+so that a client resumes after a complete revision.
 """
 
 from __future__ import annotations
@@ -18,22 +18,22 @@ from discovery.model import Change, Group, InstanceRecord, KeyRecord, Lease, Ser
 from discovery.registry.topics import Topic
 
 CHUNK_BYTES: Final = 32 * 1024
-STEP: Final = 100  # lines made, or ten times as many changes looked at, before the loop may turn: about a millisecond
-SCAN_STEP: Final = 1_000
-SORT_STEP: Final = 1_000  # things put in order at once
+STEP: Final = 100  # lines encoded before yielding to the event loop: about a millisecond
+SCAN_STEP: Final = 1_000  # changes scanned in about the same time
+SORT_STEP: Final = 1_000  # entries sorted at once
 
 Entry = InstanceRecord | ServiceRecord | tuple[str, KeyRecord]
-"""What a state holds."""
+"""One entry of the state."""
 _Item = tuple[int, Change, bool] | None
 
 
 class Format(msgspec.Struct, frozen=True):
-    """How lines go over the wire.
+    """The wire format of a watch.
 
     Args:
-        sse: as Server-Sent Events (WHATWG HTML section 9.2), else one line each (NDJSON).
-        chunked: in the chunks of RFC 9112 section 7.1; not for HTTP/1.0.
-        feed: not as lines at all but as the frames that edges read (:mod:`discovery.api.watch.edge_feed`).
+        sse: Server-Sent Events (WHATWG HTML section 9.2) instead of NDJSON.
+        chunked: chunked transfer coding (RFC 9112 section 7.1), which HTTP/1.0 lacks.
+        feed: the binary frames for edges (:mod:`.edge_feed`) instead of lines.
     """
 
     sse: bool
@@ -42,12 +42,12 @@ class Format(msgspec.Struct, frozen=True):
 
 
 class Chunk(msgspec.Struct, frozen=True, gc=False):
-    """Some lines.
+    """Encoded lines, ready to be written to a connection.
 
     Args:
-        top: the revision of the last line.
-        revision: up to here everything was sent once this was; 0 when it ends no group.
-        always: sent whatever the receiver has already: it tells of no change.
+        last_revision: the revision of the last line.
+        complete_revision: the last revision that this chunk completes, or 0 if it completes none.
+        always: it contains no change, so it is sent whatever revision the watcher has.
     """
 
     data: bytes
@@ -57,11 +57,11 @@ class Chunk(msgspec.Struct, frozen=True, gc=False):
 
 
 class ChangeEncoder:
-    """Changes as objects.
+    """An encoder of changes as JSON.
 
     Args:
         zone: the DNS suffix.
-        lease: a lease by its id, ``None`` when it is gone.
+        lease: returns a lease by ID, or ``None`` if it has ended.
     """
 
     def __init__(self, zone: str, lease: Callable[[int], Lease | None]) -> None:
@@ -69,42 +69,44 @@ class ChangeEncoder:
         self._lease: Final = lease
 
     def line(self, revision: int, change: Change, more: bool) -> bytes:
-        """One change as JSON."""
-        found: dict[str, Any] = {"kind": change.kind, "revision": revision, "resource": change.resource}
+        """Encode one change."""
+        fields: dict[str, Any] = {"kind": change.kind, "revision": revision, "resource": change.resource}
         if change.resource == "key":
-            found["key"] = change.name
+            fields["key"] = change.name
         else:
-            found["namespace"], found["service"] = change.namespace, change.service
+            fields["namespace"], fields["service"] = change.namespace, change.service
             if change.resource == "instance":
-                found["id"] = change.name
-        self._add_record(found, change.record)
+                fields["id"] = change.name
+        self._add_record(fields, change.record)
         if change.record is None:
-            found["reason"] = change.reason
+            fields["reason"] = change.reason
         if more:
-            found["more"] = True
-        return codec.encode(found)
+            fields["more"] = True
+        return codec.encode(fields)
 
-    def _add_record(self, found: dict[str, Any], record: InstanceRecord | ServiceRecord | KeyRecord | None) -> None:
+    def _add_record(self, fields: dict[str, Any], record: InstanceRecord | ServiceRecord | KeyRecord | None) -> None:
         if isinstance(record, InstanceRecord):
-            found["instance"] = self._instance(record)
+            fields["instance"] = self._instance(record)
         elif isinstance(record, KeyRecord):
-            found["value_base64"] = codec.encode_base64(record.value)
-            found["lease"] = lease_text(record.lease) if record.lease else None
-            found["create_revision"], found["version"] = record.create_revision, record.version
+            fields["value_base64"] = codec.encode_base64(record.value)
+            fields["lease"] = lease_text(record.lease) if record.lease else None
+            fields["create_revision"], fields["version"] = record.create_revision, record.version
         elif isinstance(record, ServiceRecord):
-            found["settings"] = views.settings(record.spec)
+            fields["settings"] = views.settings(record.spec)
 
     def _instance(self, record: InstanceRecord) -> views.InstanceView:
-        """As a GET shows it; what remains of its lease is not asked for, and a lease that is gone has no TTL."""
-        shown = views.instance(record, None, None, self._zone)
+        """Return the instance as GET does, but without the remaining lease time. An ended lease has no TTL."""
+        view = views.instance(record, None, None, self._zone)
         if record.lease:
-            held = self._lease(record.lease)
-            shown.lease = views.LeaseView(lease_text(record.lease), codec.seconds((held and held.ttl_ms) or None), None)
-        return shown
+            lease = self._lease(record.lease)
+            view.lease = views.LeaseView(
+                lease_text(record.lease), codec.seconds((lease and lease.ttl_ms) or None), None
+            )
+        return view
 
 
 def matches(topic: Topic, change: Change) -> bool:
-    """Whether the change belongs to the topic: ``catalog``, ``namespace``, ``service`` or ``prefix``."""
+    """Return whether the change belongs to a ``catalog``, ``namespace``, ``service`` or ``prefix`` topic."""
     kind = topic[0]
     if change.resource == "key":
         return kind == "prefix" and change.name.startswith(topic[1])
@@ -114,49 +116,49 @@ def matches(topic: Topic, change: Change) -> bool:
 
 
 def changes_of_groups(topic: Topic, groups: Iterable[Group]) -> Iterator[_Item]:
-    """The changes of the topic, each with its revision and whether more of that revision follow.
+    """Yield (revision, change, more) for each change of the topic. ``more`` is false on the last of a revision.
 
-    ``None`` stands where much was looked at and nothing found.
+    ``None`` marks a point to pause after many changes were skipped.
     """
-    looked = 0
+    scanned = 0
     for group in groups:
-        chosen = [change for change in group.changes if matches(topic, change)]
-        looked += len(group.changes)
-        if not chosen and looked >= SCAN_STEP:
-            looked = 0
+        matching = [change for change in group.changes if matches(topic, change)]
+        scanned += len(group.changes)
+        if not matching and scanned >= SCAN_STEP:
+            scanned = 0
             yield None
-        last = len(chosen) - 1
-        for position, change in enumerate(chosen):
+        last = len(matching) - 1
+        for position, change in enumerate(matching):
             yield group.revision, change, position < last
 
 
-def changes_of_state(topic: Topic, things: Sequence[Entry]) -> Iterator[_Item]:
-    """Things that are there, in the order of their revisions: whoever has some of them can go on from there too.
+def changes_of_state(topic: Topic, entries: Sequence[Entry]) -> Iterator[_Item]:
+    """Yield state entries as changes in revision order, so that a client can resume from a partial state.
 
     Args:
-        things: in any order; keys that do not belong to the topic may be among them.
+        entries: in any order. They may include keys outside the topic.
     """
     parts = []
-    for start in range(0, len(things), SORT_STEP):
-        found = [change for change in map(_put, things[start : start + SORT_STEP]) if matches(topic, change)]
-        parts.append(sorted([(_revision(change), change) for change in found], key=itemgetter(0)))
+    for start in range(0, len(entries), SORT_STEP):
+        changes = [change for change in map(_put, entries[start : start + SORT_STEP]) if matches(topic, change)]
+        parts.append(sorted([(_revision(change), change) for change in changes], key=itemgetter(0)))
         yield None
-    before: tuple[int, Change] | None = None
-    for one in merge(*parts, key=itemgetter(0)):
-        if before is not None:
-            yield *before, before[0] == one[0]
-        before = one
-    if before is not None:
-        yield *before, False
+    previous: tuple[int, Change] | None = None
+    for current in merge(*parts, key=itemgetter(0)):
+        if previous is not None:
+            yield *previous, previous[0] == current[0]
+        previous = current
+    if previous is not None:
+        yield *previous, False
 
 
-def _put(thing: Entry) -> Change:
-    if isinstance(thing, InstanceRecord):
-        spec = thing.spec
-        return Change("put", "instance", spec.namespace, spec.service, spec.id, thing)
-    if isinstance(thing, ServiceRecord):
-        return Change("put", "service", thing.spec.namespace, thing.spec.name, "", thing)
-    return Change("put", "key", "", "", *thing)
+def _put(entry: Entry) -> Change:
+    if isinstance(entry, InstanceRecord):
+        spec = entry.spec
+        return Change("put", "instance", spec.namespace, spec.service, spec.id, entry)
+    if isinstance(entry, ServiceRecord):
+        return Change("put", "service", entry.spec.namespace, entry.spec.name, "", entry)
+    return Change("put", "key", "", "", *entry)
 
 
 def _revision(change: Change) -> int:
@@ -164,45 +166,45 @@ def _revision(change: Change) -> int:
     return change.record.mod_revision
 
 
-def encode_chunks(changes: Iterable[_Item], style: Format, shown: ChangeEncoder) -> Iterator[Chunk | None]:
-    """The changes as pieces; ``None`` stands for work without a result. The loop may turn after each."""
+def encode_chunks(changes: Iterable[_Item], format: Format, encoder: ChangeEncoder) -> Iterator[Chunk | None]:
+    """Pack changes into chunks. ``None`` stands for a step without output. The caller may pause after each item."""
     lines: list[bytes] = []
-    size = top = revision = 0
-    for marked in changes:
-        if marked is not None:
-            top, change, more = marked
-            lines.append(frame_line(shown.line(top, change, more), style, None if more else top))
+    size = last_revision = revision = 0
+    for item in changes:
+        if item is not None:
+            last_revision, change, more = item
+            lines.append(frame_line(encoder.line(last_revision, change, more), format, None if more else last_revision))
             size += len(lines[-1])
-            revision = revision if more else top
-        if lines and (marked is None or size >= CHUNK_BYTES or len(lines) >= STEP):
-            yield Chunk(transfer_encode(b"".join(lines), style), top, revision)
+            revision = revision if more else last_revision
+        if lines and (item is None or size >= CHUNK_BYTES or len(lines) >= STEP):
+            yield Chunk(transfer_encode(b"".join(lines), format), last_revision, revision)
             lines, size, revision = [], 0, 0
-        elif marked is None:
+        elif item is None:
             yield None
     if lines:
-        yield Chunk(transfer_encode(b"".join(lines), style), top, revision)
+        yield Chunk(transfer_encode(b"".join(lines), format), last_revision, revision)
 
 
-def frame_line(line: bytes, style: Format, id: int | None) -> bytes:
-    """One object as a line, or as an event whose ``id`` is the revision to resume after."""
-    if not style.sse:
+def frame_line(line: bytes, format: Format, id: int | None) -> bytes:
+    """Frame one JSON object as a line, or as an event whose ``id`` is the revision to resume after."""
+    if not format.sse:
         return line + b"\n"
     head = b"" if id is None else b"id: %d\n" % id
     return b"%sdata: %s\n\n" % (head, line)
 
 
-def transfer_encode(data: bytes, style: Format) -> bytes:
-    """Bytes of the body as they go over the wire."""
-    return b"%x\r\n%s\r\n" % (len(data), data) if style.chunked else data
+def transfer_encode(data: bytes, format: Format) -> bytes:
+    """Apply the chunked transfer coding if the format uses it."""
+    return b"%x\r\n%s\r\n" % (len(data), data) if format.chunked else data
 
 
-def marker(kind: str, revision: int, style: Format) -> Chunk:
-    """``synced`` or ``progress``: all changes up to the revision were sent."""
+def marker(kind: str, revision: int, format: Format) -> Chunk:
+    """Encode a ``synced`` or ``progress`` line: all changes up to ``revision`` have been sent."""
     line = codec.encode({"kind": kind, "revision": revision})
-    return Chunk(transfer_encode(frame_line(line, style, revision), style), revision, revision, True)
+    return Chunk(transfer_encode(frame_line(line, format, revision), format), revision, revision, True)
 
 
-def end_line(revision: int, reason: str, detail: str, style: Format) -> bytes:
-    """The last line: why there is no more, and after which revision to resume."""
+def end_line(revision: int, reason: str, detail: str, format: Format) -> bytes:
+    """Encode the last line of a watch, with the reason and the revision to resume after."""
     line = codec.encode({"kind": "end", "revision": revision, "reason": reason, "detail": detail})
-    return transfer_encode(frame_line(line, style, None), style)
+    return transfer_encode(frame_line(line, format, None), format)

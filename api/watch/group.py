@@ -1,8 +1,8 @@
-"""All who watch one topic in one style: each group of changes is made into bytes once, and written to all of them.
+"""The watchers of one topic in one format. Each change is encoded once and written to all of them.
 
-Work comes in small steps, see :meth:`WatchGroup.step`: making the next piece, or writing what there is to the next
-watcher. A watcher whose connection is full is passed over and gets the rest when it has room; what is kept for such
-is bounded, and who falls behind that goes on from the change log, or is cut off.
+:meth:`WatchGroup.step` does the work in small steps: it encodes the next chunk or writes to the next watcher. A watcher
+with a full send buffer is skipped and catches up from the group's backlog later. The backlog is bounded. A watcher that
+falls behind it resumes from the change log, or is terminated.
 """
 
 from __future__ import annotations
@@ -24,20 +24,21 @@ if TYPE_CHECKING:
 
 
 class WatchGroup:
-    """One topic in one style; ``pieces`` makes the bytes.
+    """The watchers of one topic in one format, and their backlog of encoded chunks.
 
     Attributes:
-        end: number of the next piece; pieces are numbered through from 0.
-        users: all who watch it, also those who are not in step yet.
-        watchers: those who are; ``behind`` are those of them whose connection is full.
-        state: the initial state that is being sent to some of them.
-        quiet_since: when the last piece was made.
-        tokens: those that edges were told last.
+        next_position: the number of the next chunk, counting from 0.
+        users: all watchers, including those that have not caught up yet.
+        watchers: those that have caught up.
+        behind: those of ``watchers`` whose send buffer is full.
+        state: the initial state that some watchers are reading.
+        quiet_since: when the last chunk was added.
+        tokens: the token table that was last sent to edges.
     """
 
-    def __init__(self, topic: Topic, style: Format, pieces: Encoder, now: Callable[[], float]) -> None:
+    def __init__(self, topic: Topic, format: Format, encode: Encoder, now: Callable[[], float]) -> None:
         self.topic: Final = topic
-        self.format: Final = style
+        self.format: Final = format
         self.users: Final[dict[Watcher, None]] = {}
         self.watchers: Final[dict[Watcher, None]] = {}
         self.behind: Final[dict[Watcher, None]] = {}
@@ -47,7 +48,7 @@ class WatchGroup:
         self.quiet_since = now()
         self.tokens: object = None
         self._now: Final = now
-        self._encode: Final = pieces
+        self._encode: Final = encode
         self._groups: list[Group] = []
         self._batches: deque[list[Group]] = deque()
         self._encoding: Iterator[Chunk | None] | None = None
@@ -55,20 +56,20 @@ class WatchGroup:
         self._round: deque[Watcher] = deque()
         self._needs_round = False
 
-    # What comes in
+    # Input
 
     def add(self, group: Group) -> None:
-        """A group that touches the topic was applied."""
+        """Queue an applied revision that affects the topic."""
         self._groups.append(group)
 
-    def broadcast(self, piece: Chunk) -> None:
-        """Send something to all."""
-        self._append(piece)
+    def broadcast(self, chunk: Chunk) -> None:
+        """Send a chunk to all watchers."""
+        self._append(chunk)
 
     def join(self, watcher: Watcher) -> None:
-        """A watcher that has everything up to now follows from here on.
+        """Add a watcher that has caught up.
 
-        Groups that were applied and not made into bytes yet are not for it: they go in pieces of their own.
+        It already has the revisions that are queued but not encoded, so those are batched separately from later ones.
         """
         if self._groups:
             self._batches.append(self._groups)
@@ -77,19 +78,19 @@ class WatchGroup:
         self.watchers[watcher] = None
 
     def leave(self, watcher: Watcher) -> None:
-        """A watcher follows no longer."""
+        """Remove a watcher."""
         self.watchers.pop(watcher, None)
         self.behind.pop(watcher, None)
 
     @property
     def idle(self) -> bool:
-        """Whether all that was applied has been written to everybody who has room."""
+        """Whether every applied change has been written to all watchers that can take it."""
         return not (self._groups or self._batches or self._encoding or self._round or self._needs_round)
 
     # Work
 
     def step(self) -> bool:
-        """Do the next bit of work, a millisecond at most; whether there is more. Writing goes before making."""
+        """Do at most a millisecond of work and return whether more is left. Writing comes before encoding."""
         if self._round:
             watcher = self._round.popleft()
             if watcher in self.watchers:
@@ -114,27 +115,27 @@ class WatchGroup:
     def _encode_next(self) -> None:
         assert self._encoding is not None
         try:
-            piece = next(self._encoding)
+            chunk = next(self._encoding)
         except StopIteration:
             self._encoding = None
             return
-        if piece is not None:
-            self._append(piece)
+        if chunk is not None:
+            self._append(chunk)
 
-    def _append(self, piece: Chunk) -> None:
-        self._chunks.append(piece)
+    def _append(self, chunk: Chunk) -> None:
+        self._chunks.append(chunk)
         self.next_position += 1
-        self.bytes += len(piece.data)
+        self.bytes += len(chunk.data)
         self._needs_round = True
         self.quiet_since = self._now()
 
     def chunk_at(self, position: int) -> Chunk | None:
-        """The piece of that number; ``None`` when it was not kept."""
-        place = position - (self.next_position - len(self._chunks))
-        return self._chunks[place] if place >= 0 else None
+        """Return the chunk at ``position``, or ``None`` if it is no longer in the backlog."""
+        offset = position - (self.next_position - len(self._chunks))
+        return self._chunks[offset] if offset >= 0 else None
 
     def _trim(self) -> None:
-        """Keep what those that are behind still need, up to the limit."""
+        """Keep only the chunks that blocked watchers still need, up to the limit."""
         if not self._chunks:
             return
         needed = min((watcher.position for watcher in self.behind), default=self.next_position)
@@ -144,12 +145,12 @@ class WatchGroup:
             self.bytes -= len(self._chunks.popleft().data)
 
     def drop_backlog(self) -> None:
-        """Keep nothing: all channels together keep too much. Who is behind goes on from the change log."""
+        """Discard the backlog. Blocked watchers will resume from the change log."""
         self._chunks.clear()
         self.bytes = 0
 
     def reset(self) -> None:
-        """The state is another: nothing that was to be sent is sent, and everybody looks what he lacks."""
+        """Discard all pending work, as after the store was replaced. Every watcher resumes from the change log."""
         self.drop_backlog()
         self._groups.clear()
         self._batches.clear()

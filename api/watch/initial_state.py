@@ -1,6 +1,6 @@
-"""The state that a watch without ``since`` begins with: taken in one turn of the loop, made into bytes in many.
+"""The initial state of a watch without ``since``: captured in one loop iteration and encoded over many.
 
-While somebody reads a small one, others who come read the same, so that thousands who come at once cost little.
+A small state is shared while any watcher reads it, so that thousands of watchers that connect together cost little.
 """
 
 from __future__ import annotations
@@ -14,30 +14,30 @@ from discovery.api.watch.encoding import ChangeEncoder, Chunk, Entry, Format
 from discovery.registry.topics import Topic
 from discovery.store import Store
 
-SHARED_ENTRIES_MAX: Final = 2_000  # things of a state whose bytes are kept for others
-LARGE_ENTRIES: Final = 100  # things of a state, of which only so many are under way at once
+SHARED_ENTRIES_MAX: Final = 2_000  # up to this size, the encoded state is kept for other watchers
+LARGE_ENTRIES: Final = 100  # above this size, only a limited number of states are sent at once
 
 
 class InitialState:
-    """What belongs to a topic, as it was at a revision.
+    """The entries of a topic at one revision.
 
     Attributes:
-        shared: whether its bytes are kept while it is read; then any number may read it, each from the beginning.
-        readers: how many do.
+        shared: whether its chunks are kept, so that any number of watchers can read it from the start.
+        readers: the number of watchers reading it.
     """
 
-    def __init__(self, store: Store, topic: Topic, style: Format, shown: ChangeEncoder) -> None:
+    def __init__(self, store: Store, topic: Topic, format: Format, encoder: ChangeEncoder) -> None:
         self.entries: Final = _ENTRIES_BY_TOPIC[topic[0]](store, *topic[1:])
         self.revision: Final = store.revision
         self.history: Final = store.history
         self.large: Final = len(self.entries) > LARGE_ENTRIES
         self.readers = 0
         self.shared: Final = len(self.entries) <= SHARED_ENTRIES_MAX
-        self._source: Final = encoding.encode_chunks(encoding.changes_of_state(topic, self.entries), style, shown)
+        self._source: Final = encoding.encode_chunks(encoding.changes_of_state(topic, self.entries), format, encoder)
         self._chunks: Final[list[Chunk]] = []
 
     def chunks(self) -> Iterator[Chunk | None]:
-        """All pieces; ``None`` stands for work without a result. The loop may turn after each."""
+        """Yield all chunks. ``None`` stands for a step without output. The caller may pause after each item."""
         if not self.shared:
             yield from self._source
             return
@@ -47,15 +47,15 @@ class InitialState:
                 position += 1
                 yield self._chunks[position - 1]
             try:
-                piece = next(self._source)
+                chunk = next(self._source)
             except StopIteration:
                 if position == len(self._chunks):
                     return
                 continue
-            if piece is None:
+            if chunk is None:
                 yield None
             else:
-                self._chunks.append(piece)
+                self._chunks.append(chunk)
 
 
 def _service(store: Store, namespace: str, service: str) -> list[Entry]:
@@ -72,8 +72,8 @@ def _catalog(store: Store) -> list[Entry]:
 
 
 def _prefix(store: Store, prefix: str) -> list[Entry]:
-    few = store.keys(prefix, None, SHARED_ENTRIES_MAX + 1)
-    return list(few if len(few) <= SHARED_ENTRIES_MAX else store.all_keys())
+    first_keys = store.keys(prefix, None, SHARED_ENTRIES_MAX + 1)
+    return list(first_keys if len(first_keys) <= SHARED_ENTRIES_MAX else store.all_keys())
 
 
 _ENTRIES_BY_TOPIC: Final[dict[str, Callable[..., list[Entry]]]] = {

@@ -1,7 +1,7 @@
-"""All who watch on this node: hands each group of changes to the channels that it touches, and works in small turns.
+"""All watches of a node: routes each revision to the affected watch groups and runs them in short time slices.
 
-However many watch, the loop is never held for longer than ``TURN_S``; a registration, a heartbeat and a message of Raft
-get their turn in between.
+However many clients watch, a slice blocks the event loop for at most ``SLICE_S``. Registrations, heartbeats and Raft
+messages run between slices.
 """
 
 from __future__ import annotations
@@ -30,30 +30,30 @@ from discovery.store import Store
 log: Final = logging.getLogger(__name__)
 
 SLICE_S: Final = 0.003
-STEPS_PER_SLICE: Final = 200  # in a turn: writes reach the kernel after it, each in some 0.01 ms
+STEPS_PER_SLICE: Final = 200  # writes reach the kernel after the slice, at about 0.01 ms each
 TICK_S: Final = 1.0
 
 
 class Node(edge_feed.ClusterView, Protocol):
-    """Whose state is watched: the registry."""
+    """The part of the registry that watches need."""
 
     @property
     def store(self) -> Store:
-        """The state as it is now."""
+        """The current state."""
 
     @property
     def waiting(self) -> ChangeNotifier:
-        """Who tells of revisions."""
+        """The source of change notifications."""
 
 
 class WatchManager:
     """All watchers of a node.
 
     Attributes:
-        full: those whose connection takes no more, longest first.
-        count: how many there are.
-        cuts: how many watches ended, by reason.
-        files: whole states for edges.
+        blocked: watchers whose send buffer is full, oldest first.
+        count: the number of watchers.
+        ended: the number of ended watches, by reason.
+        files: complete states for edges.
     """
 
     def __init__(self, node: Node, zone: str, now: Callable[[], float] = time.monotonic) -> None:
@@ -77,23 +77,23 @@ class WatchManager:
 
     @property
     def store(self) -> Store:
-        """The state as it is now."""
+        """The current state."""
         return self._node.store
 
     def count_end(self, reason: str) -> None:
-        """A watch ended."""
+        """Count an ended watch."""
         self.ended[reason] = self.ended.get(reason, 0) + 1
 
-    # Who watches
+    # Watchers
 
     @contextlib.contextmanager
     def watcher(
-        self, topic: Topic, style: Format, connection: Connection, since: int | None, history: str
+        self, topic: Topic, format: Format, connection: Connection, since: int | None, history: str
     ) -> Iterator[Watcher]:
-        """A watcher for the time of the block."""
-        channel = self._group_for(topic, style)
-        watcher = Watcher(self, channel, connection, since, history)
-        channel.users[watcher] = None
+        """Register a watcher for the duration of the block."""
+        group = self._group_for(topic, format)
+        watcher = Watcher(self, group, connection, since, history)
+        group.users[watcher] = None
         connection.long_poll = connection.stream = watcher
         self.count += 1
         self._schedule_tick()
@@ -103,37 +103,37 @@ class WatchManager:
             connection.long_poll = connection.stream = None
             watcher.close()
             self.count -= 1
-            del channel.users[watcher]
-            if not channel.users:
-                self._remove_group(channel)
+            del group.users[watcher]
+            if not group.users:
+                self._remove_group(group)
 
-    def _group_for(self, topic: Topic, style: Format) -> WatchGroup:
-        channel = self._groups.get((topic, style))
-        if channel is None:
-            channel = self._groups[topic, style] = WatchGroup(topic, style, self.encode, self.now)
-            self._topics.add(topic, channel)
-        return channel
+    def _group_for(self, topic: Topic, format: Format) -> WatchGroup:
+        group = self._groups.get((topic, format))
+        if group is None:
+            group = self._groups[topic, format] = WatchGroup(topic, format, self.encode, self.now)
+            self._topics.add(topic, group)
+        return group
 
-    def _remove_group(self, channel: WatchGroup) -> None:
-        del self._groups[channel.topic, channel.format]
-        self._topics.discard(channel.topic, channel)
-        self._busy.pop(channel, None)
-        self._backlog_bytes -= channel.bytes
+    def _remove_group(self, group: WatchGroup) -> None:
+        del self._groups[group.topic, group.format]
+        self._topics.discard(group.topic, group)
+        self._busy.pop(group, None)
+        self._backlog_bytes -= group.bytes
 
     async def acquire_state(self, watcher: Watcher) -> InitialState | None:
-        """The present state of its topic, for :meth:`release_state` in the end; ``None`` when the watcher ended meanwhile.
+        """Return the current state of the watcher's topic, or ``None`` if the watcher ended while it was queued.
 
-        Of large ones only so many are under way at once; the others stand in line.
+        The caller must call :meth:`release_state`. Only a limited number of large states are sent at once.
         """
-        channel = watcher.group
+        group = watcher.group
         while not watcher.end_reason:
-            state = self._shared_state(channel) or self._capture_state(channel)
-            free = self._large_states < limits.WATCH_STATES_MAX
-            if state.readers or not state.large or free:
+            state = self._shared_state(group) or self._capture_state(group)
+            has_slot = self._large_states < limits.WATCH_STATES_MAX
+            if state.readers or not state.large or has_slot:
                 self._large_states += state.large and not state.readers
                 state.readers += 1
                 if state.shared:
-                    channel.state = state
+                    group.state = state
                 if state.large:
                     self._large_readers[watcher] = None
                 return state
@@ -144,149 +144,149 @@ class WatchManager:
         return None
 
     def release_state(self, watcher: Watcher, state: InitialState) -> None:
-        """It has read the state, or ended."""
+        """Release a state after the watcher has read it or ended."""
         self._large_readers.pop(watcher, None)
-        channel = watcher.group
+        group = watcher.group
         state.readers -= 1
         if state.readers:
             return
-        if channel.state is state:
-            channel.state = None
+        if group.state is state:
+            group.state = None
         self._large_states -= state.large
         self._wake_queued()
 
     def _wake_queued(self) -> None:
-        """When there is room for a large state, the first in line looks for itself, and then for the next."""
+        """Wake the first queued watcher if a slot for a large state is free. That watcher then wakes the next."""
         if self._state_queue and self._large_states < limits.WATCH_STATES_MAX:
             next(iter(self._state_queue)).wake()
 
-    def _capture_state(self, channel: WatchGroup) -> InitialState:
-        return InitialState(self.store, channel.topic, channel.format, self.encoder)
+    def _capture_state(self, group: WatchGroup) -> InitialState:
+        return InitialState(self.store, group.topic, group.format, self.encoder)
 
-    def _shared_state(self, channel: WatchGroup) -> InitialState | None:
-        """The state that is being sent to others, if it still is."""
-        state = channel.state
-        return state if state is not None and self._is_current(state, channel) else None
+    def _shared_state(self, group: WatchGroup) -> InitialState | None:
+        """Return the state that other watchers are reading, if it is still current."""
+        state = group.state
+        return state if state is not None and self._is_current(state, group) else None
 
-    def _is_current(self, state: InitialState, channel: WatchGroup) -> bool:
-        return state.history == self.store.history and index_of(self.store, channel.topic) <= state.revision
+    def _is_current(self, state: InitialState, group: WatchGroup) -> bool:
+        return state.history == self.store.history and index_of(self.store, group.topic) <= state.revision
 
-    # What happens
+    # Notifications from the registry
 
     def applied(self, group: Group) -> None:
-        """A revision was applied."""
+        """Queue an applied revision in the watch groups that it affects."""
         for topic, changes in self._topics.touched(group.changes).items():
-            own = group if len(changes) == len(group.changes) else structs.replace(group, changes=tuple(changes))
-            for channel in self._topics.members[topic]:
-                channel.add(own)
-                self._schedule_work(channel)
+            subset = group if len(changes) == len(group.changes) else structs.replace(group, changes=tuple(changes))
+            for watch_group in self._topics.members[topic]:
+                watch_group.add(subset)
+                self._schedule_work(watch_group)
 
     def replaced(self) -> None:
-        """The state is another: everybody goes on from its change log, if he can."""
-        for channel in self._groups.values():
-            self._backlog_bytes -= channel.bytes
-            channel.reset()
+        """Make all watchers resume from the change log of a new store, if they can."""
+        for group in self._groups.values():
+            self._backlog_bytes -= group.bytes
+            group.reset()
 
     def closed(self) -> None:
-        """The node ends: all are sent to another one."""
-        for channel in list(self._groups.values()):
-            for watcher in list(channel.users):
-                watcher.terminate("shutdown", "this node is ending: go on at another")
+        """End all watches because the node is shutting down."""
+        for group in list(self._groups.values()):
+            for watcher in list(group.users):
+                watcher.terminate("shutdown", "this node is shutting down; resume on another node")
 
-    # What is sent
+    # Encoding
 
-    def encode(self, topic: Topic, groups: list[Group], style: Format) -> Iterator[Chunk | None]:
-        """The changes of the topic as bytes; ``None`` stands for work without a result."""
-        if style.feed:
-            return edge_feed.encode_groups(self.store, groups, style)
-        return encoding.encode_chunks(encoding.changes_of_groups(topic, groups), style, self.encoder)
+    def encode(self, topic: Topic, groups: list[Group], format: Format) -> Iterator[Chunk | None]:
+        """Encode the changes of the topic. ``None`` stands for a step without output."""
+        if format.feed:
+            return edge_feed.encode_groups(self.store, groups, format)
+        return encoding.encode_chunks(encoding.changes_of_groups(topic, groups), format, self.encoder)
 
-    def synced(self, revision: int, style: Format) -> Chunk:
-        """All changes up to the revision were sent."""
-        if style.feed:
-            return edge_feed.state_chunk(self._node, self.store.token_table, style)
-        return encoding.marker("synced", revision, style)
+    def synced(self, revision: int, format: Format) -> Chunk:
+        """Encode the message that all changes up to ``revision`` have been sent."""
+        if format.feed:
+            return edge_feed.state_chunk(self._node, self.store.token_table, format)
+        return encoding.marker("synced", revision, format)
 
-    def end_message(self, revision: int, reason: str, detail: str, style: Format) -> bytes:
-        """Why there is no more."""
+    def end_message(self, revision: int, reason: str, detail: str, format: Format) -> bytes:
+        """Encode the last message of a watch."""
         return (
-            edge_feed.end_chunk(reason, detail, style)
-            if style.feed
-            else encoding.end_line(revision, reason, detail, style)
+            edge_feed.end_chunk(reason, detail, format)
+            if format.feed
+            else encoding.end_line(revision, reason, detail, format)
         )
 
-    def _progress(self, channel: WatchGroup, now: float) -> Chunk | None:
-        """What is told by the clock: edges how the node stands, others, when it was quiet for long, where it stands."""
-        if channel.format.feed:
-            known, channel.tokens = channel.tokens, self.store.token_table
+    def _progress(self, group: WatchGroup, now: float) -> Chunk | None:
+        """Return the periodic message, if one is due: the node's status for edges, the revision for quiet watches."""
+        if group.format.feed:
+            last_tokens, group.tokens = group.tokens, self.store.token_table
             return edge_feed.state_chunk(
-                self._node, None if known is channel.tokens else self.store.token_table, channel.format
+                self._node, None if last_tokens is group.tokens else self.store.token_table, group.format
             )
-        if channel.idle and now - channel.quiet_since >= limits.WATCH_PROGRESS_S:
-            return encoding.marker("progress", self.store.revision, channel.format)
+        if group.idle and now - group.quiet_since >= limits.WATCH_PROGRESS_S:
+            return encoding.marker("progress", self.store.revision, group.format)
         return None
 
     # Work
 
-    def _schedule_work(self, channel: WatchGroup) -> None:
-        self._busy[channel] = None
+    def _schedule_work(self, group: WatchGroup) -> None:
+        self._busy[group] = None
         if not self._work_scheduled:
             self._work_scheduled = True
             asyncio.get_running_loop().call_soon(self._work_slice)
 
     def _work_slice(self) -> None:
-        """Work for a while: of each channel a bit, in turn."""
+        """Step through the busy groups round-robin for one time slice."""
         self._work_scheduled = False
-        until = self.now() + SLICE_S
+        deadline = self.now() + SLICE_S
         for _ in range(STEPS_PER_SLICE):
-            if not self._busy or self.now() >= until:
+            if not self._busy or self.now() >= deadline:
                 break
-            channel = next(iter(self._busy))
-            del self._busy[channel]
-            self._backlog_bytes -= channel.bytes
-            if self._step(channel):
-                self._busy[channel] = None
-            self._backlog_bytes += channel.bytes
+            group = next(iter(self._busy))
+            del self._busy[group]
+            self._backlog_bytes -= group.bytes
+            if self._step(group):
+                self._busy[group] = None
+            self._backlog_bytes += group.bytes
             if self._backlog_bytes > limits.WATCH_BACKLOGS_BYTES_MAX:
                 self._drop_largest_backlog()
         if self._busy:
             self._work_scheduled = True
             asyncio.get_running_loop().call_soon(self._work_slice)
 
-    def _step(self, channel: WatchGroup) -> bool:
+    def _step(self, group: WatchGroup) -> bool:
         try:
-            return channel.step()
+            return group.step()
         except Exception:
-            log.exception("defect while changes were sent, all who watch this go on from the change log: report it")
-            channel.reset()
+            log.exception("internal error while sending changes, watchers resume from the change log; please report it")
+            group.reset()
             return False
 
     def _drop_largest_backlog(self) -> None:
-        """All channels together keep too much: the one that keeps most forgets it."""
-        channel = max(self._groups.values(), key=lambda one: one.bytes)
-        self._backlog_bytes -= channel.bytes
-        channel.drop_backlog()
+        """Free memory when all backlogs together exceed their limit."""
+        group = max(self._groups.values(), key=lambda candidate: candidate.bytes)
+        self._backlog_bytes -= group.bytes
+        group.drop_backlog()
 
-    # Time
+    # Timer
 
     def _schedule_tick(self) -> None:
         if self._ticker is None:
             self._ticker = asyncio.get_running_loop().call_later(TICK_S, self._tick)
 
     def _tick(self) -> None:
-        """Tell those who hear nothing that nothing happens; cut off those who do not read. Runs while there are any."""
+        """Send progress messages and terminate watchers that do not read. Runs as long as there are watchers."""
         self._ticker = None
         now = self.now()
-        for channel in list(self._groups.values()):
-            if channel.watchers and (piece := self._progress(channel, now)) is not None:
-                self._backlog_bytes -= channel.bytes
-                channel.broadcast(piece)
-                self._backlog_bytes += channel.bytes
-                self._schedule_work(channel)
+        for group in list(self._groups.values()):
+            if group.watchers and (chunk := self._progress(group, now)) is not None:
+                self._backlog_bytes -= group.bytes
+                group.broadcast(chunk)
+                self._backlog_bytes += group.bytes
+                self._schedule_work(group)
         for watcher in list(self.blocked):
             others_wait = self._state_queue and watcher in self._large_readers
-            most_s = limits.WATCH_STATE_STALL_S_MAX if others_wait else limits.WATCH_STALL_S_MAX
-            if watcher.blocked_since is not None and now - watcher.blocked_since >= most_s:
-                watcher.terminate(SLOW, f"what was sent was not read for {most_s:.0f} s")
+            limit_s = limits.WATCH_STATE_STALL_S_MAX if others_wait else limits.WATCH_STALL_S_MAX
+            if watcher.blocked_since is not None and now - watcher.blocked_since >= limit_s:
+                watcher.terminate(SLOW, f"the client has not read for {limit_s:.0f} s")
         if self._groups:
             self._schedule_tick()

@@ -1,8 +1,8 @@
-"""One who watches: first the present state or what he missed, at the pace at which he reads, then all that happens.
+"""One watch: sends the initial state or the missed changes at the client's pace, then every new change.
 
-Nothing is queued for a slow one: while his connection is full he is left alone, and goes on from what his channel kept
-or else from the change log, which the node keeps anyway. Who has not read for long, or falls behind the compaction
-floor, is cut off: the last line says why and after which revision to resume.
+Nothing is queued for a slow client. It is skipped while its send buffer is full, and then resumes from its group's
+backlog or from the change log, which the node keeps anyway. A client that does not read for too long, or falls behind
+the compaction floor, is terminated. The last line gives the reason and the revision to resume after.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ if TYPE_CHECKING:
 
 log: Final = logging.getLogger(__name__)
 
-CATCH_UP_GROUPS: Final = 1_024  # of the change log that are looked at before the log is asked again
+CATCH_UP_GROUPS: Final = 1_024  # revisions sent from the change log before it is read again
 SLOW: Final = "slow_reader"
 
 
 class Watcher:
-    """A connection that watches a channel.
+    """The state of one watch connection.
 
     Args:
-        since: the revision that it has; ``None``: it begins with the state.
-        history: of the state when the request was answered.
+        since: the revision that the client has, or ``None`` to start with the initial state.
+        history: the history ID when the watch started.
 
     Attributes:
-        revision: everything up to here was written.
-        position: number of the channel's piece that comes next.
-        ended: why no more is written, or "".
+        revision: all changes up to this one have been written.
+        position: the number of the group's next chunk to write.
+        end_reason: why the watch ended, or an empty string.
     """
 
     __slots__ = (
@@ -58,9 +58,9 @@ class Watcher:
     )
 
     def __init__(
-        self, hub: WatchManager, channel: WatchGroup, connection: Connection, since: int | None, history: str
+        self, manager: WatchManager, group: WatchGroup, connection: Connection, since: int | None, history: str
     ) -> None:
-        self._manager: Final = hub
+        self._manager: Final = manager
         self._connection: Final = connection
         self._history: Final = history
         self._since = since
@@ -68,14 +68,14 @@ class Watcher:
         self._mid_group = False
         self._joined_at = 0
         self._slow = False
-        self.group: Final = channel
+        self.group: Final = group
         self.position = 0
         self.revision = 0 if since is None else since
         self.end_reason = ""
         self.blocked_since: float | None = None
 
     async def run(self) -> None:
-        """Write until the client goes or is cut off."""
+        """Write changes until the client disconnects or the watch is terminated."""
         if self._since is None:
             await self._send_state()
         await self._catch_up()
@@ -84,44 +84,44 @@ class Watcher:
             self._join()
             await self.sleep()
             await self._catch_up()
-            if self.group.format.feed:  # it may have missed more than changes
+            if self.group.format.feed:  # an edge may also have missed status and token updates
                 self._send_synced()
 
     def _send_synced(self) -> None:
         if not self.end_reason:
             self._write(self._manager.synced(self.revision, self.group.format))
 
-    # How it is woken
+    # Waiting
 
     async def sleep(self) -> None:
-        """Until somebody wakes it."""
+        """Wait for :meth:`wake`."""
         if not self.end_reason:
             self._wakeup = asyncio.get_running_loop().create_future()
             await self._wakeup
             self._wakeup = None
 
     def wake(self) -> None:
-        """Let it look again."""
+        """End :meth:`sleep`."""
         if self._wakeup is not None and not self._wakeup.done():
             self._wakeup.set_result(None)
 
     async def _wait_writable(self) -> None:
-        """Return when the connection takes more, or it ended."""
+        """Wait until the send buffer has drained or the watch has ended."""
         while self.blocked and not self.end_reason:
             await self.sleep()
 
     @property
     def blocked(self) -> bool:
-        """Whether the client has not taken what was written."""
+        """Whether the send buffer is full."""
         return self._connection.writing_paused
 
     def on_paused(self) -> None:
-        """The connection takes no more."""
+        """Record that the send buffer is full."""
         self.blocked_since = self._manager.now()
         self._manager.blocked[self] = None
 
     def on_resumed(self) -> None:
-        """The connection takes more."""
+        """Continue writing after the send buffer has drained."""
         self._manager.blocked.pop(self, None)
         self.blocked_since = None
         if self in self.group.watchers:
@@ -129,17 +129,17 @@ class Watcher:
         else:
             self.wake()
 
-    # The end
+    # Ending
 
     def close(self) -> None:
-        """The client has gone."""
+        """End the watch because the client has disconnected."""
         self._finish("gone" if self.blocked_since is None else SLOW)
 
     def terminate(self, reason: str, detail: str) -> None:
-        """Say why there is no more, and write no more."""
+        """Send the reason as the last message and end the watch."""
         if self.end_reason:
             return
-        log.info("a watch of %s is cut off: %s (%s)", " ".join(self.group.topic), reason, detail)
+        log.info("terminating a watch of %s: %s (%s)", " ".join(self.group.topic), reason, detail)
         transport = self._connection.transport
         if transport is not None and not transport.is_closing():
             transport.write(self._manager.end_message(self.revision, reason, detail, self.group.format))
@@ -153,20 +153,20 @@ class Watcher:
         self._manager.blocked.pop(self, None)
         self.wake()
 
-    # What is written
+    # Writing
 
-    def _write(self, piece: Chunk) -> None:
+    def _write(self, chunk: Chunk) -> None:
         transport = self._connection.transport
         if transport is None or transport.is_closing():
             self.close()
             return
-        transport.write(piece.data)
-        if piece.complete_revision:
-            self.revision = piece.complete_revision
-        self._mid_group = piece.complete_revision != piece.last_revision
+        transport.write(chunk.data)
+        if chunk.complete_revision:
+            self.revision = chunk.complete_revision
+        self._mid_group = chunk.complete_revision != chunk.last_revision
 
     async def _send_state(self) -> None:
-        """The present state, in the order of revisions."""
+        """Send the initial state in revision order."""
         state = await self._manager.acquire_state(self)
         if state is None:
             return
@@ -178,12 +178,12 @@ class Watcher:
         if not self.end_reason:
             self.revision = revision
 
-    async def _write_all(self, pieces: Iterator[Chunk | None]) -> None:
-        """Write pieces as they are taken, within the read budget, which has a lane for each topic."""
+    async def _write_all(self, chunks: Iterator[Chunk | None]) -> None:
+        """Write chunks at the client's pace and within the read budget, which has a lane for each topic."""
         read_budget.take_ticket(" ".join(self.group.topic))
-        for piece in pieces:
-            if piece is not None:
-                self._write(piece)
+        for chunk in chunks:
+            if chunk is not None:
+                self._write(chunk)
                 if self.blocked:
                     await self._wait_writable()
             if self.end_reason:
@@ -191,17 +191,17 @@ class Watcher:
             await read_budget.checkpoint()
 
     async def _catch_up(self) -> None:
-        """Write what the change log has after the revision reached, until nothing is missing any more."""
+        """Send changes from the change log until the watcher has caught up."""
         while not self.end_reason:
             await self._wait_writable()
             store = self._manager.store
             if store.history != self._history:
-                self.terminate("history", "another history began: read the state anew")
+                self.terminate("history", "a new history has started; read the state again")
             elif self.revision < store.floor:
                 self._compacted()
             elif self._mid_group:
                 self.terminate(
-                    "interrupted", "it fell behind in the middle of a revision: resume after the last whole one"
+                    "interrupted", "the client fell behind within a revision; resume after the last complete one"
                 )
             elif index_of(store, self.group.topic) <= self.revision:
                 self.revision = store.revision
@@ -210,15 +210,15 @@ class Watcher:
                 await self._send_missed(store.changes_since(self.revision)[:CATCH_UP_GROUPS])
 
     async def _send_missed(self, groups: list[Group]) -> None:
-        channel = self.group
+        watch_group = self.group
         await read_budget.checkpoint()
         if not self.end_reason:
-            await self._write_all(self._manager.encode(channel.topic, groups, channel.format))
+            await self._write_all(self._manager.encode(watch_group.topic, groups, watch_group.format))
         if not self.end_reason:
             self.revision = groups[-1].revision
 
     def _compacted(self) -> None:
-        detail = f"changes after revision {self.revision} were compacted: read the state anew"
+        detail = f"changes after revision {self.revision} were compacted; read the state again"
         self.terminate(SLOW if self._slow else "compacted", detail)
 
     def _join(self) -> None:
@@ -227,23 +227,23 @@ class Watcher:
         self.group.join(self)
 
     def push(self) -> None:
-        """Write all that the channel has and the connection takes."""
-        channel = self.group
-        while self.position < channel.next_position:
+        """Write the group's pending chunks until the send buffer is full."""
+        group = self.group
+        while self.position < group.next_position:
             if self.blocked:
-                channel.behind[self] = None
+                group.behind[self] = None
                 return
-            piece = channel.chunk_at(self.position)
-            if piece is None:
+            chunk = group.chunk_at(self.position)
+            if chunk is None:
                 self._slow = True
                 self.fall_behind()
                 return
             self.position += 1
-            if piece.always or piece.last_revision > self._joined_at:
-                self._write(piece)
-        channel.behind.pop(self, None)
+            if chunk.always or chunk.last_revision > self._joined_at:
+                self._write(chunk)
+        group.behind.pop(self, None)
 
     def fall_behind(self) -> None:
-        """What comes next is not kept: go on from the change log."""
+        """Leave the group and resume from the change log."""
         self.group.leave(self)
         self.wake()

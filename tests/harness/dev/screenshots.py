@@ -1,6 +1,6 @@
-"""``make pictures``: the page of a cluster in which some live and some die, as PNG files for the documentation.
+"""``make pictures``: take screenshots of the web UI for the documentation, with live and failed instances.
 
-Needs ``make clients``, Chromium and pngquant. Those in the tree were taken with the font Inter (Debian: fonts-inter).
+Needs ``make clients``, Chromium and pngquant. The committed files use the font Inter (Debian: fonts-inter).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ PICTURES: Final[dict[str, dict[str, Any]]] = {
 
 
 class Scene:
-    """Services on a cluster; most of their instances send heartbeats until the end of the block."""
+    """Sample services on a cluster. Most instances send heartbeats until the block ends."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._node: Final[Node] = cluster.nodes[0]
@@ -50,36 +50,36 @@ class Scene:
             thread.join()
 
     def _send_heartbeats(self, part: int) -> None:
-        mine = [["default", *name] for name in self._names[part::3] if name != SILENT]
+        batch = [["default", *name] for name in self._names[part::3] if name != SILENT]
         while not self._end.wait(HEARTBEAT_S * (part + 2)):
-            self._node.request("POST", "heartbeats", {"instances": mine})
+            self._node.request("POST", "heartbeats", {"instances": batch})
 
     def play(self) -> None:
-        """One falls silent, one is killed, one is drained."""
+        """Drain one instance, kill one, and wait for another to expire."""
         base = "namespaces/default/services"
         self._node.request("PUT", f"{base}/api/instances/api-3/status", {"status": "draining"})
-        died = "reason=container_died&detail=out%20of%20memory,%20exit%20code%20137"
-        self._node.request("DELETE", f"{base}/search/instances/search-2?{died}")
-        eventually(lambda: b"expired" in self._node.request("GET", "events?service=checkout").body, 30, "a death")
+        reason = "reason=container_died&detail=out%20of%20memory,%20exit%20code%20137"
+        self._node.request("DELETE", f"{base}/search/instances/search-2?{reason}")
+        eventually(lambda: b"expired" in self._node.request("GET", "events?service=checkout").body, 30, "an expiry")
 
 
 def take_screenshots(url: str, folder: Path) -> None:
-    """Every picture of the page at ``url``."""
-    program, smaller = require_tool("chromium", "chromium"), require_tool("pngquant", "pngquant")
+    """Save all screenshots of the web UI at ``url``."""
+    chromium, pngquant = require_tool("chromium", "chromium"), require_tool("pngquant", "pngquant")
     with require_package("playwright.sync_api").sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=program)
+        browser = playwright.chromium.launch(executable_path=chromium)
         for name, settings in PICTURES.items():
             page = browser.new_context(**settings, reduced_motion="reduce").new_page()
             page.goto(f"{url}/ui")
             page.locator("#table .lease[data-state=good]").first.wait_for()
             file = folder / f"{name}.png"
             page.screenshot(path=file)
-            subprocess.run([smaller, "--force", "--strip", "--speed", "1", "--output", file, "64", file], check=True)  # noqa: S603
+            subprocess.run([pngquant, "--force", "--strip", "--speed", "1", "--output", file, "64", file], check=True)  # noqa: S603
         browser.close()
 
 
 def main() -> None:
-    """Into the folder that is named."""
+    """Save the screenshots in the folder given as the first argument."""
     with (
         tempfile.TemporaryDirectory() as folder,
         running_cluster(Path(folder), workers=2) as cluster,
