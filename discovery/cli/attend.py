@@ -1,13 +1,15 @@
-"""``discovery attend``: keeps the containers registered that hooks and the network plugin told of, one process a host.
+"""The hook agent (``discovery attend``): registers the containers that the OCI hook and the CNI plugin report.
 
-Hooks and plugins end at once and cannot send heartbeats. So they leave a record (:mod:`discovery.containers.hooks.records`)
-and this process, which they start when it does not run, registers it, renews its lease, and deregisters it at the
-moment when the container's process dies (a pidfd says so) or when it is told. It may be killed and started again at
-any time: records and leases are in files. While it stays dead, leases run out.
+Hooks and plugins exit immediately, so they cannot send heartbeats. They write a record
+(:mod:`discovery.containers.hooks.records`) and start the hook agent if it is not running. There is one hook agent per
+host. It registers each container and renews its lease. It deregisters the container when a pidfd reports that the
+process exited, or when a hook reports that it stopped. Records and leases are stored in files, so the hook agent can be
+killed and restarted at any time. Leases expire while it is down.
 
-Threads: the main one watches; :class:`HeartbeatThread` registers and renews; :class:`DeregistrationThread` deregisters, so that a death
-never waits for a heartbeat of another container. Who names other servers has two of his own (:class:`Workers`), so that
-nobody waits for servers that are not his.
+The main thread watches records and processes. :class:`HeartbeatThread` registers and renews.
+:class:`DeregistrationThread` deregisters, so that a deregistration never waits for another container's heartbeat. Each
+distinct server list has its own pair of threads (:class:`Workers`), so that unreachable servers delay only the
+containers that use them.
 """
 
 from __future__ import annotations
@@ -34,86 +36,86 @@ from discovery.containers.hooks.tracked_container import ERROR_RETRY_S, IDLE_S, 
 from discovery.containers.linux import liveness, pidfd
 from discovery.system import process
 
-PROCESS_SCAN_INTERVAL_S: Final = 1.0  # between looks for processes in network namespaces that have none yet
-RECORD_SCAN_INTERVAL_S: Final = 5.0  # between looks at all records, for pokes that did not arrive
-LOCK_TIMEOUT_S: Final = 1.0  # for one who is just ending
+PROCESS_SCAN_INTERVAL_S: Final = 1.0  # between searches for processes in network namespaces that have none yet
+RECORD_SCAN_INTERVAL_S: Final = 5.0  # between scans of all records, in case a notification was lost
+LOCK_TIMEOUT_S: Final = 1.0  # a previous hook agent may still be exiting
 LogFunction = Callable[[str], None]
 
 
 class HeartbeatThread(threading.Thread):
-    """Takes the steps of all containers when they are due, one after the other."""
+    """A thread that runs each container's registration or heartbeat when it is due, one at a time."""
 
     def __init__(self) -> None:
-        super().__init__(name="beats", daemon=True)
+        super().__init__(name="heartbeats", daemon=True)
         self._due: list[tuple[float, int, TrackedContainer]] = []
         self._sequence = 0
         self._condition = threading.Condition()
 
-    def add(self, one: TrackedContainer) -> None:
-        """Its first step is due now."""
-        self._schedule(0.0, one)
+    def add(self, container: TrackedContainer) -> None:
+        """Schedule the container's first step to run now."""
+        self._schedule(0.0, container)
 
-    def _schedule(self, at: float, one: TrackedContainer) -> None:
+    def _schedule(self, due_at: float, container: TrackedContainer) -> None:
         with self._condition:
             self._sequence += 1
-            heapq.heappush(self._due, (at, self._sequence, one))
+            heapq.heappush(self._due, (due_at, self._sequence, container))
             self._condition.notify()
 
     def _wait_next_due(self) -> TrackedContainer:
         with self._condition:
-            while not self._due or (left := self._due[0][0] - time.monotonic()) > 0:
-                self._condition.wait(left if self._due else None)
+            while not self._due or (remaining_s := self._due[0][0] - time.monotonic()) > 0:
+                self._condition.wait(remaining_s if self._due else None)
             return heapq.heappop(self._due)[2]
 
     def run(self) -> None:
-        """The thread."""
+        """Run due steps forever."""
         while True:
-            one = self._wait_next_due()
-            if one.inactive:
-                continue  # whoever comes back is added again
-            began = time.monotonic()
+            container = self._wait_next_due()
+            if container.inactive:
+                continue  # it is added again if it is reactivated
+            started = time.monotonic()
             try:
-                due = one.step()
-            except Exception as problem:  # one container must not cost the others their heartbeats
-                one.log(f"failed: {problem!r}")
-                due = ERROR_RETRY_S
-            self._schedule(began + due, one)
+                delay_s = container.step()
+            except Exception as error:  # a failure of one container must not stop the heartbeats of the others
+                container.log(f"registration or heartbeat failed: {error!r}")
+                delay_s = ERROR_RETRY_S
+            self._schedule(started + delay_s, container)
 
 
 class DeregistrationThread(threading.Thread):
-    """Deregisters those that died."""
+    """A thread that deregisters stopped containers."""
 
     def __init__(self) -> None:
-        super().__init__(name="farewells", daemon=True)
+        super().__init__(name="deregistrations", daemon=True)
         self._queue: queue.SimpleQueue[TrackedContainer] = queue.SimpleQueue()
 
-    def add(self, one: TrackedContainer) -> None:
-        """It is to leave now."""
-        one.inactive = True
-        self._queue.put(one)
+    def add(self, container: TrackedContainer) -> None:
+        """Mark the container inactive and queue its deregistration."""
+        container.inactive = True
+        self._queue.put(container)
 
     def run(self) -> None:
-        """The thread."""
-        later: list[tuple[float, int, TrackedContainer]] = []
+        """Deregister queued containers forever, and retry the attempts that fail."""
+        retries: list[tuple[float, int, TrackedContainer]] = []
         while True:
-            wait_s = max(0.0, later[0][0] - time.monotonic()) if later else IDLE_S
+            wait_s = max(0.0, retries[0][0] - time.monotonic()) if retries else IDLE_S
             try:
-                one = self._queue.get(timeout=wait_s)
+                container = self._queue.get(timeout=wait_s)
             except queue.Empty:
-                if not later:
+                if not retries:
                     continue
-                one = heapq.heappop(later)[2]
+                container = heapq.heappop(retries)[2]
             try:
-                again_s = one.deregister()
-            except Exception as problem:
-                one.log(f"failed: {problem!r}")
-                again_s = ERROR_RETRY_S
-            if again_s is not None:
-                heapq.heappush(later, (time.monotonic() + again_s, id(one), one))
+                retry_s = container.deregister()
+            except Exception as error:
+                container.log(f"deregistration failed: {error!r}")
+                retry_s = ERROR_RETRY_S
+            if retry_s is not None:
+                heapq.heappush(retries, (time.monotonic() + retry_s, id(container), container))
 
 
 class Workers:
-    """The threads for all who name the same servers."""
+    """The pair of threads that serves all containers with the same server list."""
 
     def __init__(self) -> None:
         self.heartbeats, self.deregistrations = HeartbeatThread(), DeregistrationThread()
@@ -122,7 +124,7 @@ class Workers:
 
 
 class HookAgent:
-    """The main thread: who lives, who is told of, who is gone."""
+    """The main loop: loads records, watches container processes and hands requests to the worker threads."""
 
     def __init__(self, records: RecordDirectory, log: LogFunction) -> None:
         self._records = records
@@ -135,18 +137,18 @@ class HookAgent:
         self._notifications = records.listen()
 
     def run(self, stop: socket.socket) -> None:
-        """Attend until something arrives at ``stop``."""
+        """Run until ``stop`` becomes readable."""
         self._selector.register(self._notifications, selectors.EVENT_READ, self._on_notification)
         self._selector.register(stop, selectors.EVENT_READ, None)
-        looked_at_all = looked = float("-inf")
+        last_record_scan = last_process_scan = float("-inf")
         while True:
             now = time.monotonic()
-            if now >= looked_at_all + RECORD_SCAN_INTERVAL_S:
+            if now >= last_record_scan + RECORD_SCAN_INTERVAL_S:
                 self._load_all_records()
-                looked_at_all = now
-            if now >= looked + PROCESS_SCAN_INTERVAL_S:
+                last_record_scan = now
+            if now >= last_process_scan + PROCESS_SCAN_INTERVAL_S:
                 self._scan_processes()
-                looked = now
+                last_process_scan = now
             timeout = PROCESS_SCAN_INTERVAL_S if self._unwatched() else RECORD_SCAN_INTERVAL_S
             for key, _ in self._selector.select(timeout):
                 if key.data is None:
@@ -164,66 +166,67 @@ class HookAgent:
 
     def _load_record(self, key: str) -> None:
         try:
-            record, parted = self._records.read(key), self._records.is_gone(key)
-            if record != self._records.read(key):  # deleted or replaced meanwhile, so `parted` may be wrong
+            record, gone = self._records.read(key), self._records.is_gone(key)
+            if record != self._records.read(key):  # deleted or replaced in the meantime, so `gone` may be stale
                 return None
-        except InvalidRecord as problem:
-            self._log(str(problem))
+        except InvalidRecord as error:
+            self._log(str(error))
             return self._records.remove(key)
         if record is None:
             return None
-        known = self._containers.get(key)
-        if known is None or known.record != record:
-            known = self._track(key, record)
-        if known is not None and parted and not known.finished:
-            self._finish(known)
+        container = self._containers.get(key)
+        if container is None or container.record != record:
+            container = self._track(key, record)
+        if container is not None and gone and not container.finished:
+            self._finish(container)
         return None
 
     def _track(self, key: str, record: Record) -> TrackedContainer | None:
-        """One not known before, or told anew: then the old registration is the new one's to replace."""
-        old = self._containers.pop(key, None)
-        if old is not None:
+        """Start tracking a new or rewritten record. The container that had the same key is deregistered."""
+        previous = self._containers.pop(key, None)
+        if previous is not None:
             self._unwatch(key)
-            old.finished = False
-            self._workers_for(old).deregistrations.add(old)
+            previous.finished = False
+            self._workers_for(previous).deregistrations.add(previous)
         if len(self._containers) >= limits.CONTAINERS_ATTENDED_MAX:
-            self._log(f"{key}: not attended to, {limits.CONTAINERS_ATTENDED_MAX} are already")
+            self._log(f"{key}: not registered: the limit of {limits.CONTAINERS_ATTENDED_MAX} containers is reached")
             return None
-        leases = {} if old else self._records.read_leases(key, record.began)
-        one = TrackedContainer(key, record, self._records, self._clients, self._log, leases)
-        self._containers[key] = one
+        leases = {} if previous else self._records.read_leases(key, record.began)
+        container = TrackedContainer(key, record, self._records, self._clients, self._log, leases)
+        self._containers[key] = container
         if record.pid:
-            self._watch(one, record.pid, record.began)
+            self._watch(container, record.pid, record.began)
         elif record.netns and liveness.netns_id(record.netns) != tuple(record.space):
-            self._finish(one)
-        if not one.inactive:
-            self._workers_for(one).heartbeats.add(one)
-        return one
+            self._finish(container)
+        if not container.inactive:
+            self._workers_for(container).heartbeats.add(container)
+        return container
 
-    def _workers_for(self, one: TrackedContainer) -> Workers:
-        """Those who speak to its servers. Beyond the limit, lists of servers share the crew of the default one."""
-        servers = tuple(one.record.servers)
+    def _workers_for(self, container: TrackedContainer) -> Workers:
+        """Return the threads for the container's server list. Lists beyond the limit share the default list's."""
+        servers = tuple(container.record.servers)
         if servers not in self._workers and len(self._workers) >= limits.CONTAINERS_CREWS_MAX:
             servers = ()
         if servers not in self._workers:
             self._workers[servers] = Workers()
         return self._workers[servers]
 
-    # Lives and deaths
+    # Process tracking
 
-    def _watch(self, one: TrackedContainer, pid: int, began: int | None) -> None:
+    def _watch(self, container: TrackedContainer, pid: int, start_time: int | None) -> None:
         try:
-            fd = liveness.open_pidfd(pid, began)
-        except OSError as problem:  # no descriptor is left, say: that is no death, and the next look may have one
-            if one.watchable:
-                one.log(f"its death would not be seen, it cannot be watched yet: {problem.strerror}")
-            one.watchable = False
+            fd = liveness.open_pidfd(pid, start_time)
+        # out of file descriptors, for example; the container is not dead, so the next scan retries
+        except OSError as error:
+            if container.watchable:
+                container.log(f"cannot watch the container process, will retry: {error.strerror}")
+            container.watchable = False
             return None
-        one.watchable = True
+        container.watchable = True
         if fd is None:
-            return self._on_exit(one)
-        self._pidfds[one.key] = fd
-        self._selector.register(fd, selectors.EVENT_READ, lambda: self._on_exit(one))
+            return self._on_exit(container)
+        self._pidfds[container.key] = fd
+        self._selector.register(fd, selectors.EVENT_READ, lambda: self._on_exit(container))
         return None
 
     def _unwatch(self, key: str) -> None:
@@ -232,66 +235,71 @@ class HookAgent:
             self._selector.unregister(fd)
             os.close(fd)
 
-    def _on_exit(self, one: TrackedContainer) -> None:
-        """Its process is gone. Of a network namespace, another one may be there or may come."""
-        code = pidfd.exit_code(self._pidfds.get(one.key, -1))
-        one.cause = ("container_died", "its process died" if code is None else f"its process ended with {code}")
-        self._unwatch(one.key)
-        if one.record.pid:
-            return self._finish(one)
-        space = (one.record.space[0], one.record.space[1])
-        pid = liveness.oldest_processes({space}).get(space)
+    def _on_exit(self, container: TrackedContainer) -> None:
+        """Handle the exit of the watched process. A network namespace may have other processes, now or later."""
+        code = pidfd.exit_code(self._pidfds.get(container.key, -1))
+        container.cause = ("container_died", "process exited" if code is None else f"process exited with code {code}")
+        self._unwatch(container.key)
+        if container.record.pid:
+            return self._finish(container)
+        namespace_id = (container.record.space[0], container.record.space[1])
+        pid = liveness.oldest_processes({namespace_id}).get(namespace_id)
         if pid is not None:
-            return self._watch(one, pid, None)
-        one.log("no process is left in its network namespace")
-        self._workers_for(one).deregistrations.add(one)
+            return self._watch(container, pid, None)
+        container.log("no process left in the network namespace, deregistering")
+        self._workers_for(container).deregistrations.add(container)
         return None
 
-    def _finish(self, one: TrackedContainer) -> None:
-        """It will not come back."""
-        self._unwatch(one.key)
-        self._containers.pop(one.key, None)
-        if not one.finished:
-            one.finished = True
-            self._workers_for(one).deregistrations.add(one)
+    def _finish(self, container: TrackedContainer) -> None:
+        """Stop tracking the container and deregister it permanently."""
+        self._unwatch(container.key)
+        self._containers.pop(container.key, None)
+        if not container.finished:
+            container.finished = True
+            self._workers_for(container).deregistrations.add(container)
 
     def _unwatched(self) -> list[TrackedContainer]:
-        return [one for key, one in self._containers.items() if key not in self._pidfds]
+        return [container for key, container in self._containers.items() if key not in self._pidfds]
 
     def _scan_processes(self) -> None:
-        """Find the processes of those that have none yet, and those whose network namespace is gone."""
+        """Find a process for each unwatched container, and finish containers whose network namespace is gone."""
         waiting: dict[liveness.NamespaceId, list[TrackedContainer]] = {}
-        for one in self._unwatched():
-            if one.record.pid:  # it could not be watched so far
-                self._watch(one, one.record.pid, one.record.began)
-            elif liveness.netns_id(one.record.netns) != (space := (one.record.space[0], one.record.space[1])):
-                self._finish(one)
+        for container in self._unwatched():
+            if container.record.pid:  # an earlier attempt to watch it failed
+                self._watch(container, container.record.pid, container.record.began)
+            elif liveness.netns_id(container.record.netns) != (
+                namespace_id := (container.record.space[0], container.record.space[1])
+            ):
+                self._finish(container)
             else:
-                waiting.setdefault(space, []).append(one)
-        for space, pid in (liveness.oldest_processes(set(waiting)) if waiting else {}).items():
-            for one in waiting[space]:
-                self._watch(one, pid, None)
-                if one.inactive and one.key in self._pidfds:
-                    one.cause = ("deregistered", "")
-                    one.reactivate()
-                    self._workers_for(one).heartbeats.add(one)
+                waiting.setdefault(namespace_id, []).append(container)
+        for namespace_id, pid in (liveness.oldest_processes(set(waiting)) if waiting else {}).items():
+            for container in waiting[namespace_id]:
+                self._watch(container, pid, None)
+                if container.inactive and container.key in self._pidfds:
+                    container.cause = ("deregistered", "")
+                    container.reactivate()
+                    self._workers_for(container).heartbeats.add(container)
 
 
-def run_hook_agent(folder: RecordDirectory, say: LogFunction) -> int:
-    """Be the attendant of a folder until SIGTERM. Returns the exit code; 0 at once when there is one already."""
-    process.raise_file_limit()  # one for each container
+def run_hook_agent(records: RecordDirectory, log: LogFunction) -> int:
+    """Run the hook agent until SIGTERM or SIGINT, and return the exit code.
+
+    Return 0 if another hook agent already holds the directory's lock.
+    """
+    process.raise_file_limit()  # one pidfd per container
     deadline = time.monotonic() + LOCK_TIMEOUT_S
-    while (lock := folder.lock()) is None:
+    while (lock := records.lock()) is None:
         if time.monotonic() >= deadline:
-            say(f"another process attends to {folder.path}")
+            log(f"another hook agent is already running on {records.path}")
             return 0
         time.sleep(0.02)
-    told, tell = socket.socketpair()
-    tell.setblocking(False)
-    signal.set_wakeup_fd(tell.fileno())
+    stop_reader, stop_writer = socket.socketpair()
+    stop_writer.setblocking(False)
+    signal.set_wakeup_fd(stop_writer.fileno())
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: None)
-    HookAgent(folder, say).run(told)
+    HookAgent(records, log).run(stop_reader)
     os.close(lock)
     return 0
 
@@ -299,32 +307,35 @@ def run_hook_agent(folder: RecordDirectory, say: LogFunction) -> int:
 @click.command(
     epilog="""\b
 Examples:
-  discovery attend                              in a unit of its own, so that it is started again
-  cat /run/discovery-attend/oci-web.said        what became of a container
+  discovery attend                         run it as a service that restarts on failure
+  cat /run/discovery-attend/oci-web.said   show the last message about container "web"
 
 \b
-`discovery oci-hook` and `discovery-cni` start it when it does not run. It may be ended and
-started at any time: it goes on with the same leases. While none runs, they run out."""
+`discovery oci-hook` and `discovery-cni` start the hook agent if it is not running. You can
+restart it at any time: it keeps the same leases. Leases expire while it is not running."""
 )
-@click.option("--dir", "directory", default="", metavar="DIR", help="Of the records  [/run/discovery-attend]")
+@click.option("--dir", "directory", default="", metavar="DIR", help="Record directory  [/run/discovery-attend]")
 def attend(directory: str) -> None:
-    """Keep the containers registered that OCI hooks and the CNI plugin told of."""
+    """Run the agent for OCI hooks and the CNI plugin.
+
+    The hook agent registers the containers that they report, renews their leases, and deregisters them when they exit.
+    """
     try:
-        folder = RecordDirectory(directory)
-    except OSError as problem:
-        raise click.UsageError(str(problem)) from problem
-    sys.exit(run_hook_agent(folder, lambda text: click.echo(f"discovery attend: {text}", err=True)))
+        records = RecordDirectory(directory)
+    except OSError as error:
+        raise click.UsageError(str(error)) from error
+    sys.exit(run_hook_agent(records, lambda text: click.echo(f"discovery attend: {text}", err=True)))
 
 
 @click.command("oci-hook", add_help_option=False, context_settings={"ignore_unknown_options": True})
 @click.argument("words", nargs=-1, type=click.UNPROCESSED)
 def hook(words: tuple[str, ...]) -> None:
-    """Tell of a container: for the hooks of runc, crun and podman."""
-    sys.exit(oci_hook.main(list(words)))  # `discovery oci-hook` goes there without coming by here
+    """Report a container from an OCI runtime hook."""
+    sys.exit(oci_hook.main(list(words)))  # `discovery oci-hook` normally bypasses click and this function
 
 
 def main(arguments: list[str]) -> Any:
-    """As a hook starts it: nobody reads its stderr, so it speaks to the system's log."""
+    """Run the hook agent when a hook started it. Its stderr is /dev/null, so it logs to syslog."""
     import syslog
 
     syslog.openlog("discovery-attend", syslog.LOG_PID, syslog.LOG_DAEMON)

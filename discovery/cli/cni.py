@@ -1,7 +1,7 @@
-"""``discovery-cni``: a CNI plugin that is the last in a chain and has every container of a network registered.
+"""``discovery-cni``: a CNI plugin that goes last in a chain and gets every container on the network registered.
 
-ADD leaves a record for the attendant of the host and waits, not long, for its registration; DEL has it deregistered and
-always succeeds. What the plugins before it gave is handed on unchanged. It speaks to no server itself.
+ADD writes a record for the hook agent and waits briefly for the registration. DEL requests deregistration and always
+succeeds. The result of the previous plugins is passed through unchanged. The plugin never contacts a server itself.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ DEL_WAIT_S: Final = 1.0
 
 
 class Invocation(NamedTuple):
-    """One call of the runtime."""
+    """The input of one plugin invocation: the network configuration and the CNI environment variables."""
 
     config: dict[str, Any]
     container: str
@@ -35,89 +35,96 @@ class Invocation(NamedTuple):
 
     @property
     def key(self) -> str:
-        """Of its record."""
+        """The key of the container's record."""
         return record_key("cni", self.container, self.interface)
 
 
 def add(call: Invocation) -> Any:
-    """Returns the result to print. Raises :class:`CniError`, :class:`OSError`."""
+    """Handle ADD and return the result to print. Raises :class:`CniError`, :class:`OSError`."""
     network, previous = cni_config.parse_network(call.config), _previous_result(call)
     labels = cni_config.instance_labels(call.config, call.args)
-    told = cni_config.result_addresses(previous)
+    addresses = cni_config.result_addresses(previous)
     if "discovery.service" not in labels:
         return previous
-    if not told:
-        _log(f"{call.container}: the plugins before gave it no address; not registered")
+    if not addresses:
+        _log(f"{call.container}: not registered: prevResult contains no address")
         return previous
-    space = liveness.netns_id(call.netns)
-    if space is None:
-        raise CniError(cni_config.ERR_INVALID_ENVIRONMENT, f"CNI_NETNS {call.netns!r} is no network namespace")
+    namespace_id = liveness.netns_id(call.netns)
+    if namespace_id is None:
+        raise CniError(cni_config.ERR_INVALID_ENVIRONMENT, f"CNI_NETNS {call.netns!r} is not a network namespace")
     name = call.args.get("K8S_POD_NAME") or call.container
-    record = Record(name, labels, network.servers, network.token_file, addresses=tuple(told), began=time.time_ns(),
-                    netns=call.netns, space=space)  # fmt: skip
+    record = Record(name, labels, network.servers, network.token_file, addresses=tuple(addresses), began=time.time_ns(),
+                    netns=call.netns, space=namespace_id)  # fmt: skip
     try:
-        folder = RecordDirectory(network.directory)
-        began = _ensure_record(folder, call.key, record)
-    except OSError as problem:
+        records = RecordDirectory(network.directory)
+        start_time = _ensure_record(records, call.key, record)
+    except OSError as error:
         if network.required:
             raise
-        _log(f"{call.container}: not told of: {problem}")
+        _log(f"{call.container}: not registered: cannot write the record: {error}")
         return previous
-    if not _wait(lambda: bool(folder.read_leases(call.key, began)), network.wait_s) and network.required:
-        report_stopped(folder, call.key)
+    if not _wait(lambda: bool(records.read_leases(call.key, start_time)), network.wait_s) and network.required:
+        report_stopped(records, call.key)
         raise CniError(
-            cni_config.ERR_TRY_AGAIN_LATER, f"not registered within {network.wait_s:g} s", folder.read_message(call.key)
+            cni_config.ERR_TRY_AGAIN_LATER,
+            f"not registered within {network.wait_s:g} s",
+            records.read_message(call.key),
         )
     return previous
 
 
-def _ensure_record(folder: RecordDirectory, key: str, record: Record) -> int:
-    """Tell of it, unless that is done: an ADD may be repeated. Returns when the one that is told of began."""
+def _ensure_record(records: RecordDirectory, key: str, record: Record) -> int:
+    """Write the record unless an identical one exists, because ADD may be repeated. Return its start time."""
     try:
-        told = folder.read(key)
+        existing = records.read(key)
     except InvalidRecord:
-        told = None
-    if told is not None and told._replace(began=record.began) == record and not folder.is_gone(key):
-        return told.began
-    report_started(folder, key, record)
+        existing = None
+    if existing is not None and existing._replace(began=record.began) == record and not records.is_gone(key):
+        return existing.began
+    report_started(records, key, record)
     return record.began
 
 
 def delete(call: Invocation) -> None:
-    """Have it deregistered; whether that is done already or in a moment, the container goes."""
-    folder = RecordDirectory(str(call.config.get("directory") or ""))
-    if report_stopped(folder, call.key):
-        _wait(lambda: not os.path.exists(folder.file(f"{call.key}.json")), DEL_WAIT_S)
+    """Handle DEL: request deregistration and wait briefly for it. A timeout is not an error."""
+    records = RecordDirectory(str(call.config.get("directory") or ""))
+    if report_stopped(records, call.key):
+        _wait(lambda: not os.path.exists(records.file(f"{call.key}.json")), DEL_WAIT_S)
 
 
 def check(call: Invocation) -> None:
-    """Whether it is attended to under the addresses it has. Raises :class:`CniError`.
+    """Handle CHECK: verify that the container has a record with its current addresses. Raises :class:`CniError`.
 
-    A registry that is away is no fault of the container's network: that is said on stderr only.
+    An unreachable registry is not a fault of the container's network, so it is only logged to stderr.
     """
     network, previous = cni_config.parse_network(call.config), _previous_result(call)
-    told = cni_config.result_addresses(previous)
-    if "discovery.service" not in cni_config.instance_labels(call.config, call.args) or not told:
+    addresses = cni_config.result_addresses(previous)
+    if "discovery.service" not in cni_config.instance_labels(call.config, call.args) or not addresses:
         return
-    folder = RecordDirectory(network.directory)
-    record = folder.read(call.key)
-    if record is None or folder.is_gone(call.key):
-        raise CniError(cni_config.ERR_PLUGIN, "not attended to: no ADD has told of it", folder.read_message(call.key))
-    if list(record.addresses) != told:
+    records = RecordDirectory(network.directory)
+    record = records.read(call.key)
+    if record is None or records.is_gone(call.key):
         raise CniError(
-            cni_config.ERR_PLUGIN, f"registered as {', '.join(record.addresses)}, but it has {', '.join(told)}"
+            cni_config.ERR_PLUGIN,
+            "container is not tracked: no ADD was recorded for it",
+            records.read_message(call.key),
         )
-    if not folder.notify(call.key):
-        report_started(folder, call.key, record)
-    if not folder.read_leases(call.key, record.began):
-        _log(f"{call.container}: not registered yet: {folder.read_message(call.key)}")
+    if list(record.addresses) != addresses:
+        raise CniError(
+            cni_config.ERR_PLUGIN,
+            f"registered as {', '.join(record.addresses)}, but the container has {', '.join(addresses)}",
+        )
+    if not records.notify(call.key):
+        report_started(records, call.key, record)
+    if not records.read_leases(call.key, record.began):
+        _log(f"{call.container}: not registered yet: {records.read_message(call.key)}")
 
 
 def _previous_result(call: Invocation) -> Any:
     if not isinstance(call.config.get("prevResult"), dict):
         raise CniError(
             cni_config.ERR_INVALID_CONFIG,
-            "prevResult is missing: discovery-cni must stand behind another plugin in a list",
+            "prevResult is missing: discovery-cni must follow another plugin in the plugin list",
         )
     return call.config["prevResult"]
 
@@ -135,12 +142,12 @@ def _log(text: str) -> None:
     sys.stderr.write(f"discovery-cni: {text}\n")
 
 
-# The protocol
+# CNI protocol
 
 
 def _parse_invocation(environment: Mapping[str, str], config: Any) -> Invocation:
     if not isinstance(config, dict):
-        raise CniError(cni_config.ERR_DECODING_FAILURE, "the network configuration is no JSON object")
+        raise CniError(cni_config.ERR_DECODING_FAILURE, "the network configuration is not a JSON object")
     missing = [name for name in ("CNI_CONTAINERID", "CNI_IFNAME") if not environment.get(name)]
     if missing:
         raise CniError(cni_config.ERR_INVALID_ENVIRONMENT, f"{', '.join(missing)} must be set")
@@ -158,12 +165,14 @@ def _decode_config(data: bytes) -> Any:
         raise CniError(cni_config.ERR_DECODING_FAILURE, "the network configuration is too large")
     try:
         return json.loads(data)
-    except ValueError as problem:
-        raise CniError(cni_config.ERR_DECODING_FAILURE, f"the network configuration is no JSON: {problem}") from problem
+    except ValueError as error:
+        raise CniError(
+            cni_config.ERR_DECODING_FAILURE, f"the network configuration is not valid JSON: {error}"
+        ) from error
 
 
 def dispatch(command: str, environment: Mapping[str, str], data: bytes) -> tuple[int, Any]:
-    """The exit code and what to print, ``None`` for nothing (CNI specification, sections 2 and 5)."""
+    """Run a CNI command. Return the exit code and the result to print, if any (CNI specification, sections 2, 5)."""
     version = cni_config.VERSIONS[-1]
     try:
         if command == "VERSION":
@@ -172,7 +181,7 @@ def dispatch(command: str, environment: Mapping[str, str], data: bytes) -> tuple
             return _delete_ignoring_errors(environment, data)
         if command not in ("ADD", "CHECK"):
             raise CniError(
-                cni_config.ERR_INVALID_ENVIRONMENT, f"CNI_COMMAND {command!r} is none of ADD, DEL, CHECK, VERSION"
+                cni_config.ERR_INVALID_ENVIRONMENT, f"CNI_COMMAND {command!r} must be ADD, DEL, CHECK or VERSION"
             )
         config = _decode_config(data)
         call = _parse_invocation(environment, config)
@@ -181,23 +190,23 @@ def dispatch(command: str, environment: Mapping[str, str], data: bytes) -> tuple
             return 0, add(call)
         check(call)
         return 0, None
-    except CniError as problem:
-        return 1, problem.to_json(version)
-    except (OSError, ValueError) as problem:
-        return 1, CniError(cni_config.ERR_PLUGIN, f"{type(problem).__name__}: {problem}").to_json(version)
+    except CniError as error:
+        return 1, error.to_json(version)
+    except (OSError, ValueError) as error:
+        return 1, CniError(cni_config.ERR_PLUGIN, f"{type(error).__name__}: {error}").to_json(version)
 
 
 def _delete_ignoring_errors(environment: Mapping[str, str], data: bytes) -> tuple[int, None]:
-    """DEL succeeds whatever is wrong: nothing of a container may stay because of us. The lease ends in any case."""
+    """Handle DEL and always succeed, so that the runtime can finish its cleanup. The lease expires in any case."""
     try:
         delete(_parse_invocation(environment, _decode_config(data)))
-    except Exception as problem:
-        _log(f"DEL: {problem}")
+    except Exception as error:
+        _log(f"ignoring error in DEL: {error}")
     return 0, None
 
 
 def main() -> int:
-    """The program. Returns the exit code."""
+    """Run the plugin and return the exit code."""
     data = b"" if sys.stdin is None else sys.stdin.buffer.read(limits.CONTAINER_STATE_BYTES_MAX + 1)
     code, result = dispatch(os.environ.get("CNI_COMMAND", ""), os.environ, data)
     if result is not None:

@@ -1,10 +1,10 @@
-"""``discovery oci-hook``: what a container runtime calls when a container has started, and when it is gone.
+"""``discovery oci-hook``: the hook that an OCI runtime calls after a container starts and after it stops.
 
-A hook that fails or hangs kills the container (runc: poststart; crun: a timeout): so this one does next to nothing. It
-reads the state from stdin, leaves a record for the attendant of the host and ends: with 0, within a second, whatever
-happens. Only the standard library, and little of it; the command line proper is not loaded for it.
+A hook that fails (runc, poststart) or times out (crun) kills the container, so this one does as little as possible. It
+reads the container state from stdin, writes a record for the hook agent and always exits with 0 within a second. It
+imports only a small part of the standard library and does not load the rest of the CLI.
 
-OCI runtime specification 1.0, "Hooks" and "State".
+See the OCI runtime specification 1.0, "Hooks" and "State".
 """
 
 from __future__ import annotations
@@ -21,28 +21,28 @@ SERVERS_ENV: Final = "DISCOVERY_SERVER"
 USAGE: Final = """\
 Usage: discovery oci-hook [--server URL]... [--token-file FILE] [--dir DIR]
 
-  For container runtimes (runc, crun, podman): reads the state of a container from
-  stdin, and has it registered if it has an annotation discovery.service.
+  Hook for OCI runtimes (runc, crun, podman). Reads a container's state from stdin
+  and gets the container registered if it has the annotation discovery.service.
 
-  --server URL       Server to register with (repeat: tried in turn)
+  --server URL       Server to register with; repeat to add fallbacks
                      [DISCOVERY_SERVER or http://127.0.0.1:8500]
-  --token-file FILE  File with a bearer token
-  --dir DIR          Of the records  [/run/discovery-attend]
+  --token-file FILE  File that contains a bearer token
+  --dir DIR          Record directory  [/run/discovery-attend]
 
-  As poststart hook:  the container's addresses are found in its network
-                      namespace, a lease is kept while its process lives.
-  As poststop hook:   it is deregistered, if its death was not seen already.
-  Other stages:       nothing happens.
+  poststart:     Register the addresses in the container's network namespace.
+                 The lease is renewed for as long as the container's process runs.
+  poststop:      Deregister the container if its exit has not been detected yet.
+  Other stages:  Do nothing.
 
-  It never fails and ends within a second: a container must start also when the
-  registry is away. `discovery attend` does the rest, and is started if need be.
-  What became of a container: DIR/oci-ID.said and the system's log.
-  Annotations and hook files: docs/guides/hooks.md
+  The hook always exits with 0 within a second, so containers start even when the
+  registry is unreachable. The hook agent (`discovery attend`) sends the requests,
+  and the hook starts it if necessary. To see what happened to a container, read
+  DIR/oci-ID.said or the system log. Annotations and setup: docs/guides/hooks.md
 """
 
 
 class Options:
-    """The options of the line; what is none of them is named on stderr and ignored."""
+    """The command-line options. Invalid arguments are reported on stderr and ignored."""
 
     def __init__(self, arguments: list[str]) -> None:
         self.servers: list[str] = []
@@ -57,7 +57,7 @@ class Options:
             elif word in ("--server", "--token-file", "--dir") and rest:
                 self._set(word, rest.pop(0))
             else:
-                log(f"{word!r} is no option of it")
+                log(f"ignoring invalid argument {word!r}")
         self.servers = self.servers or _split(os.environ.get(SERVERS_ENV, ""))
 
     def _set(self, word: str, value: str) -> None:
@@ -74,7 +74,7 @@ def _split(text: str) -> list[str]:
 
 
 def log(text: str) -> None:
-    """To stderr, which runtimes show or log when they like; never an error."""
+    """Write a message to stderr, which the runtime may show or log. Never raises."""
     try:
         sys.stderr.write(f"discovery oci-hook: {text}\n")
     except (OSError, AttributeError):
@@ -82,11 +82,11 @@ def log(text: str) -> None:
 
 
 def handle(state: Any, options: Options) -> str:
-    """Tell the attendant what the state says. Returns what was done, for people.
+    """Report the container state to the hook agent, and return a message that describes the outcome.
 
     Raises:
         OSError: the record cannot be written.
-        ValueError, TypeError, KeyError: it is no state.
+        ValueError, TypeError, KeyError: the state is malformed.
     """
     from discovery.containers.hooks.notify import report_started, report_stopped
     from discovery.containers.hooks.records import Record, RecordDirectory, record_key
@@ -95,37 +95,36 @@ def handle(state: Any, options: Options) -> str:
     id, status, annotations = str(state["id"]), state["status"], state.get("annotations") or {}
     key = record_key("oci", id)
     if status == "stopped":
-        return f"{id} is gone" if report_stopped(RecordDirectory(options.directory), key) else f"{id} is not known"
+        tracked = report_stopped(RecordDirectory(options.directory), key)
+        return f"{id} reported as stopped" if tracked else f"{id} is not tracked"
     if SERVICE not in annotations:
         return f"{id} has no annotation {SERVICE}"
     pid = int(state.get("pid") or 0)
     if status not in ("created", "running") or not pid:
-        return f"{id} is {status}: nothing to do before it runs"
+        return f"{id} is {status}: nothing to do until it is running"
     labels = {str(name): str(value) for name, value in annotations.items() if name.startswith(PREFIX)}
-    began = liveness.start_time(pid) or 0
-    instance = id[:12] if len(id) == 64 else id  # as engines show their long ids
-    report_started(RecordDirectory(options.directory), key, Record(_instance_id(instance), labels, options.servers, options.token_file,
-                                                pid=pid, began=began))  # fmt: skip
-    return f"{id} is told"
+    start_time = liveness.start_time(pid) or 0
+    instance = id[:12] if len(id) == 64 else id  # the short form that engines display
+    record = Record(_instance_id(instance), labels, options.servers, options.token_file, pid=pid, began=start_time)
+    report_started(RecordDirectory(options.directory), key, record)
+    return f"{id} reported as started"
 
 
 def _instance_id(id: str) -> str:
-    """Runtimes allow more in ids than the registry does."""
-    return "".join(letter if letter.isascii() and (letter.isalnum() or letter in "._:-") else "-" for letter in id)[
-        :128
-    ]
+    """Convert a container id to a valid instance id. Runtimes allow more characters than the registry does."""
+    return "".join(char if char.isascii() and (char.isalnum() or char in "._:-") else "-" for char in id)[:128]
 
 
 def _exit_on_timeout() -> None:
-    log("took too long; the container goes on")
+    log("timed out; exiting so that the container can continue")
     os._exit(0)
 
 
 def main(arguments: list[str]) -> int:
-    """The command. Returns the exit code, always 0."""
+    """Run the hook and return the exit code, which is always 0."""
     import threading
 
-    watchdog = threading.Timer(CONTAINER_HOOK_S_MAX, _exit_on_timeout)  # also when a disk or stdin hangs
+    watchdog = threading.Timer(CONTAINER_HOOK_S_MAX, _exit_on_timeout)  # fires even if the disk or stdin blocks
     watchdog.daemon = True
     try:
         watchdog.start()
@@ -136,8 +135,8 @@ def main(arguments: list[str]) -> int:
         import json
 
         log(handle(json.loads(sys.stdin.buffer.read(CONTAINER_STATE_BYTES_MAX)), options))
-    except Exception as problem:  # whatever it is: the container starts
-        log(f"{type(problem).__name__}: {problem}")
+    except Exception as error:  # no error may prevent the container from starting
+        log(f"{type(error).__name__}: {error}")
     finally:
         watchdog.cancel()
     return 0

@@ -1,5 +1,8 @@
-"""Containers as instances: what their labels and annotations say, and how their addresses and deaths are found.
+"""Registration of containers as service instances, based on their labels or annotations.
 
-The agent of ``discovery agent``: an engine's events say only *which* container to look at; what is true is what an
-inspection says, and whether its process lives is asked of the kernel. So lost, late and false events cost time only.
+:mod:`.agent` is ``discovery agent``, which watches Docker and Podman. :mod:`.hooks` supports the OCI hook, the CNI
+plugin and the hook agent (``discovery attend``).
+
+The agent uses engine events only to decide which container to inspect. The inspection is the source of truth, and the
+kernel reports when the process exits. Lost, late or incorrect events therefore only cause a delay.
 """

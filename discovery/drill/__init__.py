@@ -1,4 +1,5 @@
-"""``discovery drill``: rehearses failures against a running cluster and reports what its users would have noticed.
+"""``discovery drill``: injects failures into a running cluster and reports what its clients observed.
 
-Acting (:mod:`scenarios`, :mod:`actor`) and measuring (:mod:`load`) are shells; judging and reporting are pure.
+:mod:`.scenarios` and :mod:`.fault_injector` cause the faults, and :mod:`.workload` measures their effects.
+:mod:`.report` evaluates and formats the results without I/O.
 """

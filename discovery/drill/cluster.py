@@ -1,4 +1,4 @@
-"""The cluster that a drill is about, as its API shows it: where its nodes are, whether all is well, what it holds."""
+"""An API client for the cluster under test: node addresses, health checks and reads of its state."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _API_ERRORS: Final = (aiohttp.ClientError, OSError, ValueError, KeyError, TypeEr
 
 
 class ClusterError(Exception):
-    """The cluster cannot be rehearsed on; the text says why."""
+    """The cluster is unhealthy or failed a request, so the drill cannot proceed."""
 
 
 class RequestDenied(ClusterError):
@@ -38,7 +38,7 @@ class RequestDenied(ClusterError):
 
 @dataclass(frozen=True)
 class NodeAddress:
-    """Where a node answers."""
+    """The HTTP and DNS addresses of a node."""
 
     node: str
     url: str
@@ -46,40 +46,41 @@ class NodeAddress:
 
 
 class TargetCluster:
-    """The nodes of one cluster."""
+    """The nodes of the cluster under test."""
 
     def __init__(self, http: aiohttp.ClientSession, nodes: Sequence[NodeAddress], zone: str = DEFAULT_ZONE) -> None:
         self.http = http
         self.zone = zone
-        self.nodes: Mapping[str, NodeAddress] = {place.node: place for place in nodes}
+        self.nodes: Mapping[str, NodeAddress] = {address.node: address for address in nodes}
 
     @property
     def urls(self) -> list[str]:
-        """Of all nodes."""
-        return [place.url for place in self.nodes.values()]
+        """The HTTP URLs of all nodes."""
+        return [address.url for address in self.nodes.values()]
 
     @property
     def token(self) -> str:
         """The bearer token that requests carry, or an empty string."""
         return self.http.headers.get("Authorization", "").removeprefix("Bearer ")
 
-    async def get(self, url: str, path: str, limit: aiohttp.ClientTimeout = POLL_TIMEOUT) -> Any:
-        """A JSON answer of one node. Raises one of the client's errors; ``ValueError`` when it is refused."""
-        async with self.http.get(url + path, timeout=limit) as response:
+    async def get(self, url: str, path: str, timeouts: aiohttp.ClientTimeout = POLL_TIMEOUT) -> Any:
+        """Return a node's JSON response. Raises an aiohttp error, or ``ValueError`` if the status is not 200."""
+        async with self.http.get(url + path, timeout=timeouts) as response:
             body = await response.json(content_type=None)
             if response.status != 200:
-                raise ValueError(str(body.get("detail") or f"answered {response.status}"))
+                raise ValueError(str(body.get("detail") or f"HTTP {response.status}"))
             return body
 
     async def request(
         self, method: str, path: str, json: object = None, data: bytes | None = None
     ) -> tuple[int, dict[str, object]]:
-        """Status and answer of the first node that does not fail.
+        """Try each node in turn. Return the status and body of the first response that is not a server error.
 
         Raises:
-            Unfit: no node could, or the token is not enough.
+            RequestDenied: the token lacks a permission.
+            ClusterError: every node failed.
         """
-        reason = "no node answers"
+        reason = "no node responded"
         for url in self.urls:
             try:
                 async with self.http.request(method, url + path, json=json, data=data) as response:
@@ -89,61 +90,61 @@ class TargetCluster:
                     if response.status < 500:
                         return response.status, dict(body)
                     reason = str(body.get("detail"))
-            except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as problem:
-                reason = f"{url}: {problem or type(problem).__name__}"
+            except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
+                reason = f"{url}: {error or type(error).__name__}"
         raise ClusterError(reason)
 
     async def write(self, method: str, path: str, body: object = None) -> dict[str, object]:
-        """Send a request that must succeed, and return its response. Raises :class:`RequestDenied`, :class:`ClusterError`."""
+        """Send a request that must succeed, and return its response. Raises :class:`ClusterError`."""
         status, response = await self.request(method, path, body)
         if status == 429:
-            await asyncio.sleep(RATE_WINDOW_S)  # or the requests that clean up would be refused too
+            await asyncio.sleep(RATE_WINDOW_S)  # otherwise the cleanup requests would be rejected too
             raise RequestDenied(f"the cluster's --http-rate-limit is too low: {response.get('detail')}")
         if status >= 300:
             raise ClusterError(f"{method} {path} failed with status {status}: {response.get('detail')}")
         return response
 
-    async def cluster_view(self, node: str, limit: aiohttp.ClientTimeout = POLL_TIMEOUT) -> Any | None:
-        """The cluster as one node sees it, or ``None``."""
+    async def cluster_view(self, node: str, timeouts: aiohttp.ClientTimeout = POLL_TIMEOUT) -> Any | None:
+        """Return a node's response to ``GET /api/v1/cluster``, or ``None`` if the request fails."""
         try:
-            return await self.get(self.nodes[node].url, "/api/v1/cluster", limit)
+            return await self.get(self.nodes[node].url, "/api/v1/cluster", timeouts)
         except _API_ERRORS:
             return None
 
     async def leader(self) -> tuple[str, int] | None:
-        """The leader by the newest term that any node knows one in, and that term."""
-        seen = [
+        """Return the leader and its term, from the node that reports a leader with the highest term."""
+        views = [
             view for view in await asyncio.gather(*map(self.cluster_view, self.nodes)) if view and view.get("leader")
         ]
-        newest = max(seen, key=lambda view: int(view["term"]), default=None)
+        newest = max(views, key=lambda view: int(view["term"]), default=None)
         return None if newest is None else (str(newest["leader"]), int(newest["term"]))
 
     async def problems(self) -> list[str]:
-        """Why the cluster is not healthy: nothing, or a sentence for each reason."""
-        found = await asyncio.gather(*map(self._node_problem, self.nodes))
+        """Return a message for each health problem. The list is empty if the cluster is healthy."""
+        messages = await asyncio.gather(*map(self._node_problem, self.nodes))
         views = await asyncio.gather(*map(self.cluster_view, self.nodes))
         leaders = {view.get("leader") for view in views if view}
         if len(leaders) != 1:
-            found.append(f"the nodes do not agree on a leader: {', '.join(sorted(map(str, leaders)))}")
+            messages.append(f"the nodes do not agree on a leader: {', '.join(sorted(map(str, leaders)))}")
         for view in views:
             dead = [member["id"] for member in view["members"] if not member["alive"]] if view else []
-            found += [f"{view['node']} does not hear from {', '.join(dead)}"] if view and dead else []
-        return [problem for problem in found if problem]
+            messages += [f"{view['node']} has no contact with {', '.join(dead)}"] if view and dead else []
+        return [problem for problem in messages if problem]
 
     async def _node_problem(self, node: str) -> str:
-        place = self.nodes[node]
+        address = self.nodes[node]
         try:
-            await self.get(place.url, "/readyz")
-            async with dns_client(*place.dns) as client:
+            await self.get(address.url, "/readyz")
+            async with dns_client(*address.dns) as client:
                 reply = await client.query(f"dns-version.{self.zone}", "TXT")
-        except _API_ERRORS as problem:
-            return f"{node} at {place.url}: {problem or type(problem).__name__}"
+        except _API_ERRORS as error:
+            return f"{node} at {address.url}: {error or type(error).__name__}"
         if reply.rcode in (NO_ANSWER, SERVFAIL):
-            return f"{node}: its DNS at {place.dns[0]}:{place.dns[1]} does not answer"
+            return f"{node}: the DNS server at {address.dns[0]}:{address.dns[1]} is not responding"
         return ""
 
     async def wait_healthy(self, timeout_s: float) -> None:
-        """Wait until there are no problems. Raises :class:`ClusterError` with them."""
+        """Wait until the cluster is healthy. Raises :class:`ClusterError` with the problems on timeout."""
         deadline = time.monotonic() + timeout_s
         while problems := await self.problems():
             if time.monotonic() > deadline:
@@ -151,7 +152,7 @@ class TargetCluster:
             await asyncio.sleep(POLL_S)
 
     async def wait_ready(self, node: str, timeout_s: float) -> None:
-        """Wait until a node serves. Raises :class:`ClusterError`."""
+        """Wait until a node serves HTTP and DNS. Raises :class:`ClusterError` on timeout."""
         deadline = time.monotonic() + timeout_s
         while problem := await self._node_problem(node):
             if time.monotonic() > deadline:
@@ -159,35 +160,36 @@ class TargetCluster:
             await asyncio.sleep(POLL_S)
 
     async def keys(self, node: str, prefix: str) -> dict[str, bytes]:
-        """Every key below ``prefix``, read linearizably at one node. Raises :class:`ClusterError` when it cannot."""
-        found: dict[str, bytes] = {}
+        """Return every key under ``prefix``, using linearizable reads at one node. Raises :class:`ClusterError`."""
+        values: dict[str, bytes] = {}
         after = ""
         path = f"/api/v1/kv/{quote(prefix)}?prefix=true&consistency=strong&limit={PAGE_SIZE}"
         try:
             while True:
                 page = await self.get(self.nodes[node].url, path + after, READ_TIMEOUT)
-                found |= {item["key"]: base64.b64decode(item["value_base64"]) for item in page["items"]}
+                values |= {item["key"]: base64.b64decode(item["value_base64"]) for item in page["items"]}
                 if "next" not in page:
-                    return found
+                    return values
                 after = f"&after={quote(page['next'], safe='')}"
-        except _API_ERRORS as problem:
-            raise ClusterError(f"{node} cannot list the written keys: {problem or type(problem).__name__}") from problem
+        except _API_ERRORS as error:
+            raise ClusterError(f"cannot list the drill's keys at {node}: {error or type(error).__name__}") from error
 
     async def expired(self, namespace: str, after: int) -> list[str]:
-        """``service/id`` of the instances evicted after a revision, as far back as events are kept.
+        """Return ``service/id`` of the instances evicted after a revision, within the retained events.
 
         Raises:
-            Unfit: no node tells.
+            ClusterError: no node returned its events.
         """
-        path = f"/api/v1/events?namespace={namespace}&consistency=strong"  # `since` is refused once older ones are gone
+        # No `since` parameter: it is rejected once older events have been discarded.
+        path = f"/api/v1/events?namespace={namespace}&consistency=strong"
         for url in self.urls:
             try:
                 events = (await self.get(url, path, READ_TIMEOUT))["events"]
             except _API_ERRORS:
                 continue
-            gone = [event for event in events if event["kind"] == "expired" and event["revision"] > after]
-            return [f"{event['service']}/{event['id']}" for event in gone]
-        raise ClusterError("no node tells what was evicted")
+            evictions = [event for event in events if event["kind"] == "expired" and event["revision"] > after]
+            return [f"{event['service']}/{event['id']}" for event in evictions]
+        raise ClusterError("cannot read the eviction events from any node")
 
     async def term(self) -> int:
         """Return the highest Raft term that any node reports."""
@@ -195,53 +197,51 @@ class TargetCluster:
         return max((int(view["term"]) for view in views if view), default=0)
 
     async def revision(self) -> int:
-        """The newest revision that any node knows."""
+        """Return the highest revision that any node reports."""
         views = await asyncio.gather(*map(self.cluster_view, self.nodes))
         return max((int(view["revision"]) for view in views if view), default=0)
 
 
 async def discover_cluster(http: aiohttp.ClientSession, servers: Sequence[str], plan: Plan) -> TargetCluster:
-    """The nodes of the cluster that ``servers`` belong to; addresses of the plan go before what the cluster says.
+    """Discover the nodes of the cluster that ``servers`` belong to. Addresses in the plan take precedence.
 
     Raises:
-        Unfit: no server answers, or a node's HTTP or DNS address is not known.
+        ClusterError: no server responded, or a node's HTTP or DNS address is unknown.
     """
-    finder = TargetCluster(http, [])
+    client = TargetCluster(http, [])
     reasons = []
     for server in servers:
         url = server.rstrip("/") if "//" in server else f"http://{server}"
         try:
-            members = (await finder.get(url, "/api/v1/cluster"))["members"]
+            members = (await client.get(url, "/api/v1/cluster"))["members"]
             path = f"/api/v1/namespaces/{NAMESPACE}/services/{SERVICE}/instances"
-            catalogue = {one["id"]: one for one in (await finder.get(url, path))["instances"]}
-        except _API_ERRORS as problem:
-            reasons.append(f"{url}: {problem or type(problem).__name__}")
+            catalog = {instance["id"]: instance for instance in (await client.get(url, path))["instances"]}
+        except _API_ERRORS as error:
+            reasons.append(f"{url}: {error or type(error).__name__}")
             continue
         if unknown := sorted(set(plan.nodes) - {member["id"] for member in members}):
             raise ClusterError(f"the cluster has no member {', '.join(unknown)}")
-        names = [name for one in catalogue.values() for name in one["dns"]]
+        names = [name for instance in catalog.values() for name in instance["dns"]]
         zone = plan.zone or next((name.partition(".svc.")[2] for name in names), DEFAULT_ZONE)
-        return TargetCluster(
-            http, [_node_address(member, catalogue.get(member["id"]), plan) for member in members], zone
-        )
-    raise ClusterError("no server answered; " + "; ".join(reasons))
+        return TargetCluster(http, [_node_address(member, catalog.get(member["id"]), plan) for member in members], zone)
+    raise ClusterError("no server responded: " + "; ".join(reasons))
 
 
-def _node_address(member: Mapping[str, Any], own: Mapping[str, Any] | None, plan: Plan) -> NodeAddress:
-    """Where a member is: by the plan, else by the list of members and the nodes' own entry in the catalogue."""
-    node, told = member["id"], plan.nodes.get(member["id"])
-    url = (told.http if told else "") or member["http"]
+def _node_address(member: Mapping[str, Any], instance: Mapping[str, Any] | None, plan: Plan) -> NodeAddress:
+    """Return a member's addresses from the plan, or else from the member list and its own catalog entry."""
+    node, configured = member["id"], plan.nodes.get(member["id"])
+    url = (configured.http if configured else "") or member["http"]
     if not url:
-        raise ClusterError(f"the HTTP address of {node} is not known: write it into the file as nodes.{node}.http")
-    if told and told.dns:
-        dns = split_address(told.dns)
+        raise ClusterError(f"the HTTP address of {node} is unknown: set nodes.{node}.http in the --config file")
+    if configured and configured.dns:
+        dns = split_address(configured.dns)
         if dns is None:
-            raise ClusterError(f"nodes.{node}.dns must be HOST:PORT, not {told.dns}")
+            raise ClusterError(f"nodes.{node}.dns must be HOST:PORT, not {configured.dns}")
         return NodeAddress(node, url.rstrip("/"), dns)
-    port = next((one["port"] for one in (own or {}).get("ports", ()) if one["name"] == "dns"), None)
-    if own is None or port is None:
+    port = next((entry["port"] for entry in (instance or {}).get("ports", ()) if entry["name"] == "dns"), None)
+    if instance is None or port is None:
         raise ClusterError(
-            f"the DNS address of {node} is not in the catalogue: write it into the file as nodes.{node}.dns"
+            f"the DNS address of {node} is not in the catalog: set nodes.{node}.dns in the --config file"
         )
-    host = own["addresses"][0] if own["addresses"] else urlsplit(url).hostname
+    host = instance["addresses"][0] if instance["addresses"] else urlsplit(url).hostname
     return NodeAddress(node, url.rstrip("/"), (str(host), int(port)))

@@ -1,4 +1,4 @@
-"""What all scenarios share: the load that runs from begin to end, acts on nodes, and the evidence afterwards."""
+"""State shared by all scenarios: the background workload, fault injection and the collected observations."""
 
 from __future__ import annotations
 
@@ -21,31 +21,31 @@ from discovery.drill.report.observations import LeaderTerm, Mark, ReadCounts, Sp
 from discovery.drill.workload import DnsProbe, Instances, Writers, running
 
 NAMESPACE: Final = "drill"
-KEY_PREFIX: Final = "drill/writes"  # below it are the keys of every drill; nobody else's
+KEY_PREFIX: Final = "drill/writes"  # every drill writes under this prefix; nothing else may use it
 LIVE_INSTANCES: Final = 30
 LIVE_SERVICES: Final = 6
 POLL_INTERVAL_S: Final = 0.1
 STALL_PROBE_INTERVAL_S: Final = 0.01
 PROGRESS_INTERVAL_S: Final = 5.0
 RECOVERY_TIMEOUT_S: Final = 60.0
-EXPIRY_TIMEOUT_FACTOR: Final = 3.0  # times the limit of lateness: then what is dead counts as never gone
+EXPIRY_TIMEOUT_FACTOR: Final = 3.0  # times the default lateness limit; after that an instance counts as never removed
 
 
 @dataclass(frozen=True)
 class Scale:
-    """How much and how long.
+    """The durations and load levels of a drill.
 
     Args:
-        ttl_s: of the instances that live on.
-        doomed_ttl_s: of those that are to die.
-        pause_s: how long a leader is frozen or cut off: longer than ``ttl_s``, so that the others must decide.
-        settle_s: how long is watched after what was done.
-        mass: instances that die at once.
-        rounds: how often each node is killed or frozen.
-        confirm_s: how long a fault may take to show after its command has exited.
-        readers: clients in a read storm.
-        storm_instances: size of the service that they list.
-        storm_s: minimum duration of the storm at each node.
+        ttl_s: the TTL of the instances that keep sending heartbeats.
+        expiring_ttl_s: the TTL of the instances that stop sending them.
+        pause_s: how long a leader is frozen or partitioned. It exceeds ``ttl_s``, so that leases would expire.
+        settle_s: how long to keep measuring after each action.
+        mass: the number of instances that expire at once in ``mass-expiry``.
+        rounds: how often each fault is repeated.
+        confirm_s: how long a fault may take to appear after its command has exited.
+        readers: the number of clients in a read storm.
+        storm_instances: the size of the service that they list.
+        storm_s: the minimum duration of the storm at each node.
     """
 
     ttl_s: float = 5.0
@@ -59,7 +59,7 @@ class Scale:
     storm_instances: int = 1000
     storm_s: float = 10.0
     writes_per_second: float = 100.0
-    queries_per_second: float = 100.0  # at each node
+    queries_per_second: float = 100.0  # per node
 
 
 SHORT: Final = Scale(
@@ -69,7 +69,7 @@ SHORT: Final = Scale(
 
 @dataclass
 class ScenarioLog:
-    """What one scenario notes down while it runs."""
+    """The events that one scenario records while it runs."""
 
     begin: float
     revision: int
@@ -82,11 +82,11 @@ class ScenarioLog:
 
 
 class DrillContext:
-    """The cluster under load, and what may be done to it.
+    """The cluster under load, and the operations that scenarios perform on it.
 
     Args:
-        run: a word that no other drill has, for the names of what it creates.
-        say: takes each line of progress.
+        run_id: a unique id that prefixes the names of everything this drill creates.
+        progress: called with each progress line.
     """
 
     def __init__(
@@ -113,26 +113,26 @@ class DrillContext:
         self.expected = self.live_instances.names()
         names = list(self.expected)
         self.probes = {
-            place.node: DnsProbe(*place.dns, names, scale.queries_per_second) for place in target.nodes.values()
+            address.node: DnsProbe(*address.dns, names, scale.queries_per_second) for address in target.nodes.values()
         }
 
     def progress(self, text: str) -> None:
-        """A line of progress, with the seconds since the beginning."""
+        """Emit a progress line, prefixed with the seconds since the drill started."""
         self._progress(f"[{time.monotonic() - self._started:6.1f} s] {text}")
 
     def mark(self, text: str, *, act: bool = True) -> None:
-        """Something happened: it is said and stands in the timeline."""
+        """Add an event to the timeline and emit it as progress. ``act`` marks the drill's own actions."""
         self.log.marks.append(Mark(time.monotonic(), text, act))
         self.progress(f"  {text}")
 
     @asynccontextmanager
     async def load(self) -> AsyncIterator[None]:
-        """Register the living and let all clients loose for the length of a block."""
+        """Register the live instances and run the background workload for the duration of the block."""
         http = self.target.http
         try:
             await self.live_instances.register(http)
-        except RuntimeError as problem:
-            raise ClusterError(str(problem)) from problem
+        except RuntimeError as error:
+            raise ClusterError(str(error)) from error
         clients = [
             self.writers.run(http),
             self.live_instances.run(http),
@@ -142,51 +142,52 @@ class DrillContext:
             await asyncio.sleep(POLL_INTERVAL_S)
             yield
 
-    # Acts
+    # Fault injection
 
     async def leader(self) -> str:
-        """The leader now. Raises :class:`ClusterError` when there is none for long."""
+        """Return the current leader. Raises :class:`ClusterError` if none is elected in time."""
         deadline = time.monotonic() + RECOVERY_TIMEOUT_S
         while time.monotonic() < deadline:
-            if found := await self.target.leader():
-                return found[0]
+            if leader_and_term := await self.target.leader():
+                return leader_and_term[0]
             await asyncio.sleep(POLL_INTERVAL_S)
-        raise ClusterError("there is no leader")
+        raise ClusterError("timed out waiting for a leader")
 
     async def follower(self) -> str:
-        """A node that does not lead."""
+        """Return a node other than the leader."""
         leader = await self.leader()
         return next(node for node in self.target.nodes if node != leader)
 
-    async def inject(self, act: str, node: str, words: str) -> None:
+    async def inject(self, action: str, node: str, description: str) -> None:
         """Cause a fault and wait until it is observed. Only an observed fault enters the timeline.
 
         :meth:`restore` undoes the command in either case.
 
         Raises:
-            CannotAct: the command failed or had no effect.
+            InjectionError: the command failed or had no effect.
         """
         assert self.injector is not None
-        self.progress(f"  {words}")
-        fault, since = Fault(act, node, self.target.nodes), time.monotonic()
+        self.progress(f"  {description}")
+        fault, since = Fault(action, node, self.target.nodes), time.monotonic()
         self._active_faults[node] = fault, since
         try:
-            await confirm(self.target, fault, self.scale.confirm_s, self.injector.perform(act, node))
+            await confirm(self.target, fault, self.scale.confirm_s, self.injector.perform(action, node))
         finally:
             if fault.confirmed:
-                self.log.marks.append(Mark(since, words))
+                self.log.marks.append(Mark(since, description))
         if not fault.confirmed:
             raise InjectionError(
-                f"the {act} command for {node} succeeded, but the fault was not observed within "
-                f"{self.scale.confirm_s:g} s: {fault.unconfirmed_reasons}; check that it acts on the right host, process and port"
+                f"the {action} command for {node} succeeded, but the fault was not observed within "
+                f"{self.scale.confirm_s:g} s: {fault.unconfirmed_reasons}; "
+                "check that it acts on the right host, process and port"
             )
 
     async def hold_fault(self, node: str) -> None:
-        """Leave the leader frozen or cut off for longer than a TTL.
+        """Keep the leader frozen or partitioned for longer than a TTL.
 
         Raises:
-            CannotAct: the fault ended by itself.
-            Unfit: no other node took over.
+            InjectionError: the fault ended by itself.
+            ClusterError: no other node became leader.
         """
         fault, since = self._active_faults[node]
         await asyncio.sleep(since + self.scale.pause_s - time.monotonic())
@@ -195,11 +196,11 @@ class DrillContext:
         if not current.confirmed:
             self._active_faults[node] = current, since  # the length of the outage is unknown, so it is not drawn
             raise InjectionError(
-                f"the {fault.action} of {node} ended before the {UNDO[fault.action]} command: {current.unconfirmed_reasons}; "
-                "check whether a watchdog or another tool undid it"
+                f"the {fault.action} of {node} ended before the {UNDO[fault.action]} command: "
+                f"{current.unconfirmed_reasons}; check whether a watchdog or another tool undid it"
             )
         deadline = time.monotonic() + self.scale.confirm_s
-        while not any(reign.since > since and reign.leader not in (None, node) for reign in self.leader_terms):
+        while not any(term.since > since and term.leader not in (None, node) for term in self.leader_terms):
             if time.monotonic() > deadline:
                 raise ClusterError(
                     f"no other node became leader during the {fault.action} of {node}; check the nodes' logs"
@@ -207,7 +208,7 @@ class DrillContext:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def recover(self, node: str) -> None:
-        """Bring a broken node back, and wait until it serves and all is well."""
+        """Undo the fault on a node, then wait until the node is ready and the cluster is healthy."""
         assert self.injector is not None
         fault, since = self._active_faults[node]
         undo = UNDO[fault.action]
@@ -217,21 +218,21 @@ class DrillContext:
         del self._active_faults[node]
         self._record_outage(fault, since)
         await self.target.wait_healthy(RECOVERY_TIMEOUT_S)
-        self.mark(f"{node} serves again", act=False)
+        self.mark(f"{node} is ready again", act=False)
 
     async def restore(self, wait_s: float = 0.0) -> None:
-        """Bring back whatever is still broken, also after a failure; says what cannot be.
+        """Undo all active faults, for example after a failure. Report the ones that cannot be undone.
 
         Args:
-            wait_s: how long to wait for a node to serve again, so that what it missed until then counts as our doing.
+            wait_s: how long to wait for each node to become ready. That time counts as an outage caused by the drill.
         """
         for node, (fault, since) in list(self._active_faults.items()):
             assert self.injector is not None
             undo = UNDO[fault.action]
             try:
                 await self.injector.perform(undo, node)
-            except Exception as problem:
-                self.progress(f"COULD NOT {undo} {node}, do it by hand: {problem}")
+            except Exception as error:
+                self.progress(f"FAILED to {undo} {node}; do it manually: {error}")
                 continue
             if fault.confirmed:
                 self.mark(f"{undo} {node}")
@@ -243,87 +244,93 @@ class DrillContext:
             self._record_outage(fault, since)
 
     def _record_outage(self, fault: Fault, since: float) -> None:
-        """Until now the node was down, and that was our doing; one that was cut off must go on answering."""
+        """Record an outage that the drill caused. A partition is not an outage: the node must keep serving DNS."""
         if fault.confirmed and fault.action != "partition":
             self.log.outages.setdefault(fault.node, []).append(Span(since, time.monotonic()))
 
-    # Instances that die
+    # Expiring instances
 
     async def register_group(self, count: int, ttl_s: float) -> ExpiringGroup:
-        """Registered instances of their own services."""
+        """Register a group of instances, in services of their own, that will later stop sending heartbeats."""
         self._group_count += 1
         prefix = f"{brake.PREFIX}{self.run_id}-{self._group_count}-"
-        fleet = ExpiringGroup(self.target.urls, count, ttl_s, NAMESPACE, prefix, self.target.zone)
-        await brake.exempt(self.target, NAMESPACE, [name.partition(".")[0] for name in fleet.names()])
-        await fleet.register(self.target.http)
-        await fleet.detect_max_answers({node: place.dns for node, place in self.target.nodes.items()})
-        return fleet
+        group = ExpiringGroup(self.target.urls, count, ttl_s, NAMESPACE, prefix, self.target.zone)
+        await brake.exempt(self.target, NAMESPACE, [name.partition(".")[0] for name in group.names()])
+        await group.register(self.target.http)
+        await group.detect_max_answers({node: address.dns for node, address in self.target.nodes.items()})
+        return group
 
-    async def stop_heartbeats(self, fleet: ExpiringGroup) -> None:
-        """Its last heartbeat."""
-        await fleet.heartbeat(self.target.http)
-        self.mark(f"{fleet.count:,} instances stop heartbeating")
+    async def stop_heartbeats(self, group: ExpiringGroup) -> None:
+        """Send the group's last heartbeat."""
+        await group.heartbeat(self.target.http)
+        self.mark(f"{group.count:,} instances stop sending heartbeats")
 
-    async def wait_for_removal(self, fleet: ExpiringGroup, scenario: str, without: str = "") -> None:
-        """Watch it leave the answers of all nodes, but of one that is down."""
-        patience = EXPIRY_TIMEOUT_FACTOR * 10 * lateness_goal(scenario, fleet.count)
-        nodes = {node: place.dns for node, place in self.target.nodes.items() if node != without}
-        found = await watch_removal(fleet, nodes, fleet.expires_at + patience)
-        self.log.removals += found
-        self.log.expiring += fleet.count
-        late = [one.last for one in found if one.last is not None]
-        gone = (
-            f"the last one left {max(late):.2f} s after its TTL" if len(late) == len(found) else "not all of them left"
-        )
-        self.mark(gone, act=False)
+    async def wait_for_removal(self, group: ExpiringGroup, scenario: str, skip_node: str = "") -> None:
+        """Wait until the group disappears from DNS at every node except ``skip_node``, and record the times."""
+        timeout_s = EXPIRY_TIMEOUT_FACTOR * 10 * lateness_goal(scenario, group.count)
+        nodes = {node: address.dns for node, address in self.target.nodes.items() if node != skip_node}
+        removals = await watch_removal(group, nodes, group.expires_at + timeout_s)
+        self.log.removals += removals
+        self.log.expiring += group.count
+        delays = [removal.last for removal in removals if removal.last is not None]
+        if len(delays) == len(removals):
+            message = f"last instance removed {max(delays):.2f} s after its TTL"
+        else:
+            message = "some expired instances were not removed"
+        self.mark(message, act=False)
 
-    # Evidence
+    # Observations
 
     async def start_scenario(self) -> None:
-        """A scenario begins."""
+        """Start a new scenario log."""
         self.log = ScenarioLog(time.monotonic(), await self.target.revision())
 
     async def collect_observations(self) -> Observations:
-        """All that is known of the scenario that ends now. Raises :class:`ClusterError` when a node cannot be asked.
+        """Return the observations of the scenario that just ended. Raises :class:`ClusterError` if a read fails.
 
-        A node that could not be brought back is not asked: that it failed is said already.
+        Nodes that could not be restored are skipped, because that failure has already been reported.
         """
-        notes, span = self.log, Span(self.log.begin, time.monotonic())
-        sure = self.writers.acknowledged()
-        refused = {attempt.key for attempt in self.writers.attempts if attempt.rejected}
-        asked = [node for node in self.target.nodes if node not in self._active_faults]
-        held = {node: await self.target.keys(node, f"{KEY_PREFIX}/{self.run_id}") for node in asked}
+        log, span = self.log, Span(self.log.begin, time.monotonic())
+        acknowledged = self.writers.acknowledged()
+        rejected = {attempt.key for attempt in self.writers.attempts if attempt.rejected}
+        nodes = [node for node in self.target.nodes if node not in self._active_faults]
+        stored = {node: await self.target.keys(node, f"{KEY_PREFIX}/{self.run_id}") for node in nodes}
         return Observations(
             span,
             self.writers.attempts,
             {node: probe.replies for node, probe in self.probes.items()},
             self.expected,
-            notes.outages,
-            await self._false_evictions(notes),
-            [f"{node}: {key}" for node, keys in held.items() for key, value in sure.items() if keys.get(key) != value],
-            [f"{node}: {key}" for node, keys in held.items() for key in refused & keys.keys()],
-            notes.removals,
-            notes.expiring,
+            log.outages,
+            await self._false_evictions(log),
+            [
+                f"{node}: {key}"
+                for node, keys in stored.items()
+                for key, value in acknowledged.items()
+                if keys.get(key) != value
+            ],
+            [f"{node}: {key}" for node, keys in stored.items() for key in rejected & keys.keys()],
+            log.removals,
+            log.expiring,
             max((stall for moment, stall in self._stalls if span.contains(moment)), default=0.0),
-            notes.reads,
-            notes.elections,
+            log.reads,
+            log.elections,
         )
 
-    async def _false_evictions(self, notes: ScenarioLog) -> list[str]:
-        """Living instances that were: by the nodes' own events, or because a heartbeat was answered 404."""
-        living = {"/".join(self.live_instances.instance(number)[:2]) for number in range(self.live_instances.count)}
-        told = {name for name in await self.target.expired(NAMESPACE, notes.revision) if name in living}
-        missed = [
+    async def _false_evictions(self, log: ScenarioLog) -> list[str]:
+        """Return the live instances that were evicted, according to the events or a 404 response to a heartbeat."""
+        live = {"/".join(self.live_instances.instance(number)[:2]) for number in range(self.live_instances.count)}
+        evicted = {name for name in await self.target.expired(NAMESPACE, log.revision) if name in live}
+        not_found = [
             instance
-            for instance, beats in self.live_instances.heartbeats.items()
-            if any(beat.status == 404 and beat.answered >= notes.begin for beat in beats)
+            for instance, heartbeats in self.live_instances.heartbeats.items()
+            if any(heartbeat.status == 404 and heartbeat.answered >= log.begin for heartbeat in heartbeats)
         ]
-        return sorted(told | {name for name in living if name.partition("/")[2] in missed})
+        return sorted(evicted | {name for name in live if name.partition("/")[2] in not_found})
 
-    # Watchers in the background
+    # Background tasks
 
     async def _watch_leader(self) -> None:
-        """Each node by itself: a frozen one must not hold up what the others say."""
+        """Poll each node in its own task, so that a frozen node does not delay the reports of the others."""
         views: dict[str, tuple[str | None, int]] = {}
 
         async def watch(node: str) -> None:
@@ -340,9 +347,9 @@ class DrillContext:
                 tasks.create_task(watch(node))
 
     def _update_leader(self, views: list[tuple[str | None, int]]) -> None:
-        """Note who leads when that has changed: the leader of the newest term that any node knows one in."""
-        known = [view for view in views if view[0]]
-        leader, term = max(known, key=lambda view: view[1]) if known else (None, 0)
+        """Record a change of leader. The node that reports a leader with the highest term is trusted."""
+        with_leader = [view for view in views if view[0]]
+        leader, term = max(with_leader, key=lambda view: view[1]) if with_leader else (None, 0)
         last = self.leader_terms[-1] if self.leader_terms else None
         if last is None or (last.leader != leader and (leader is None or term >= last.term)):
             self._record_leader(leader, term or (last.term if last else 0))
@@ -351,7 +358,7 @@ class DrillContext:
         first = not self.leader_terms
         self.leader_terms.append(LeaderTerm(time.monotonic(), leader, term))
         if not first:
-            self.mark(f"{leader} leads (term {term})" if leader else "no node knows a leader", act=False)
+            self.mark(f"{leader} is the leader (term {term})" if leader else "no leader", act=False)
 
     async def _measure_stalls(self) -> None:
         while True:
@@ -367,12 +374,14 @@ class DrillContext:
             recent = [
                 attempt for attempt in self.writers.attempts[-2000:] if attempt.answered > now - PROGRESS_INTERVAL_S
             ]
-            done = sum(attempt.acknowledged for attempt in recent)
-            mute = [node for node, probe in self.probes.items() if probe.longest_gap(now - 1.0, now) >= 1.0]
-            self.progress(
-                f"  … {done / PROGRESS_INTERVAL_S:.0f} writes/s acknowledged, {len(recent) - done} failed; "
-                + (f"no DNS answer from {', '.join(mute)}" if mute else f"DNS answers at {len(self.probes)} nodes")
-            )
+            acknowledged = sum(attempt.acknowledged for attempt in recent)
+            unresponsive = [node for node, probe in self.probes.items() if probe.longest_gap(now - 1.0, now) >= 1.0]
+            rate, failed = acknowledged / PROGRESS_INTERVAL_S, len(recent) - acknowledged
+            if unresponsive:
+                dns_status = f"no DNS response from {', '.join(unresponsive)}"
+            else:
+                dns_status = f"DNS responds at {len(self.probes)} nodes"
+            self.progress(f"  … {rate:.0f} writes/s acknowledged, {failed} failed; {dns_status}")
 
 
 ScenarioFunction = Callable[[DrillContext], Coroutine[Any, Any, None]]

@@ -1,6 +1,6 @@
-"""Instances that live for a while and then stop heartbeating all at once, and how they leave the answers of the nodes.
+"""Instances that stop sending heartbeats together, and the measurement of their removal from DNS.
 
-Their heartbeats travel together in one request, so that one moment, noted before it was sent, is the last of all.
+Their heartbeats are sent in one batch, so a single timestamp, taken before sending, is the last heartbeat of all.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ from discovery.drill.report.evaluation import Removal
 
 INSTANCES_PER_SERVICE: Final = 20  # as many addresses as fit in 512 bytes
 CONCURRENT_REGISTRATIONS_MAX: Final = 64
-HEARTBEAT_BATCH_MAX: Final = 10_000  # of one request
+HEARTBEAT_BATCH_MAX: Final = 10_000  # per request
 CONCURRENT_QUERIES_MAX: Final = 32
 FAST_POLL_S: Final = 0.005
-SLOW_POLL_S: Final = 0.25  # before they are due a look now and then is enough: it shows whether one leaves early
+SLOW_POLL_S: Final = 0.25  # until shortly before expiry; frequent enough to detect early removals
 RETRY_S: Final = 0.05
 
 
 @dataclass
 class ExpiringGroup:
-    """Instances that will die together.
+    """A group of instances that expire together.
 
-    Args:
-        last: when the last heartbeat that was acknowledged for all of them was sent, monotonic seconds.
-        most: node → records of its longest answers, where a service has more (``dns.max_answers``).
+    Attributes:
+        last_heartbeat: the monotonic send time of the last heartbeat that renewed all instances.
+        max_answers: by node, the number of records to which ``dns.max_answers`` truncates a service's answers.
     """
 
     urls: Sequence[str]
@@ -47,51 +47,55 @@ class ExpiringGroup:
 
     @property
     def expires_at(self) -> float:
-        """When the first of them may be evicted."""
+        """The earliest monotonic time at which an instance may be evicted."""
         return self.last_heartbeat + self.ttl_s
 
     def instance(self, number: int) -> tuple[str, str, str]:
-        """(service, id, address) of instance ``number``."""
+        """Return the service, id and address of instance ``number``."""
         return f"{self.prefix}{number // INSTANCES_PER_SERVICE}", f"d{number}", _address(number)
 
     def names(self) -> dict[str, int]:
-        """DNS name of each service → how many instances it has, each with an address of its own."""
+        """Return the number of instances by service DNS name. Every instance has a distinct address."""
         services = [self.instance(number)[0] for number in range(self.count)]
         return {f"{name}.{self.namespace}.svc.{self.zone}": count for name, count in Counter(services).items()}
 
     async def register(self, session: aiohttp.ClientSession) -> None:
-        """Register all and keep those alive that are. Raises :class:`RuntimeError` when one is refused."""
-        waiting = iter(range(self.count))
-        done: list[int] = []
+        """Register all instances, and keep the registered ones alive meanwhile.
 
-        async def some() -> None:
-            for number in waiting:
+        Raises:
+            RuntimeError: a registration was rejected.
+        """
+        pending = iter(range(self.count))
+        registered: list[int] = []
+
+        async def register_pending() -> None:
+            for number in pending:
                 await self._register(session, number)
-                done.append(number)
+                registered.append(number)
 
-        async def alive() -> None:
+        async def keep_alive() -> None:
             while True:
                 await asyncio.sleep(self.ttl_s / 3)
-                await self._heartbeat(session, list(done))
+                await self._heartbeat(session, list(registered))
 
-        keeping = asyncio.create_task(alive())
+        keep_alive_task = asyncio.create_task(keep_alive())
         try:
             async with asyncio.TaskGroup() as tasks:
                 for _ in range(min(CONCURRENT_REGISTRATIONS_MAX, self.count)):
-                    tasks.create_task(some())
+                    tasks.create_task(register_pending())
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
         finally:
-            keeping.cancel()
+            keep_alive_task.cancel()
 
     async def detect_max_answers(self, nodes: Mapping[str, tuple[str, int]]) -> None:
-        """Find :attr:`max_answers` of the nodes (id → DNS address), now that all are registered and nobody is due."""
+        """Set :attr:`max_answers` by querying each node (id → DNS address) while all instances are registered."""
         name, count = next(iter(self.names().items()))
         for node, address in nodes.items():
             async with dns_client(*address) as client:
-                seen = await client.count(name)
-            if seen.rcode == 0 and 0 < seen.records < count:
-                self.max_answers[node] = seen.records
+                response = await client.count(name)
+            if response.rcode == 0 and 0 < response.records < count:
+                self.max_answers[node] = response.records
 
     async def _register(self, session: aiohttp.ClientSession, number: int) -> None:
         service, instance, address = self.instance(number)
@@ -101,10 +105,10 @@ class ExpiringGroup:
             path += "?visible=cluster"
         async with session.put(path, json={"address": address, "ttl": self.ttl_s}) as response:
             if response.status not in (200, 201):
-                raise RuntimeError(f"registration of {service}/{instance} answered {response.status}")
+                raise RuntimeError(f"registration of {service}/{instance} failed with status {response.status}")
 
     async def heartbeat(self, session: aiohttp.ClientSession) -> None:
-        """One last heartbeat for all. Raises :class:`RuntimeError` when it is not acknowledged within a TTL."""
+        """Send the last heartbeat. Raises :class:`RuntimeError` if it does not renew all instances within a TTL."""
         deadline = time.monotonic() + self.ttl_s
         while time.monotonic() < deadline:
             sent = time.monotonic()
@@ -112,7 +116,7 @@ class ExpiringGroup:
                 self.last_heartbeat = sent
                 return
             await asyncio.sleep(RETRY_S)
-        raise RuntimeError(f"no heartbeat was acknowledged for all {self.count} instances")
+        raise RuntimeError(f"could not renew the leases of all {self.count} instances")
 
     async def _heartbeat(self, session: aiohttp.ClientSession, numbers: Sequence[int]) -> bool:
         return all(
@@ -135,26 +139,25 @@ class ExpiringGroup:
 
 
 def _address(number: int) -> str:
-    """Of the first 60,000 in 10.66.0.0/16, of the others above."""
+    """Return a distinct address: in 10.66.0.0/16 for the first 60,000 instances, then in the following blocks."""
     return f"10.{66 + number // 60_000}.{number % 60_000 // 250}.{number % 250 + 1}"
 
 
 class RemovalWatcher:
-    """Watches at one node how the services of a fleet leave its answers."""
+    """A poller that records when a group's services disappear from one node's DNS answers."""
 
     def __init__(self, node: str, client: DnsClient, group: ExpiringGroup) -> None:
         self._node = node
         self._client = client
         self._group = group
-        most = group.max_answers.get(node, INSTANCES_PER_SERVICE)
-        self._remaining = {
-            name: min(count, most) for name, count in group.names().items()
-        }  # name → records while all live
+        max_answers = group.max_answers.get(node, INSTANCES_PER_SERVICE)
+        # The record count of each name while all of its instances are registered.
+        self._remaining = {name: min(count, max_answers) for name, count in group.names().items()}
         self._first: dict[str, float] = {}
         self._last: dict[str, float] = {}
 
     async def run(self, until: float) -> list[Removal]:
-        """Watch until all have left, or ``until`` (monotonic seconds)."""
+        """Poll until all services are gone, or until the monotonic time ``until``."""
         while self._remaining and time.monotonic() < until:
             early = time.monotonic() < self._group.expires_at - 2 * SLOW_POLL_S
             await self._poll(list(self._remaining)[: CONCURRENT_QUERIES_MAX if early else None])
@@ -166,27 +169,27 @@ class RemovalWatcher:
 
     async def _poll(self, names: Sequence[str]) -> None:
         for begin in range(0, len(names), CONCURRENT_QUERIES_MAX):
-            asked = names[begin : begin + CONCURRENT_QUERIES_MAX]
-            for name, count in zip(asked, await asyncio.gather(*map(self._client.count, asked)), strict=True):
+            batch = names[begin : begin + CONCURRENT_QUERIES_MAX]
+            for name, count in zip(batch, await asyncio.gather(*map(self._client.count, batch)), strict=True):
                 self._record(name, count)
 
     def _record(self, name: str, count: AnswerCount) -> None:
-        """Only an answer counts: silence and SERVFAIL say nothing about who lives."""
+        """Record a response. Timeouts and SERVFAIL are ignored, because they say nothing about the instances."""
         if count.rcode not in (0, 3):
             return
-        after = count.answered - self._group.expires_at
+        delay_s = count.answered - self._group.expires_at
         if count.records < self._remaining[name]:
-            self._first.setdefault(name, after)
+            self._first.setdefault(name, delay_s)
         if not count.records:
-            self._last[name] = after
+            self._last[name] = delay_s
             del self._remaining[name]
 
 
-async def watch_removal(fleet: ExpiringGroup, nodes: Mapping[str, tuple[str, int]], until: float) -> list[Removal]:
-    """Watch at all of the nodes (id → DNS address) until the fleet has left, or ``until`` (monotonic seconds)."""
+async def watch_removal(group: ExpiringGroup, nodes: Mapping[str, tuple[str, int]], until: float) -> list[Removal]:
+    """Poll all nodes (id → DNS address) until the group is gone, or until the monotonic time ``until``."""
     async with AsyncExitStack() as stack:
         clients = {node: await stack.enter_async_context(dns_client(*address)) for node, address in nodes.items()}
-        found = await asyncio.gather(
-            *(RemovalWatcher(node, client, fleet).run(until) for node, client in clients.items())
+        results = await asyncio.gather(
+            *(RemovalWatcher(node, client, group).run(until) for node, client in clients.items())
         )
-    return [leaving for of_one in found for leaving in of_one]
+    return [removal for removals in results for removal in removals]

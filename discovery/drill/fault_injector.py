@@ -1,4 +1,7 @@
-"""Who kills, freezes and brings back nodes: the operator's commands here, signals in :mod:`discovery.drill.local_injector`."""
+"""The fault injector protocol, and the injector that runs the operator's commands.
+
+:mod:`discovery.drill.local_injector` has the injector that signals local processes.
+"""
 
 from __future__ import annotations
 
@@ -15,70 +18,73 @@ OUTPUT_CHARS_MAX: Final = 300
 
 
 class InjectionError(Exception):
-    """An act failed; the text says which and why."""
+    """An action on a node failed or had no effect."""
 
 
 class FaultInjector(Protocol):
-    """What a scenario may do to a node. Each act returns once it is done, as far as can be told."""
+    """The actions that a scenario can perform on a node. An action returns once it appears to be complete."""
 
     description: str
 
     def actions(self, node: str) -> frozenset[str]:
-        """What can be done to a node; see :data:`discovery.drill.plan.ACTIONS`."""
+        """Return the actions that are available for a node; see :data:`discovery.drill.plan.ACTIONS`."""
 
-    async def perform(self, act: str, node: str) -> None:
-        """Do it. Raises :class:`InjectionError`."""
+    async def perform(self, action: str, node: str) -> None:
+        """Perform an action. Raises :class:`InjectionError`."""
 
 
 class CommandInjector:
-    """Runs the operator's commands, without a shell; node and act are in ``DISCOVERY_DRILL_NODE`` and ``…_ACT`` too."""
+    """An injector that runs the plan's commands without a shell.
 
-    description = "the operator's commands"
+    The node and the action are also passed in ``DISCOVERY_DRILL_NODE`` and ``DISCOVERY_DRILL_ACT``.
+    """
+
+    description = "the commands in the --config file"
 
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
 
     def actions(self, node: str) -> frozenset[str]:
-        """Those that the file has a command for."""
+        """Return the actions for which the plan has a command."""
         return self._plan.actions(node)
 
-    async def perform(self, act: str, node: str) -> None:
-        """Run the command and wait for its end. Raises :class:`InjectionError` when it fails or takes too long.
+    async def perform(self, action: str, node: str) -> None:
+        """Run the command and wait for it to exit. Raises :class:`InjectionError` if it fails or times out.
 
-        Who is cancelled meanwhile waits for that end all the same: what is only half done, or still to be done, cannot
-        be undone.
+        If the caller is cancelled, it still waits for the command, because a fault that is only partly applied cannot
+        be undone reliably.
         """
-        line = self._plan.command(act, node)
-        if line is None:
-            raise InjectionError(f"there is no command to {act} {node}")
-        running = asyncio.ensure_future(self._run(line, {"DISCOVERY_DRILL_NODE": node, "DISCOVERY_DRILL_ACT": act}))
+        command = self._plan.command(action, node)
+        if command is None:
+            raise InjectionError(f"no command configured to {action} {node}")
+        task = asyncio.ensure_future(self._run(command, {"DISCOVERY_DRILL_NODE": node, "DISCOVERY_DRILL_ACT": action}))
         try:
-            code, output = await asyncio.shield(running)
+            code, output = await asyncio.shield(task)
         except asyncio.CancelledError:
             with contextlib.suppress(OSError):
-                await asyncio.shield(running)
+                await asyncio.shield(task)
             raise
-        except TimeoutError:  # an OSError, too
-            raise InjectionError(f"{shlex.join(line)} did not end within {self._plan.timeout:g} s") from None
-        except OSError as problem:
-            raise InjectionError(f"{shlex.join(line)}: {problem.strerror}") from problem
+        except TimeoutError:  # must precede OSError, its base class
+            raise InjectionError(f"{shlex.join(command)} timed out after {self._plan.timeout:g} s") from None
+        except OSError as error:
+            raise InjectionError(f"{shlex.join(command)}: {error.strerror}") from error
         if code:
-            raise InjectionError(f"{shlex.join(line)} ended with {code}: {output}")
+            raise InjectionError(f"{shlex.join(command)} exited with code {code}: {output}")
 
-    async def _run(self, line: list[str], env: dict[str, str]) -> tuple[int, str]:
+    async def _run(self, command: list[str], env: dict[str, str]) -> tuple[int, str]:
         process = await asyncio.create_subprocess_exec(
-            *line,
+            *command,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
             env={**os.environ, **env},
-            start_new_session=True,  # Ctrl-C calls the drill off; it must not reach what brings a node back
+            start_new_session=True,  # Ctrl-C must not kill a command that restores a node
         )
         try:
             output, _ = await asyncio.wait_for(process.communicate(), self._plan.timeout)
         except BaseException:
             with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)  # with whatever it started: that would go on cutting
+                os.killpg(process.pid, signal.SIGKILL)  # with its children, which could still apply the fault
             await process.wait()
             raise
         assert process.returncode is not None

@@ -33,7 +33,7 @@ class Fault:
 
     @property
     def confirmed(self) -> bool:
-        """Whether every witness has confirmed the fault."""
+        """Whether every observer has confirmed the fault."""
         return not self._unconfirmed
 
     @property
@@ -41,23 +41,23 @@ class Fault:
         """The observations that contradict the fault."""
         return ", ".join(self._unconfirmed.values())
 
-    def observe(self, witness: str, view: Mapping[str, Any] | None) -> None:
+    def observe(self, observer: str, view: Mapping[str, Any] | None) -> None:
         """Record a node's response to ``GET /api/v1/cluster``; ``None`` means no response.
 
         A confirmation is final, because a service manager may restart a killed node at once.
         """
-        if witness in self._unconfirmed:
-            self._unconfirmed[witness] = self._unconfirmed_reason(witness, view)
-            if not self._unconfirmed[witness]:
-                del self._unconfirmed[witness]
+        if observer in self._unconfirmed:
+            self._unconfirmed[observer] = self._unconfirmed_reason(observer, view)
+            if not self._unconfirmed[observer]:
+                del self._unconfirmed[observer]
 
-    def _unconfirmed_reason(self, witness: str, view: Mapping[str, Any] | None) -> str:
-        if witness == self.node:
-            return "" if view is None else f"{witness} still answers HTTP requests"
+    def _unconfirmed_reason(self, observer: str, view: Mapping[str, Any] | None) -> str:
+        if observer == self.node:
+            return "" if view is None else f"{observer} still responds to HTTP requests"
         if view is None:
-            return f"{witness} does not answer"
+            return f"{observer} does not respond"
         connected = any(member["id"] == self.node and _in_contact(member) for member in view["members"])
-        return f"{witness} is still in contact with {self.node}" if connected else ""
+        return f"{observer} is still in contact with {self.node}" if connected else ""
 
 
 def _in_contact(member: Mapping[str, Any]) -> bool:
@@ -71,10 +71,10 @@ async def confirm(
     """Poll the nodes while ``command`` runs and for up to ``timeout_s`` after it, until the fault is confirmed."""
     done = asyncio.Event()
 
-    async def poll(witness: str) -> None:
-        timeout = _PROBE_TIMEOUT if witness == fault.node else POLL_TIMEOUT
+    async def poll(observer: str) -> None:
+        timeout = _PROBE_TIMEOUT if observer == fault.node else POLL_TIMEOUT
         while not done.is_set():
-            fault.observe(witness, await target.cluster_view(witness, timeout))
+            fault.observe(observer, await target.cluster_view(observer, timeout))
             if fault.confirmed:
                 done.set()
             await asyncio.sleep(POLL_S)

@@ -1,10 +1,10 @@
-"""The nodes of a Procfile cluster on this host (``make run``): found in ``/proc``, killed and frozen by signals.
+"""The fault injector for a local Procfile cluster (``make run``). It finds the nodes in ``/proc`` and signals them.
 
-Only processes that are proven to be a node are touched. A node's supervisor is the process that listens at the node's
-HTTP address, belongs to our user, was started as ``discovery serve --id NODE`` and is a child of the Procfile's runner.
-Its family are its children. Signals go through pidfds (pidfd_open(2)), and the proof is made again after the pidfd
-was opened: so a number that was given to another process meanwhile is never hit. What ended is started again by the
-runner, on SIGUSR1, and only by a runner that catches that signal: it would kill any other program.
+It signals only processes that it has verified. A node's supervisor must listen on the node's HTTP address, belong to
+the current user, have the command line ``discovery serve --id NODE``, and be a child of the Procfile runner. The node
+consists of the supervisor and its children. Signals are sent through pidfds (pidfd_open(2)), and the process's identity
+is checked again after the pidfd is opened, so a reused pid is never signaled. SIGUSR1 makes the runner restart exited
+nodes. It is sent only to a runner that handles it, because it would kill any other program.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ STOP_TIMEOUT_S: Final = 30.0  # a node drains for up to 20 s
 START_TIMEOUT_S: Final = 15.0
 START_RETRY_S: Final = 1.0
 POLL_S: Final = 0.01
-SCAN_INTERVAL_S: Final = 0.05  # at every process of the host
+SCAN_INTERVAL_S: Final = 0.05  # between scans of all processes
 
 
 @dataclass(frozen=True)
 class Process:
-    """One process of ours. ``start``: in clock ticks since boot, which tells a number's owners apart (proc(5))."""
+    """A process of the current user. ``start`` is in clock ticks since boot (proc(5)) and detects pid reuse."""
 
     pid: int
     parent: int
@@ -46,36 +46,36 @@ class Process:
 
 
 class ProcessTable:
-    """What ``/proc`` says; ``root`` is another folder in tests."""
+    """A reader for ``/proc``. Tests pass another directory as ``root``."""
 
     def __init__(self, root: Path = Path("/proc"), user: int | None = None) -> None:
         self._root = root
         self._user = os.getuid() if user is None else user
 
     def find(self, pid: int) -> Process | None:
-        """A living process of our user."""
-        folder = self._root / str(pid)
+        """Return a process if it is running and belongs to the current user."""
+        directory = self._root / str(pid)
         try:
-            if folder.stat().st_uid != self._user:
+            if directory.stat().st_uid != self._user:
                 return None
-            fields = (folder / "stat").read_text().rpartition(")")[2].split()
-            arguments = (folder / "cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")
+            fields = (directory / "stat").read_text().rpartition(")")[2].split()
+            arguments = (directory / "cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")
         except OSError:
             return None
         return None if fields[0] in "ZX" else Process(pid, int(fields[1]), int(fields[19]), tuple(arguments))
 
     def all(self) -> Iterator[Process]:
-        """Every living process of our user."""
+        """Yield every running process of the current user."""
         for entry in self._root.iterdir():
             if entry.name.isdecimal() and (process := self.find(int(entry.name))):
                 yield process
 
     def with_children(self, parent: Process) -> list[Process]:
-        """A process and its children."""
+        """Return a process followed by its children."""
         return [parent, *(process for process in self.all() if process.parent == parent.pid)]
 
     def listens(self, process: Process, address: str, port: int) -> bool:
-        """Whether a process holds the listening TCP socket of an address."""
+        """Return whether a process holds the listening TCP socket for an address."""
         sockets = {f"socket:[{inode}]" for inode in self._listening(address, port)}
         with contextlib.suppress(OSError):
             for entry in (self._root / str(process.pid) / "fd").iterdir():
@@ -85,7 +85,7 @@ class ProcessTable:
         return False
 
     def _listening(self, address: str, port: int) -> Iterator[str]:
-        """Inodes of the sockets that listen there; addresses in ``/proc/net/tcp`` are words in this host's order."""
+        """Yield the inodes of the sockets listening on an address. ``/proc/net/tcp`` uses host byte order."""
         packed = ipaddress.ip_address(address).packed
         words = b"".join(packed[at : at + 4][::-1] for at in range(0, len(packed), 4)).hex().upper()
         table = self._root / "net" / ("tcp" if len(packed) == 4 else "tcp6")
@@ -95,7 +95,7 @@ class ProcessTable:
                 yield fields[9]
 
     def catches(self, process: Process, number: signal.Signals) -> bool:
-        """Whether a process has a handler for a signal."""
+        """Return whether a process has a handler for a signal."""
         with contextlib.suppress(OSError):
             for line in (self._root / str(process.pid) / "status").read_text().splitlines():
                 if line.startswith("SigCgt:"):
@@ -103,10 +103,10 @@ class ProcessTable:
         return False
 
     def supervisor(self, node: str, url: str) -> Process:
-        """The proven supervisor of a node.
+        """Return the verified supervisor of a node.
 
         Raises:
-            CannotAct: there is none; the text says what is missing.
+            InjectionError: no process passes the checks. The message names the check that failed.
         """
         parts = urlsplit(url)
         try:
@@ -114,63 +114,63 @@ class ProcessTable:
             if not ipaddress.ip_address(address).is_loopback:
                 raise ValueError
         except ValueError:
-            raise InjectionError(f"{node} is at {url}, which is not on loopback") from None
+            raise InjectionError(f"{node} is at {url}, which is not a loopback address") from None
         for process in self.all():
             if is_node(process.arguments, node) and self.listens(process, address, port):
                 self.runner(process)
                 return process
-        raise InjectionError(f"no `discovery serve --id {node}` of this user listens at {url}")
+        raise InjectionError(f"no `discovery serve --id {node}` process of this user is listening at {url}")
 
     def runner(self, supervisor: Process) -> Process:
-        """The proven runner that a supervisor is a child of. Raises :class:`InjectionError`."""
+        """Return the verified runner that is a supervisor's parent. Raises :class:`InjectionError`."""
         parent = self.find(supervisor.parent)
         if parent is None or not is_runner(parent.arguments):
             raise InjectionError(f"process {supervisor.pid} was not started by `make run`")
         if not self.catches(parent, signal.SIGUSR1):
-            raise InjectionError(f"the runner {parent.pid} cannot start its processes again")
+            raise InjectionError(f"runner {parent.pid} cannot restart nodes: it does not handle SIGUSR1")
         return parent
 
 
 def is_node(arguments: Sequence[str], node: str) -> bool:
-    """Whether that is the command line of ``discovery serve --id NODE``, run by an interpreter or directly."""
+    """Return whether a command line is ``discovery serve --id NODE``, run directly or by an interpreter."""
     before = [Path(word).name for word in arguments[: arguments.index("serve")]] if "serve" in arguments else []
-    named = any(pair == ("--id", node) for pair in pairwise(arguments))
-    return before[-1:] == ["discovery"] and named
+    has_id = any(pair == ("--id", node) for pair in pairwise(arguments))
+    return before[-1:] == ["discovery"] and has_id
 
 
 def is_runner(arguments: Sequence[str]) -> bool:
-    """Whether that is the command line of a Procfile runner of ours."""
+    """Return whether a command line is that of this project's Procfile runner."""
     return any(pair in {("-m", name) for name in RUNNERS} for pair in pairwise(arguments))
 
 
 class LocalInjector:
-    """Acts on the nodes of the Procfile's runner.
+    """A fault injector that signals the nodes of the Procfile runner.
 
     Args:
-        urls: node → HTTP URL.
+        urls: the HTTP URL of each node.
 
     Raises:
-        CannotAct: one of the nodes cannot be proven to be one.
+        InjectionError: a node's processes cannot be verified.
     """
 
-    description = "signals to the processes of the Procfile's runner on this host"
+    description = "signals to the local `make run` processes"
 
     def __init__(self, urls: Mapping[str, str], processes: ProcessTable | None = None) -> None:
         self._urls = urls
         self._processes = processes or ProcessTable()
         runners = {node: self._processes.runner(self._processes.supervisor(node, url)) for node, url in urls.items()}
         if len(set(runners.values())) != 1:
-            raise InjectionError("the nodes belong to several runners")
+            raise InjectionError("the nodes belong to different runners")
         self._runner = next(iter(runners.values()))
         self.processes = {node: self._processes.supervisor(node, url).pid for node, url in urls.items()}
 
     def actions(self, node: str) -> frozenset[str]:
-        """All but a partition."""
+        """Return every action except ``partition`` and ``heal``."""
         return ACTIONS if node in self._urls else frozenset()
 
-    async def perform(self, act: str, node: str) -> None:
-        """Do it, and wait until it is done. Raises :class:`InjectionError`."""
-        match act:
+    async def perform(self, action: str, node: str) -> None:
+        """Perform an action and wait for it to complete. Raises :class:`InjectionError`."""
+        match action:
             case "kill":
                 await self._terminate(node, signal.SIGKILL, KILL_TIMEOUT_S, include_children=True)
             case "stop":
@@ -178,25 +178,25 @@ class LocalInjector:
             case "start":
                 await self._start(node)
             case "pause" | "resume":
-                number = signal.SIGSTOP if act == "pause" else signal.SIGCONT
+                number = signal.SIGSTOP if action == "pause" else signal.SIGCONT
                 for process in await self._node_processes(node):
                     self._signal(process, number)
             case _:
-                raise InjectionError(f"cannot {act} {node} on this host")
+                raise InjectionError(f"cannot {action} {node} on this host")
 
     async def _terminate(self, node: str, number: signal.Signals, timeout_s: float, *, include_children: bool) -> None:
-        """The supervisor first: it must not start again what dies."""
-        family = await self._node_processes(node)
-        for process in family if include_children else family[:1]:
+        """Signal a node and wait for it to exit. The supervisor goes first, so that it cannot restart its children."""
+        processes = await self._node_processes(node)
+        for process in processes if include_children else processes[:1]:
             self._signal(process, number)
         deadline = time.monotonic() + timeout_s
-        while any(map(self._is_alive, family)):
+        while any(map(self._is_alive, processes)):
             if time.monotonic() > deadline:
-                raise InjectionError(f"{node} did not end within {timeout_s:g} s")
+                raise InjectionError(f"{node} did not exit within {timeout_s:g} s")
             await asyncio.sleep(POLL_S)
 
     async def _start(self, node: str) -> None:
-        """Ask the runner, again and again: it may not have noticed yet that the process is dead."""
+        """Signal the runner until the node runs. The runner may not have noticed the exit at the first signal."""
         deadline = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline:
             self._signal(self._runner, signal.SIGUSR1)
@@ -204,10 +204,10 @@ class LocalInjector:
                 if await asyncio.to_thread(self._is_running, node):
                     return
                 await asyncio.sleep(SCAN_INTERVAL_S)
-        raise InjectionError(f"the runner {self._runner.pid} did not start {node} again")
+        raise InjectionError(f"runner {self._runner.pid} did not restart {node}")
 
     async def _node_processes(self, node: str) -> list[Process]:
-        """The proven supervisor and its children; in a thread, because the drill's clients must not stall meanwhile."""
+        """Return the verified supervisor and its children. Scans in a thread, so that the workload does not stall."""
 
         def find() -> list[Process]:
             return self._processes.with_children(self._processes.supervisor(node, self._urls[node]))
@@ -219,11 +219,11 @@ class LocalInjector:
         return any(is_node(process.arguments, node) for process in processes)
 
     def _is_alive(self, process: Process) -> bool:
-        found = self._processes.find(process.pid)
-        return found is not None and found.start == process.start
+        current = self._processes.find(process.pid)
+        return current is not None and current.start == process.start
 
     def _signal(self, process: Process, number: signal.Signals) -> None:
-        """Signal that very process, or none."""
+        """Signal a process, unless it has exited or its pid has been reused."""
         try:
             pidfd = os.pidfd_open(process.pid)
         except ProcessLookupError:
@@ -233,7 +233,7 @@ class LocalInjector:
                 signal.pidfd_send_signal(pidfd, number)
         except ProcessLookupError:
             return
-        except PermissionError as problem:
-            raise InjectionError(f"{number.name} to process {process.pid}: {problem.strerror}") from problem
+        except PermissionError as error:
+            raise InjectionError(f"cannot send {number.name} to process {process.pid}: {error.strerror}") from error
         finally:
             os.close(pidfd)

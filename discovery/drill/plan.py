@@ -1,12 +1,12 @@
-"""What the operator tells a drill in its TOML file: a command for each act, and where the nodes are. Pure.
+"""The drill's TOML configuration file: a command for each action, and optional node addresses. No I/O.
 
 ::
 
-    [commands]                    # for every node; {id} is the node's id
+    [commands]                    # for every node; {id} is replaced by the node id
     kill = "ssh {id} sudo systemctl kill -s KILL discovery"
-    [nodes.n1]                    # for one node, before those for every node
+    [nodes.n1]                    # overrides for one node
     kill = ["ssh", "10.0.0.1", "…"]
-    dns = "10.0.0.1:53"           # where the catalogue says something that cannot be reached from here
+    dns = "10.0.0.1:53"           # if the address in the catalog is not reachable from here
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ CommandLine = str | list[str]
 
 
 class InvalidPlan(ValueError):
-    """The file is none; the text says where."""
+    """The plan file is invalid, or it does not support a requested scenario."""
 
 
 class Commands(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A command line for each act, as one string (split as a shell would, but no shell runs it) or as a list."""
+    """A command for each action, as a list or as a string with shell quoting. No shell runs the commands."""
 
     kill: CommandLine | None = None
     start: CommandLine | None = None
@@ -39,52 +39,52 @@ class Commands(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Node(Commands, frozen=True, forbid_unknown_fields=True):
-    """One node: its own commands and addresses."""
+    """The commands and addresses of one node."""
 
     http: str = ""
     dns: str = ""
 
 
 class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The whole file. ``timeout``: seconds that a command may take; ``zone``: if the catalogue does not show it."""
+    """The plan file. ``timeout`` limits each command, in seconds. ``zone`` overrides the zone in the catalog."""
 
     commands: Commands = Commands()
     nodes: dict[str, Node] = {}
     timeout: float = 60.0
     zone: str = ""
 
-    def command(self, act: str, node: str) -> list[str] | None:
-        """The command line for an act on a node, or ``None``."""
-        line = getattr(self.nodes.get(node), act, None) or getattr(self.commands, act)
+    def command(self, action: str, node: str) -> list[str] | None:
+        """Return the command for an action on a node, or ``None`` if there is none."""
+        line = getattr(self.nodes.get(node), action, None) or getattr(self.commands, action)
         if line is None:
             return None
         words = shlex.split(line) if isinstance(line, str) else line
         return [word.replace("{id}", node) for word in words]
 
     def actions(self, node: str) -> frozenset[str]:
-        """What can be done to a node."""
-        return frozenset(act for act in ACTIONS if self.command(act, node))
+        """Return the actions that have a command for a node."""
+        return frozenset(action for action in ACTIONS if self.command(action, node))
 
 
 def parse(text: str) -> Plan:
-    """A plan from the text of its file.
+    """Parse a plan file.
 
     Raises:
-        BadPlan: no TOML, an unknown key, a value of another kind, an act without the one that undoes it.
+        InvalidPlan: the TOML is invalid, a key is unknown, a value has the wrong type, or a fault has no undo command.
     """
     try:
         plan = msgspec.convert(tomllib.loads(text), Plan)
-        for where in ("", *plan.nodes):
-            _check(plan, where)
-    except ValueError as problem:  # TOMLDecodeError, ValidationError and what shlex raises are all ValueErrors
-        raise InvalidPlan(str(problem)) from problem
+        for node in ("", *plan.nodes):
+            _check(plan, node)
+    except ValueError as error:  # covers TOMLDecodeError, ValidationError and shlex errors
+        raise InvalidPlan(str(error)) from error
     return plan
 
 
 def _check(plan: Plan, node: str) -> None:
-    """Whatever breaks a node must be known to be undone."""
-    acts = plan.actions(node)
-    for act, undo in UNDO.items():
-        if act in acts and undo not in acts:
-            where = f"nodes.{node}" if node else "commands"
-            raise ValueError(f"{where}: {act!r} without {undo!r}: the drill could not bring the node back")
+    """Check that every fault has a command that undoes it."""
+    actions = plan.actions(node)
+    for action, undo in UNDO.items():
+        if action in actions and undo not in actions:
+            section = f"nodes.{node}" if node else "commands"
+            raise ValueError(f"{section}: {action!r} without {undo!r}: the drill could not restore the node")

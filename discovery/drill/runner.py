@@ -1,7 +1,7 @@
-"""A whole drill: look, ask for leave, let the load loose, play one scenario after the other, clean up, report.
+"""Run a drill: check the cluster, get confirmation, start the workload, run the scenarios, clean up and report.
 
-Whatever happens on the way — a failed command, a lost cluster, Ctrl-C — the nodes that it broke are brought back. Who
-calls it off gets the report of what was measured until then.
+The drill undoes its faults even after a failed command, an unreachable cluster or Ctrl-C. An interrupted drill still
+reports what it measured.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ LOCK_KEY: Final = "drill/lock"
 LOCK_TTL_S: Final = 60
 LOCK_RENEW_S: Final = 10.0
 CLEANUP_TIMEOUT_S: Final = 30.0
-INTERRUPTED: Final = "called off before its end"
+INTERRUPTED: Final = "interrupted"
 
 
 class Interrupted(Exception):
-    """Somebody wants the drill to end."""
+    """The user interrupted the drill."""
 
 
 @dataclass(frozen=True)
 class DrillOptions:
-    """What was asked for.
+    """The options of a drill.
 
     Args:
-        names: of scenarios; ``all`` stands for every one that is possible here.
-        plan: the operator's file; ``None``: the drill acts by itself on a Procfile cluster.
+        names: the scenario names. ``all`` selects every scenario that can run on this cluster.
+        plan: the parsed ``--config`` file. If ``None``, the drill signals the processes of a local Procfile cluster.
     """
 
     names: Sequence[str]
@@ -61,7 +61,7 @@ class DrillOptions:
 
 @dataclass(frozen=True)
 class Selection:
-    """What will be played, and what not and why."""
+    """The scenarios to run, and the skipped ones with their reasons."""
 
     target: TargetCluster
     injector: FaultInjector | None
@@ -70,7 +70,7 @@ class Selection:
 
     @property
     def injects_faults(self) -> bool:
-        """Whether anything is done to a node."""
+        """Whether a scenario kills, freezes, stops or partitions a node."""
         return any(scenario.actions for scenario in self.scenarios)
 
     @property
@@ -82,102 +82,114 @@ class Selection:
 async def run_drill(
     options: DrillOptions, confirm: Callable[[Selection], None], progress: Callable[[str], None], stop: asyncio.Event
 ) -> Report:
-    """The whole drill.
+    """Run a drill and return its report.
 
     Args:
-        leave: asked before anything is written or broken; raises to call it off.
-        say: takes each line of progress.
-        stop: once set, the scenario under way is broken off, and what was measured is reported.
+        confirm: called before anything is written or broken. It raises to cancel the drill.
+        progress: called with each progress line.
+        stop: when set, the current scenario is aborted and the results so far are reported.
 
     Raises:
-        Unfit: the cluster is not healthy, or another drill runs on it.
-        BadPlan: a scenario was named that cannot be played here.
+        ClusterError: the cluster is unhealthy, or another drill is running on it.
+        InvalidPlan: a requested scenario cannot run on this cluster.
     """
     async with session(options.token) as http:
         target = await discover_cluster(http, options.servers, options.plan or Plan())
         if problems := await target.problems():
-            raise ClusterError("it is not healthy: " + "; ".join(problems))
-        chosen = select_scenarios(options, target)
-        confirm(chosen)
-        run = secrets.token_hex(3)
-        async with _drill_lock(target, run, progress):
-            stage = DrillContext(target, chosen.injector, options.scale, run, progress)
-            return await _run_scenarios(options, chosen, stage, stop)
+            raise ClusterError("the cluster is not healthy: " + "; ".join(problems))
+        selection = select_scenarios(options, target)
+        confirm(selection)
+        run_id = secrets.token_hex(3)
+        async with _drill_lock(target, run_id, progress):
+            context = DrillContext(target, selection.injector, options.scale, run_id, progress)
+            return await _run_scenarios(options, selection, context, stop)
 
 
-def select_scenarios(order: DrillOptions, target: TargetCluster) -> Selection:
-    """Which scenarios can be played, and who acts. Raises :class:`InvalidPlan` when a named one, or none, can."""
-    wanted = list(SCENARIOS) if "all" in order.names else list(dict.fromkeys(order.names))
-    actor, why = _select_injector(order, target) if any(SCENARIOS[name].actions for name in wanted) else (None, "")
-    reasons = {name: _skip_reason(SCENARIOS[name], target, actor, why) for name in wanted}
-    if refused := [f"{name}: {reason}" for name, reason in reasons.items() if reason and name in order.names]:
-        raise InvalidPlan("; ".join(refused))
-    if actor is None and why:
-        raise InvalidPlan(why)
+def select_scenarios(options: DrillOptions, target: TargetCluster) -> Selection:
+    """Select the scenarios and the fault injector.
+
+    Raises:
+        InvalidPlan: an explicitly named scenario cannot run, or an injector is needed and none is available.
+    """
+    names = list(SCENARIOS) if "all" in options.names else list(dict.fromkeys(options.names))
+    injector, injector_error = (
+        _select_injector(options, target) if any(SCENARIOS[name].actions for name in names) else (None, "")
+    )
+    reasons = {name: _skip_reason(SCENARIOS[name], target, injector, injector_error) for name in names}
+    if errors := [f"{name}: {reason}" for name, reason in reasons.items() if reason and name in options.names]:
+        raise InvalidPlan("; ".join(errors))
+    if injector is None and injector_error:
+        raise InvalidPlan(injector_error)
     scenarios = [SCENARIOS[name] for name, reason in reasons.items() if not reason]
     skipped = [Result(n, SCENARIOS[n].title, "", skipped=reason) for n, reason in reasons.items() if reason]
-    return Selection(target, actor, scenarios, skipped)
+    return Selection(target, injector, scenarios, skipped)
 
 
-def _select_injector(order: DrillOptions, target: TargetCluster) -> tuple[FaultInjector | None, str]:
-    if order.plan is not None:
-        return CommandInjector(order.plan), ""
+def _select_injector(options: DrillOptions, target: TargetCluster) -> tuple[FaultInjector | None, str]:
+    if options.plan is not None:
+        return CommandInjector(options.plan), ""
     try:
-        return LocalInjector({place.node: place.url for place in target.nodes.values()}), ""
-    except (InjectionError, OSError) as problem:
-        return None, f"this is not the cluster of `make run` ({problem}): say with --config how to kill its nodes"
+        return LocalInjector({address.node: address.url for address in target.nodes.values()}), ""
+    except (InjectionError, OSError) as error:
+        return None, f"this is not a `make run` cluster ({error}): pass --config with commands to kill its nodes"
 
 
-def _skip_reason(scenario: Scenario, target: TargetCluster, actor: FaultInjector | None, why: str) -> str:
-    """Why a scenario cannot be played here, or nothing."""
+def _skip_reason(scenario: Scenario, target: TargetCluster, injector: FaultInjector | None, injector_error: str) -> str:
+    """Return the reason why a scenario cannot run on this cluster, or an empty string if it can."""
     if len(target.nodes) < scenario.min_nodes:
         return f"needs {scenario.min_nodes} nodes, the cluster has {len(target.nodes)}"
-    if scenario.actions and actor is None:
-        return why
+    if scenario.actions and injector is None:
+        return injector_error
     for node in target.nodes:
-        if missing := sorted(scenario.actions - (actor.actions(node) if actor else frozenset())):
-            return f"there is no command to {' or '.join(missing)} {node}"
+        if missing := sorted(scenario.actions - (injector.actions(node) if injector else frozenset())):
+            return f"no command configured to {' or '.join(missing)} {node}"
     return ""
 
 
-async def _run_scenarios(order: DrillOptions, chosen: Selection, stage: DrillContext, stop: asyncio.Event) -> Report:
-    started, began = datetime.now(UTC), time.monotonic()
+async def _run_scenarios(
+    options: DrillOptions, selection: Selection, context: DrillContext, stop: asyncio.Event
+) -> Report:
+    started_at, started = datetime.now(UTC), time.monotonic()
     results: list[Result] = []
     try:
-        async with stage.load():
-            for scenario in chosen.scenarios:
+        async with context.load():
+            for scenario in selection.scenarios:
                 if stop.is_set():
                     break
-                results.append(await _run_scenario(scenario, stage, order, stop))
+                results.append(await _run_scenario(scenario, context, options, stop))
                 if results[-1].failure:
                     break
     finally:
-        await asyncio.shield(asyncio.ensure_future(_clean_up(stage)))
-    why = "called off" if stop.is_set() else "the one before did not end well"
-    results += [Result(one.name, one.title, "", skipped=why) for one in chosen.scenarios[len(results) :]]
-    replies = [reply for probe in stage.probes.values() for found in probe.replies.values() for reply in found]
+        await asyncio.shield(asyncio.ensure_future(_clean_up(context)))
+    reason = "drill interrupted" if stop.is_set() else "an earlier scenario did not complete"
+    results += [
+        Result(skipped.name, skipped.title, "", skipped=reason) for skipped in selection.scenarios[len(results) :]
+    ]
+    replies = [reply for probe in context.probes.values() for by_name in probe.replies.values() for reply in by_name]
     return Report(
         __version__,
-        started.isoformat(timespec="seconds"),
-        time.monotonic() - began,
-        {place.node: place.url for place in chosen.target.nodes.values()},
-        chosen.target.zone,
-        chosen.injector.description if chosen.injector else "nothing is done to a node",
-        len(stage.writers.acknowledged()),
+        started_at.isoformat(timespec="seconds"),
+        time.monotonic() - started,
+        {address.node: address.url for address in selection.target.nodes.values()},
+        selection.target.zone,
+        selection.injector.description if selection.injector else "none",
+        len(context.writers.acknowledged()),
         sum(map(is_answer, replies)),
-        [*results, *chosen.skipped],
+        [*results, *selection.skipped],
         called_off=stop.is_set(),
     )
 
 
-async def _run_scenario(scenario: Scenario, stage: DrillContext, order: DrillOptions, stop: asyncio.Event) -> Result:
-    """One scenario from a healthy cluster to a healthy cluster."""
-    stage.progress(f"{scenario.name}: {scenario.title.lower()}")
-    await stage.start_scenario()
+async def _run_scenario(
+    scenario: Scenario, context: DrillContext, options: DrillOptions, stop: asyncio.Event
+) -> Result:
+    """Run one scenario, wait until the cluster is healthy again, and evaluate the observations."""
+    context.progress(f"{scenario.name}: {scenario.title.lower()}")
+    await context.start_scenario()
     failure = ""
     try:
-        await _run_until(stop, scenario.run(stage))
-        await stage.target.wait_healthy(CLEANUP_TIMEOUT_S)
+        await _run_until(stop, scenario.run(context))
+        await context.target.wait_healthy(CLEANUP_TIMEOUT_S)
     except (
         Interrupted,
         InjectionError,
@@ -186,70 +198,70 @@ async def _run_scenario(scenario: Scenario, stage: DrillContext, order: DrillOpt
         aiohttp.ClientError,
         OSError,
         TimeoutError,
-    ) as problem:
-        failure = f"{problem or type(problem).__name__}"
-        if isinstance(problem, RequestDenied) and scenario.floods and scenario.name not in order.names:
-            stage.progress(f"  skipped: {failure}")
+    ) as error:
+        failure = f"{error or type(error).__name__}"
+        if isinstance(error, RequestDenied) and scenario.floods and scenario.name not in options.names:
+            context.progress(f"  skipped: {failure}")
             return Result(scenario.name, scenario.title, "", skipped=failure)
-        stage.progress(f"  it did not come to its end: {failure}")
-        await stage.restore(CLEANUP_TIMEOUT_S)
+        context.progress(f"  scenario did not complete: {failure}")
+        await context.restore(CLEANUP_TIMEOUT_S)
     try:
-        evidence = await stage.collect_observations()
-    except ClusterError as problem:
-        return Result(scenario.name, scenario.title, "", failure=failure or str(problem))
+        observations = await context.collect_observations()
+    except ClusterError as error:
+        return Result(scenario.name, scenario.title, "", failure=failure or str(error))
     result = Result(
         scenario.name,
         scenario.title,
         "" if failure else scenario.description,
-        evaluate(scenario.name, evidence, order.limits),
-        build_timeline(evidence, stage.log.marks, stage.leader_terms),
+        evaluate(scenario.name, observations, options.limits),
+        build_timeline(observations, context.log.marks, context.leader_terms),
         failure=failure,
     )
-    stage.progress(f"  {result.verdict}")
+    context.progress(f"  {result.verdict}")
     return result
 
 
 async def _run_until(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:
-    """Do the work until ``stop`` is set. Raises :class:`Interrupted` then, and whatever the work raises."""
-    working, stopping = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
+    """Await ``work``. If ``stop`` is set first, cancel it and raise :class:`Interrupted`."""
+    work_task, stop_task = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
     try:
-        await asyncio.wait((working, stopping), return_when=asyncio.FIRST_COMPLETED)
-        if not working.done():
+        await asyncio.wait((work_task, stop_task), return_when=asyncio.FIRST_COMPLETED)
+        if not work_task.done():
             raise Interrupted(INTERRUPTED)
-        await working
+        await work_task
     finally:
-        for task in (working, stopping):
+        for task in (work_task, stop_task):
             task.cancel()
-        await asyncio.gather(working, stopping, return_exceptions=True)
+        await asyncio.gather(work_task, stop_task, return_exceptions=True)
 
 
-async def _clean_up(stage: DrillContext) -> None:
-    """Bring back what is broken, and remove what was created; what cannot be removed goes with its leases."""
-    await stage.restore()
+async def _clean_up(context: DrillContext) -> None:
+    """Undo the remaining faults and deregister the live instances. Any that remain expire with their leases."""
+    await context.restore()
     with contextlib.suppress(TimeoutError, ClusterError):
         async with asyncio.timeout(CLEANUP_TIMEOUT_S):
-            await stage.live_instances.deregister(stage.target.http)
+            await context.live_instances.deregister(context.target.http)
 
 
 @asynccontextmanager
-async def _drill_lock(target: TargetCluster, run: str, say: Callable[[str], None]) -> AsyncIterator[None]:
-    """Hold the lock of all drills on this cluster; remove the keys of this one, and of any that was killed before.
+async def _drill_lock(target: TargetCluster, run_id: str, progress: Callable[[str], None]) -> AsyncIterator[None]:
+    """Hold the cluster-wide drill lock. Delete leftover drill keys on entry, and this drill's keys on exit.
 
     Raises:
-        Unfit: another drill holds it.
+        ClusterError: another drill holds the lock.
     """
     lease = (await _send(target, "POST", "/api/v1/leases", json={"ttl": LOCK_TTL_S})).get("id")
-    taken = await _send(target, "PUT", f"/api/v1/kv/{LOCK_KEY}?lease={lease}&if_revision=0", data=run.encode())
-    if "revision" not in taken:
+    response = await _send(target, "PUT", f"/api/v1/kv/{LOCK_KEY}?lease={lease}&if_revision=0", data=run_id.encode())
+    if "revision" not in response:
         await _send(target, "DELETE", f"/api/v1/leases/{lease}")
-        raise ClusterError(f"another drill runs on this cluster; if none does, its lock goes within {LOCK_TTL_S} s")
-    keeping = asyncio.create_task(_renew_lock(target, f"/api/v1/leases/{lease}"))
+        raise ClusterError(f"another drill is running; if it was killed, its lock expires within {LOCK_TTL_S} s")
+    renewal = asyncio.create_task(_renew_lock(target, f"/api/v1/leases/{lease}"))
     try:
-        await _remove_writes(target, say)
+        await _remove_writes(target, progress)
         yield
     finally:
-        keeping.cancel()
-        await asyncio.shield(asyncio.ensure_future(_unlock(target, f"/api/v1/leases/{lease}", say)))
+        renewal.cancel()
+        await asyncio.shield(asyncio.ensure_future(_unlock(target, f"/api/v1/leases/{lease}", progress)))
 
 
 async def _renew_lock(target: TargetCluster, path: str) -> None:
@@ -259,32 +271,35 @@ async def _renew_lock(target: TargetCluster, path: str) -> None:
             await _send(target, "PUT", path)
 
 
-async def _unlock(target: TargetCluster, path: str, say: Callable[[str], None]) -> None:
+async def _unlock(target: TargetCluster, path: str, progress: Callable[[str], None]) -> None:
     with contextlib.suppress(ClusterError):
-        await _remove_writes(target, say)
+        await _remove_writes(target, progress)
         await remove_exemptions(target, NAMESPACE)
         await _send(target, "DELETE", path)
 
 
-async def _remove_writes(target: TargetCluster, say: Callable[[str], None]) -> None:
-    """In steps, as very many are not removed at once; a cluster of feature level 1 knows neither bound nor steps."""
+async def _remove_writes(target: TargetCluster, progress: Callable[[str], None]) -> None:
+    """Delete the drill keys in batches, because a request can delete only so many.
+
+    A cluster at feature level 1 has no such limit and rejects the ``limit`` parameter with 409.
+    """
     path, more = f"/api/v1/kv/{KEY_PREFIX}/?prefix=true", True
     while more:
         status, body = await target.request("DELETE", f"{path}&limit={DELETIONS_PER_COMMAND_MAX}")
         if status == 409:
             status, body = await target.request("DELETE", path)
         if status >= 300:
-            say(f"COULD NOT remove the keys below {KEY_PREFIX}/, do it by hand: {body.get('detail') or status}")
+            progress(f"FAILED to delete the keys under {KEY_PREFIX}/; do it manually: {body.get('detail') or status}")
         more = status < 300 and bool(body.get("more"))
 
 
 async def _send(
     target: TargetCluster, method: str, path: str, json: object = None, data: bytes | None = None
 ) -> dict[str, object]:
-    """A request to the first node that can serve it; an empty answer when it is refused with a 4xx.
+    """Send a request to the first node that can serve it. Return the body, or an empty dict after a 4xx status.
 
     Raises:
-        Unfit: no node could.
+        ClusterError: every node failed.
     """
     status, body = await target.request(method, path, json, data)
     return body if status < 300 else {}

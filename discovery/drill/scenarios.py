@@ -1,4 +1,4 @@
-"""The scenarios: what each does to the cluster. What is measured meanwhile is the same for all."""
+"""The drill scenarios. Each one injects a different fault; the measurements are the same for all."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ BEFORE_KILL_S: Final = 1.0
 
 @dataclass(frozen=True)
 class Scenario:
-    """One rehearsal.
+    """One drill scenario.
 
     Args:
-        title: what happens, for a manager.
-        story: what is done and what must hold, for a manager.
-        acts: what must be possible to do to every node.
-        nodes: how many the cluster needs at least.
-        floods: whether it overloads the nodes, which needs confirmation as ``acts`` do.
+        title: a heading for the report.
+        description: what the scenario did and what it requires of the cluster, for the report.
+        actions: the injector actions that it needs for every node.
+        min_nodes: the minimum cluster size.
+        floods: whether it overloads the nodes, which needs confirmation as ``actions`` do.
     """
 
     name: str
@@ -36,158 +36,158 @@ class Scenario:
     floods: bool = False
 
 
-async def _leader_kill(stage: DrillContext) -> None:
-    """The hardest moment: what stopped heartbeating a second ago must still be noticed by the next leader."""
-    for _ in range(stage.scale.rounds):
-        fleet = await stage.register_group(SMALL_GROUP_SIZE, stage.scale.expiring_ttl_s)
-        leader = await stage.leader()
-        await stage.stop_heartbeats(fleet)
+async def _leader_kill(context: DrillContext) -> None:
+    """Kill the leader a second after some heartbeats stop. The next leader must still evict those instances."""
+    for _ in range(context.scale.rounds):
+        group = await context.register_group(SMALL_GROUP_SIZE, context.scale.expiring_ttl_s)
+        leader = await context.leader()
+        await context.stop_heartbeats(group)
         await asyncio.sleep(BEFORE_KILL_S)
-        await stage.inject("kill", leader, f"kill the leader {leader}")
-        await stage.wait_for_removal(fleet, "leader-kill", without=leader)
-        await asyncio.sleep(stage.scale.settle_s)
-        await stage.recover(leader)
-        await asyncio.sleep(stage.scale.settle_s)
+        await context.inject("kill", leader, f"kill the leader {leader}")
+        await context.wait_for_removal(group, "leader-kill", skip_node=leader)
+        await asyncio.sleep(context.scale.settle_s)
+        await context.recover(leader)
+        await asyncio.sleep(context.scale.settle_s)
 
 
-async def _leader_pause(stage: DrillContext) -> None:
-    for _ in range(stage.scale.rounds):
-        leader = await stage.leader()
-        await stage.inject("pause", leader, f"freeze the leader {leader}")
-        await stage.hold_fault(leader)
-        await stage.recover(leader)
-        await asyncio.sleep(stage.scale.settle_s)
+async def _leader_pause(context: DrillContext) -> None:
+    for _ in range(context.scale.rounds):
+        leader = await context.leader()
+        await context.inject("pause", leader, f"freeze the leader {leader}")
+        await context.hold_fault(leader)
+        await context.recover(leader)
+        await asyncio.sleep(context.scale.settle_s)
 
 
-async def _partition(stage: DrillContext) -> None:
-    for _ in range(stage.scale.rounds):
-        leader = await stage.leader()
-        await stage.inject("partition", leader, f"cut the leader {leader} off")
-        await stage.hold_fault(leader)
-        await stage.recover(leader)
-        await asyncio.sleep(stage.scale.settle_s)
+async def _partition(context: DrillContext) -> None:
+    for _ in range(context.scale.rounds):
+        leader = await context.leader()
+        await context.inject("partition", leader, f"isolate the leader {leader}")
+        await context.hold_fault(leader)
+        await context.recover(leader)
+        await asyncio.sleep(context.scale.settle_s)
 
 
-async def _node_kill(stage: DrillContext) -> None:
-    for _ in range(stage.scale.rounds):
-        node = await stage.follower()
-        await stage.inject("kill", node, f"kill the follower {node}")
-        await asyncio.sleep(stage.scale.settle_s)
-        await stage.recover(node)
-        await asyncio.sleep(stage.scale.settle_s)
+async def _node_kill(context: DrillContext) -> None:
+    for _ in range(context.scale.rounds):
+        node = await context.follower()
+        await context.inject("kill", node, f"kill the follower {node}")
+        await asyncio.sleep(context.scale.settle_s)
+        await context.recover(node)
+        await asyncio.sleep(context.scale.settle_s)
 
 
-async def _heartbeat_stop(stage: DrillContext) -> None:
-    for _ in range(stage.scale.rounds):
-        fleet = await stage.register_group(SMALL_GROUP_SIZE, stage.scale.expiring_ttl_s)
-        await stage.stop_heartbeats(fleet)
-        await stage.wait_for_removal(fleet, "heartbeat-stop")
+async def _heartbeat_stop(context: DrillContext) -> None:
+    for _ in range(context.scale.rounds):
+        group = await context.register_group(SMALL_GROUP_SIZE, context.scale.expiring_ttl_s)
+        await context.stop_heartbeats(group)
+        await context.wait_for_removal(group, "heartbeat-stop")
 
 
-async def _mass_expiry(stage: DrillContext) -> None:
-    fleet = await stage.register_group(stage.scale.mass, stage.scale.expiring_ttl_s)
-    await stage.stop_heartbeats(fleet)
-    await stage.wait_for_removal(fleet, "mass-expiry")
+async def _mass_expiry(context: DrillContext) -> None:
+    group = await context.register_group(context.scale.mass, context.scale.expiring_ttl_s)
+    await context.stop_heartbeats(group)
+    await context.wait_for_removal(group, "mass-expiry")
 
 
-async def _read_storm(stage: DrillContext) -> None:
+async def _read_storm(context: DrillContext) -> None:
     """Flood the leader, then a follower. A few instances die during each storm and must still be evicted."""
-    scale, target = stage.scale, stage.target
-    service = LargeService(target, f"drill-storm-{stage.run_id}", scale.storm_instances)
+    scale, target = context.scale, context.target
+    service = LargeService(target, f"drill-storm-{context.run_id}", scale.storm_instances)
     async with service.registered():
-        nodes = {"leader": await stage.leader()}
+        nodes = {"leader": await context.leader()}
         if len(target.nodes) > 1:
-            nodes["follower"] = await stage.follower()
+            nodes["follower"] = await context.follower()
         first_term = await target.term()
         for role, node in nodes.items():
             async with service.storm(node, scale.readers) as reads:
                 end = time.monotonic() + scale.storm_s
-                stage.mark(f"{scale.readers:,} clients list {scale.storm_instances:,} instances at the {role} {node}")
-                fleet = await stage.register_group(SMALL_GROUP_SIZE, scale.ttl_s)
-                await stage.stop_heartbeats(fleet)
-                await stage.wait_for_removal(fleet, "read-storm")
+                context.mark(f"{scale.readers:,} clients list {scale.storm_instances:,} instances at the {role} {node}")
+                group = await context.register_group(SMALL_GROUP_SIZE, scale.ttl_s)
+                await context.stop_heartbeats(group)
+                await context.wait_for_removal(group, "read-storm")
                 await asyncio.sleep(end - time.monotonic())
-            stage.log.reads |= reads
-            stage.mark(f"{node} answered {sum(counts.answered for counts in reads.values()):,} reads", act=False)
-            stage.log.elections = max(stage.log.elections, await target.term() - first_term)
+            context.log.reads |= reads
+            context.mark(f"{node} answered {sum(counts.answered for counts in reads.values()):,} reads", act=False)
+            context.log.elections = max(context.log.elections, await target.term() - first_term)
 
 
-async def _rolling_restart(stage: DrillContext) -> None:
-    """The leader last, so that leadership changes once."""
-    leader = await stage.leader()
-    for node in sorted(stage.target.nodes, key=lambda node: (node == leader, node)):
-        await stage.inject("stop", node, f"stop {node}")
-        await stage.recover(node)
-        await asyncio.sleep(stage.scale.settle_s)
+async def _rolling_restart(context: DrillContext) -> None:
+    """Restart each node, the leader last, so that leadership changes only once."""
+    leader = await context.leader()
+    for node in sorted(context.target.nodes, key=lambda node: (node == leader, node)):
+        await context.inject("stop", node, f"stop {node}")
+        await context.recover(node)
+        await asyncio.sleep(context.scale.settle_s)
 
 
 _EXPECTATION: Final = (
-    "The other nodes must go on: answer every question rightly, accept writes again soon, evict nobody."
+    "The other nodes must keep answering DNS queries correctly, resume writes quickly and evict no healthy instance."
 )
 SCENARIOS: Final[Mapping[str, Scenario]] = {
     scenario.name: scenario
     for scenario in (
         Scenario(
             "leader-kill",
-            "The leading node dies",
-            "The node that coordinates all writes was killed without warning, one second after five services had "
-            f"stopped sending heartbeats; later it was started again. {_EXPECTATION} The dead services must be noticed.",
+            "Leader crash",
+            "The leader was killed one second after five instances stopped sending heartbeats, and was restarted "
+            f"later. {_EXPECTATION} The five instances must still expire.",
             _leader_kill,
             frozenset({"kill", "start"}),
         ),
         Scenario(
             "leader-pause",
-            "The leading node freezes",
-            "The leading node stopped running for a while without closing a connection, as a host that swaps or a "
-            f"frozen virtual machine does; then it woke up. {_EXPECTATION} It must not act on what it remembers.",
+            "Leader freeze",
+            "The leader was frozen with its connections open, like a swapping host or a paused virtual machine, and "
+            f"was then resumed. {_EXPECTATION} The old leader must not act on stale state.",
             _leader_pause,
             frozenset({"pause", "resume"}),
         ),
         Scenario(
             "partition",
-            "The leading node is cut off",
-            "The network between the leading node and the others was cut; then it was mended. What the cut-off node "
-            f"promises alone would be lost, so it must promise nothing. {_EXPECTATION}",
+            "Leader partition",
+            "The leader was isolated from the other nodes, and the network was then restored. The isolated node must "
+            f"not acknowledge writes, because they would be lost. {_EXPECTATION}",
             _partition,
             frozenset({"partition", "heal"}),
         ),
         Scenario(
             "node-kill",
-            "Another node dies",
-            f"A node that does not lead was killed without warning and started again later. {_EXPECTATION}",
+            "Follower crash",
+            f"A follower was killed and was restarted later. {_EXPECTATION}",
             _node_kill,
             frozenset({"kill", "start"}),
         ),
         Scenario(
             "heartbeat-stop",
-            "A few services die",
-            "Five services stopped sending heartbeats. They must leave every node's answers when their time is over: "
-            "soon after, and never before.",
+            "Instance expiry",
+            "Five instances stopped sending heartbeats. Every node must remove them from DNS soon after their TTL "
+            "expires, and never before.",
             _heartbeat_stop,
             min_nodes=1,
         ),
         Scenario(
             "mass-expiry",
-            "A rack of services dies",
-            "Many services stopped sending heartbeats at the same moment. They must all leave every node's answers "
-            "together, and those that live must not suffer.",
+            "Mass expiry",
+            "Many instances stopped sending heartbeats at the same moment, as when a rack fails. Every node must "
+            "remove all of them from DNS on time, without affecting healthy instances.",
             _mass_expiry,
             min_nodes=1,
         ),
         Scenario(
             "read-storm",
-            "Many clients read at once",
-            "Many clients listed a large service without pause, through the native API and the Consul API. The "
-            "cluster must keep its leader and its healthy services, and must still evict dead ones on time.",
+            "Read storm",
+            "Many clients listed a large service continuously, through the native API and the Consul API. The "
+            "cluster must keep its leader and its healthy instances, and must still evict expired ones on time.",
             _read_storm,
             min_nodes=1,
             floods=True,
         ),
         Scenario(
             "rolling-restart",
-            "Every node is restarted",
-            "Each node was stopped in an orderly way and started again, one after the other, the leading one last, as "
-            "for an upgrade. Nobody should notice.",
+            "Rolling restart",
+            "Each node was stopped gracefully and restarted in turn, the leader last, as in an upgrade. Clients "
+            "should see no interruption.",
             _rolling_restart,
             frozenset({"stop", "start"}),
         ),

@@ -1,8 +1,8 @@
-"""Clients that a drill lets loose on a cluster: writers, heartbeating instances, DNS probes.
+"""The drill's background clients: writers, instances that send heartbeats, and DNS probes.
 
-Each keeps an exact record of what it was *told* (acknowledged, refused, unknown) and when, so that afterwards
-the promises can be judged from the outside. Times are ``time.monotonic()`` seconds of the client. A client that
-loses its node goes on with the next, as real ones do.
+Each client records every response (acknowledged, rejected or unknown) and its time, so that the guarantees can be
+checked from the outside afterward. Times are the client's ``time.monotonic()``. When a node fails, a client moves on to
+the next one, as a real client would.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ TIMEOUT = aiohttp.ClientTimeout(total=5.0, connect=1.0)
 
 @dataclass
 class Writers:
-    """Puts of distinct keys at a steady rate, each an own task, so that a slow one holds none back.
+    """A writer of distinct keys at a steady rate. Each write is a task, so a slow write does not delay the others.
 
-    Each is a transaction, because that is a POST: aiohttp repeats a PUT by itself when a kept connection breaks, and a
-    write whose first sending was applied would look like one that was only ever refused.
+    Writes are transactions because those use POST. aiohttp silently retries a PUT when a keep-alive connection breaks,
+    so a write whose first attempt was applied could appear to have been rejected.
     """
 
     urls: Sequence[str]
@@ -37,14 +37,14 @@ class Writers:
     attempts: list[WriteAttempt] = field(default_factory=list)
 
     async def run(self, session: aiohttp.ClientSession) -> None:
-        """Write until cancelled; open attempts are finished (at most their timeout) before it returns."""
-        began, number = time.monotonic(), 0
+        """Write until cancelled, then wait for the writes in flight to finish or time out."""
+        started, number = time.monotonic(), 0
         async with asyncio.TaskGroup() as tasks:
             try:
                 while True:
                     tasks.create_task(self._write(session, number))
                     number += 1
-                    await asyncio.sleep(max(0.0, began + number / self.per_second - time.monotonic()))
+                    await asyncio.sleep(max(0.0, started + number / self.per_second - time.monotonic()))
             except asyncio.CancelledError:
                 return
 
@@ -63,21 +63,21 @@ class Writers:
         self.attempts.append(WriteAttempt(key, value, sent, time.monotonic(), status))
 
     def acknowledged(self) -> dict[str, bytes]:
-        """The writes that the cluster promised to keep."""
+        """Return the keys and values of the acknowledged writes."""
         return {attempt.key: attempt.value for attempt in self.attempts if attempt.acknowledged}
 
     def acknowledged_since(self, moment: float) -> int:
-        """How many writes that were sent after ``moment`` are acknowledged."""
+        """Return the number of acknowledged writes that were sent at or after ``moment``."""
         return sum(attempt.acknowledged and attempt.sent >= moment for attempt in self.attempts)
 
     def longest_gap(self, begin: float, end: float) -> float:
-        """The longest time without an acknowledgement between two moments, seconds."""
+        """Return the longest interval without an acknowledged write between two times, in seconds."""
         return longest_gap([a.answered for a in self.attempts if a.acknowledged], begin, end)
 
 
 @dataclass
 class Instances:
-    """Instances that register, heartbeat at a third of their TTL, and register again after a 404."""
+    """Instances that register, send a heartbeat every third of their TTL, and register again after a 404."""
 
     urls: Sequence[str]
     count: int = 100
@@ -91,25 +91,28 @@ class Instances:
     _stopped: bool = field(default=False, init=False)
 
     def instance(self, number: int) -> tuple[str, str, str]:
-        """(service, id, address) of instance ``number``."""
+        """Return the service, id and address of instance ``number``."""
         return f"{self.prefix}{number % self.services}", f"i{number}", f"10.9.{number // 250}.{number % 250 + 1}"
 
     def expected(self, service: str) -> set[str]:
-        """The addresses that every DNS answer for ``service`` must hold."""
-        places = (self.instance(number) for number in range(self.count))
-        return {address for name, _, address in places if name == service}
+        """Return the addresses that every DNS answer for ``service`` must contain."""
+        instances = (self.instance(number) for number in range(self.count))
+        return {address for name, _, address in instances if name == service}
 
     def names(self) -> dict[str, frozenset[str]]:
-        """DNS name of each service → the addresses that every answer must hold."""
+        """Return the expected addresses by service DNS name."""
         services = [f"{self.prefix}{number}" for number in range(self.services)]
         return {f"{name}.{self.namespace}.svc.{self.zone}": frozenset(self.expected(name)) for name in services}
 
     async def register(self, session: aiohttp.ClientSession) -> None:
-        """Register all, into the DNS of every node; at once, as nobody heartbeats yet. Raises RuntimeError."""
-        asked = (self._register(session, number, query="?visible=cluster") for number in range(self.count))
-        for number, status in enumerate(await asyncio.gather(*asked)):
+        """Register all instances and wait until they are visible at every node. Raises RuntimeError.
+
+        The requests are concurrent, because no heartbeats are sent until all have finished.
+        """
+        requests = (self._register(session, number, query="?visible=cluster") for number in range(self.count))
+        for number, status in enumerate(await asyncio.gather(*requests)):
             if status not in (200, 201):
-                raise RuntimeError(f"registration of instance {number} answered {status}")
+                raise RuntimeError(f"registration of instance {number} failed with status {status}")
 
     async def _register(self, session: aiohttp.ClientSession, number: int, attempt: int = 0, query: str = "") -> int:
         service, instance, address = self.instance(number)
@@ -123,22 +126,22 @@ class Instances:
         self, session: aiohttp.ClientSession, node: int, method: str, path: str, body: object = None
     ) -> int:
         url = self.urls[node % len(self.urls)] + path
-        # A hung node must not cost an instance its lease; who registers has none to lose.
-        patience = TIMEOUT if body else aiohttp.ClientTimeout(total=self.ttl_s / 3)
+        # A heartbeat times out early, so that a hung node does not cost the lease. A registration has no lease yet.
+        timeout = TIMEOUT if body else aiohttp.ClientTimeout(total=self.ttl_s / 3)
         try:
-            async with session.request(method, url, json=body, timeout=patience) as response:
+            async with session.request(method, url, json=body, timeout=timeout) as response:
                 await response.read()
                 return response.status
         except (aiohttp.ClientError, TimeoutError, OSError):
             return 0
 
     async def deregister(self, session: aiohttp.ClientSession) -> None:
-        """Remove all, as far as a node can be reached; the rest goes with its leases."""
+        """Deregister all instances. Any that cannot be deregistered expire with their leases."""
         for number in range(self.count):
             await self._send(session, number, "DELETE", self._path(*self.instance(number)[:2]))
 
     async def run(self, session: aiohttp.ClientSession) -> None:
-        """Heartbeat until cancelled."""
+        """Send heartbeats until cancelled."""
         self._stopped = False
         async with asyncio.TaskGroup() as tasks:
             for number in range(self.count):
@@ -146,18 +149,18 @@ class Instances:
             try:
                 await asyncio.Event().wait()
             except asyncio.CancelledError:
-                self._stopped = True  # for one whose own cancellation is lost in a timeout that comes with it
+                self._stopped = True  # stops a task whose cancellation was swallowed by a simultaneous timeout
                 raise
 
     async def _heartbeat_loop(self, session: aiohttp.ClientSession, number: int) -> None:
         service, instance, _ = self.instance(number)
-        beats = self.heartbeats.setdefault(instance, [])
+        heartbeats = self.heartbeats.setdefault(instance, [])
         node = number
         await asyncio.sleep(self.ttl_s / 3 * number / self.count)
         while not self._stopped:
             sent = time.monotonic()
             status = await self._send(session, node, "PUT", self._path(service, instance) + "/heartbeat")
-            beats.append(HeartbeatAttempt(sent, time.monotonic(), status))
+            heartbeats.append(HeartbeatAttempt(sent, time.monotonic(), status))
             if status == 404:
                 self.re_registered.append(instance)
                 await self._register(session, number, node)
@@ -170,7 +173,7 @@ class Instances:
 
 @dataclass
 class DnsProbe:
-    """Asks one node for each name in turn, ``per_second`` times, and keeps every reply."""
+    """A probe that queries one node for each name in turn, ``per_second`` times a second, and records every reply."""
 
     host: str
     port: int
@@ -179,14 +182,14 @@ class DnsProbe:
     replies: dict[str, list[Reply]] = field(default_factory=dict)
 
     async def run(self) -> None:
-        """Probe until cancelled."""
-        began, number = time.monotonic(), 0
+        """Send queries until cancelled."""
+        started, number = time.monotonic(), 0
         async with dns_client(self.host, self.port) as client, asyncio.TaskGroup() as tasks:
             try:
                 while True:
                     tasks.create_task(self._probe(client, self.names[number % len(self.names)]))
                     number += 1
-                    await asyncio.sleep(max(0.0, began + number / self.per_second - time.monotonic()))
+                    await asyncio.sleep(max(0.0, started + number / self.per_second - time.monotonic()))
             except asyncio.CancelledError:
                 return
 
@@ -195,12 +198,12 @@ class DnsProbe:
         self.replies.setdefault(name, []).append(reply)
 
     def longest_gap(self, begin: float, end: float) -> float:
-        """The longest time without an answer between two moments, seconds."""
+        """Return the longest interval without a response between two times, in seconds."""
         answered = [reply.answered for replies in self.replies.values() for reply in replies if reply.rcode >= 0]
         return longest_gap(answered, begin, end)
 
     def wrong_replies(self, name: str, expected: set[str], begin: float, end: float) -> list[Reply]:
-        """Answers in a span that lack one of ``expected``; SERVFAIL is no answer (see :meth:`servfail_replies`)."""
+        """Return the responses in an interval that lack an expected address. SERVFAIL responses are excluded."""
         return [
             reply
             for reply in self.replies.get(name, [])
@@ -211,7 +214,7 @@ class DnsProbe:
         ]
 
     def unanswered(self, begin: float, end: float) -> list[Reply]:
-        """The questions asked in a span that no answer came to."""
+        """Return the queries sent in an interval that timed out."""
         return [
             reply
             for replies in self.replies.values()
@@ -220,7 +223,7 @@ class DnsProbe:
         ]
 
     def servfail_replies(self, begin: float, end: float) -> list[Reply]:
-        """The SERVFAIL answers of a span."""
+        """Return the SERVFAIL responses in an interval."""
         return [
             reply
             for replies in self.replies.values()
@@ -231,16 +234,16 @@ class DnsProbe:
 
 @asynccontextmanager
 async def session(token: str = "") -> AsyncIterator[aiohttp.ClientSession]:
-    """An HTTP client with bounded timeouts and without a limit of its own on connections."""
+    """Yield an HTTP client session with timeouts and no connection limit."""
     connector = aiohttp.TCPConnector(limit=0, ssl=client_tls.context())
     headers = {"Authorization": f"Bearer {token}"} if token else None
-    async with aiohttp.ClientSession(timeout=TIMEOUT, connector=connector, headers=headers) as opened:
-        yield opened
+    async with aiohttp.ClientSession(timeout=TIMEOUT, connector=connector, headers=headers) as client:
+        yield client
 
 
 @asynccontextmanager
 async def running(*coroutines: object) -> AsyncIterator[None]:
-    """Run loads in the background for the length of a block; a load that fails fails the block."""
+    """Run coroutines in the background for the duration of the block. Their exceptions are raised at its end."""
     tasks = [asyncio.ensure_future(c) for c in coroutines]  # type: ignore[call-overload]
     try:
         yield

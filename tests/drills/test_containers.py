@@ -1,4 +1,4 @@
-"""Containers of real engines: in DNS of every node when they are up, gone from it the moment they are not."""
+"""Containers on real engines appear in every node's DNS when they start and disappear when they exit."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from harness.containers.engine_api import EngineError
 from harness.containers.engine_base import Container
 from harness.containers.engines import docker, podman
 
-Say = Callable[[str], None]
+PrintResult = Callable[[str], None]
 State = Mapping[str, Any]
-STARTED_S_MAX = 2.0  # ten times the goals, for a busy machine
-KILLED_S_MAX = 1.0
+START_LATENCY_S_MAX = 2.0  # ten times the goals, to allow for a busy machine
+KILL_LATENCY_S_MAX = 1.0
 SERVICES = ("s0", "s1", "s2")
-NONSENSE = [("discovery.port.http", "99999"), ("discovery.wieght", "3"), ("discovery.ttl", "soon")]
+INVALID_LABELS = [("discovery.port.http", "99999"), ("discovery.wieght", "3"), ("discovery.ttl", "soon")]
 pytestmark = pytest.mark.timeout(300)
 
 
@@ -37,23 +37,23 @@ def watching(
         yield scene
 
 
-def test_a_container_is_resolvable_when_it_is_up_and_gone_when_it_is_killed(scene: ContainerEnv) -> None:
-    starts, deaths = [], []
+def test_container_resolves_after_start_and_disappears_after_kill(scene: ContainerEnv) -> None:
+    starts, kills = [], []
     with scene.engine.api.listening() as listener:
         for name in ("web0", "web1", "web2"):
             web = scene.run(name)
             starts.append(scene.wait_for_addresses(name, [web.address()]) - listener.wait("start", name).emitted_at)
             pid, killed = web.pid, time.time()
             os.kill(pid, signal.SIGKILL)
-            deaths.append(scene.wait_gone(name) - killed)
-            told = scene.wait_for_event(name, "container_died")["detail"]
-            assert "137" in told
-            assert name in told
-    assert statistics.median(starts) <= STARTED_S_MAX
-    assert statistics.median(deaths) <= KILLED_S_MAX
+            kills.append(scene.wait_gone(name) - killed)
+            detail = scene.wait_for_event(name, "container_died")["detail"]
+            assert "137" in detail
+            assert name in detail
+    assert statistics.median(starts) <= START_LATENCY_S_MAX
+    assert statistics.median(kills) <= KILL_LATENCY_S_MAX
 
 
-def test_a_container_that_ends_by_itself_tells_its_exit_code(scene: ContainerEnv) -> None:
+def test_exit_code_is_reported_in_event(scene: ContainerEnv) -> None:
     web = scene.run("web", "sh", "-c", "while test ! -e /tmp/go; do sleep 0.1; done; exit 7")
     scene.wait_resolvable(web)
     web.execute("touch", "/tmp/go")
@@ -61,7 +61,7 @@ def test_a_container_that_ends_by_itself_tells_its_exit_code(scene: ContainerEnv
     assert "exit 7" in scene.wait_for_event("web", "container_died")["detail"]
 
 
-def test_a_container_that_is_removed_by_force_is_gone(scene: ContainerEnv) -> None:
+def test_force_removed_container_is_deregistered(scene: ContainerEnv) -> None:
     web, other = scene.run("web"), scene.run("other")
     scene.wait_resolvable(web, other)
     web.remove()
@@ -69,7 +69,7 @@ def test_a_container_that_is_removed_by_force_is_gone(scene: ContainerEnv) -> No
     scene.wait_resolvable(other)
 
 
-def test_a_container_that_is_frozen_or_renamed_is_answered_as_it_is(scene: ContainerEnv) -> None:
+def test_pause_unpause_and_rename_update_the_registration(scene: ContainerEnv) -> None:
     web = scene.run("web")
     address = web.address()
     scene.wait_for_addresses("web", [address])
@@ -84,12 +84,12 @@ def test_a_container_that_is_frozen_or_renamed_is_answered_as_it_is(scene: Conta
 
 def instances(scene: ContainerEnv, service: str) -> list[dict[str, object]]:
     path = f"namespaces/default/services/{service}/instances"
-    found = scene.cluster.running[0].request("GET", path).json()["instances"]
-    assert isinstance(found, list)
-    return found
+    result = scene.cluster.running[0].request("GET", path).json()["instances"]
+    assert isinstance(result, list)
+    return result
 
 
-def test_a_container_that_starts_again_has_the_address_of_now(scene: ContainerEnv) -> None:
+def test_restarted_container_gets_its_new_address(scene: ContainerEnv) -> None:
     web = scene.run("web")
     scene.wait_resolvable(web)
     web.stop()
@@ -101,29 +101,27 @@ def test_a_container_that_starts_again_has_the_address_of_now(scene: ContainerEn
     scene.wait_resolvable(web, between)
 
 
-@pytest.mark.parametrize(("label", "value"), NONSENSE)
-def test_a_label_that_makes_no_sense_is_told_and_the_container_runs_on(
-    scene: ContainerEnv, label: str, value: str
-) -> None:
+@pytest.mark.parametrize(("label", "value"), INVALID_LABELS)
+def test_invalid_label_is_logged_and_container_keeps_running(scene: ContainerEnv, label: str, value: str) -> None:
     bad, good = scene.run("bad", labels={label: value}), scene.run("good")
     scene.wait_resolvable(good)
-    eventually(lambda: scene.agent.has_logged("bad", label, value), 60, "a word about the label")
+    eventually(lambda: scene.agent.has_logged("bad", label, value), 60, "a log message about the label")
     assert bad.running
     assert instances(scene, "bad") == []
 
 
-def test_of_two_containers_with_one_id_the_second_is_refused_until_the_first_is_dead(scene: ContainerEnv) -> None:
+def test_duplicate_id_is_refused_until_first_container_exits(scene: ContainerEnv) -> None:
     first = scene.run("first", service="web", labels={"discovery.id": "one"})
     scene.wait_for_addresses("web", [first.address()])
     second = scene.run("second", service="web", labels={"discovery.id": "one"})
-    eventually(lambda: scene.agent.has_logged("second", "first", "one"), 60, "a word about the second")
+    eventually(lambda: scene.agent.has_logged("second", "first", "one"), 60, "a log message about the conflict")
     scene.wait_for_addresses("web", [first.address()])
     assert second.running
     first.kill()
     scene.wait_for_addresses("web", [second.address()])
 
 
-def test_networks_that_come_and_go_change_the_answers(scene: ContainerEnv) -> None:
+def test_network_connect_and_disconnect_update_dns(scene: ContainerEnv) -> None:
     front = f"front-{scene.engine.kind}"
     scene.engine.make_network(front, "10.99.7.0/24")
     web = scene.run("web", labels={"discovery.network": front})
@@ -134,27 +132,27 @@ def test_networks_that_come_and_go_change_the_answers(scene: ContainerEnv) -> No
     scene.wait_gone("web")
 
 
-def test_a_container_that_is_ill_leaves_and_comes_back_when_it_is_well(scene: ContainerEnv) -> None:
-    """One check is enough, also where it takes its time: Podman before 4.7 says all it says of it before its result."""
-    slowly = {"Interval": 300_000_000, "Retries": 1, "Timeout": 10**10}
-    web = scene.run("web", Healthcheck={"Test": ["CMD-SHELL", "sleep 0.3; test -e /tmp/well"], **slowly})
+def test_health_check_result_controls_dns(scene: ContainerEnv) -> None:
+    """A single slow check must suffice. Podman before 4.7 emits all events for a check before it stores the result."""
+    timing = {"Interval": 300_000_000, "Retries": 1, "Timeout": 10**10}
+    web = scene.run("web", Healthcheck={"Test": ["CMD-SHELL", "sleep 0.3; test -e /tmp/healthy"], **timing})
     scene.wait_gone("web")
-    web.execute("touch", "/tmp/well")
+    web.execute("touch", "/tmp/healthy")
     check_health(web)
     scene.wait_resolvable(web)
-    web.execute("rm", "/tmp/well")
+    web.execute("rm", "/tmp/healthy")
     check_health(web)
     scene.wait_gone("web")
     assert web.running
 
 
 def check_health(web: Container) -> None:
-    """Docker checks by itself; Podman's timers need systemd."""
+    """Trigger a health check on Podman, whose timers need systemd. Docker runs checks by itself."""
     if web.engine.kind == "podman":
         web.engine.check_health(web)  # type: ignore[attr-defined]
 
 
-def test_a_container_dies_while_its_engine_hangs_and_the_next_is_found_when_it_answers(scene: ContainerEnv) -> None:
+def test_exit_is_detected_while_engine_hangs(scene: ContainerEnv) -> None:
     web, other = scene.run("web"), scene.run("other")
     scene.wait_resolvable(web, other)
     pid = web.pid
@@ -164,7 +162,7 @@ def test_a_container_dies_while_its_engine_hangs_and_the_next_is_found_when_it_a
     scene.wait_resolvable(other, scene.run("later"))
 
 
-def test_a_container_dies_while_its_engine_is_dead(scene: ContainerEnv) -> None:
+def test_exit_is_detected_while_engine_is_down(scene: ContainerEnv) -> None:
     web, other = scene.run("web"), scene.run("other")
     scene.wait_resolvable(web, other)
     pid = web.pid
@@ -173,10 +171,10 @@ def test_a_container_dies_while_its_engine_is_dead(scene: ContainerEnv) -> None:
     scene.wait_gone("web")
     scene.engine.start()
     scene.wait_resolvable(scene.run("later"))
-    assert len(scene.events("web", "registered")) == 1, "not for a moment is it back"
+    assert len(scene.events("web", "registered")) == 1, "the container must not be registered again"
 
 
-def test_what_an_agent_missed_is_right_when_it_goes_on(scene: ContainerEnv) -> None:
+def test_frozen_agent_catches_up_after_resume(scene: ContainerEnv) -> None:
     dies, stays = scene.run("dies"), scene.run("stays")
     scene.wait_resolvable(dies, stays)
     with scene.agent.paused():
@@ -186,7 +184,7 @@ def test_what_an_agent_missed_is_right_when_it_goes_on(scene: ContainerEnv) -> N
     scene.wait_resolvable(stays, later)
 
 
-def test_an_agent_that_was_killed_finds_again_what_lives_and_removes_what_does_not(scene: ContainerEnv) -> None:
+def test_restarted_agent_adopts_running_and_removes_exited_containers(scene: ContainerEnv) -> None:
     dies, stays = scene.run("dies"), scene.run("stays")
     scene.wait_resolvable(dies, stays)
     before = instances(scene, "stays")[0]
@@ -196,10 +194,10 @@ def test_an_agent_that_was_killed_finds_again_what_lives_and_removes_what_does_n
     scene.agent.start()
     scene.wait_gone("dies")
     scene.wait_resolvable(stays, later)
-    assert instances(scene, "stays")[0]["created_revision"] == before["created_revision"], "it was away meanwhile"
+    assert instances(scene, "stays")[0]["created_revision"] == before["created_revision"], "it was re-registered"
 
 
-def test_without_an_agent_leases_run_out(scene: ContainerEnv) -> None:
+def test_leases_expire_without_agent(scene: ContainerEnv) -> None:
     web = scene.run("web", labels={"discovery.ttl": "1s"})
     scene.wait_resolvable(web)
     scene.agent.kill()
@@ -209,130 +207,129 @@ def test_without_an_agent_leases_run_out(scene: ContainerEnv) -> None:
     scene.wait_resolvable(web)
 
 
-class Chance:
-    """Random operations on the engine, replayable by their seed."""
+class RandomOperations:
+    """A generator of random engine operations, reproducible from a seed."""
 
     def __init__(self, scene: ContainerEnv, seed: int) -> None:
         self.scene = scene
         self.random = random.Random(seed)
-        self.made = 0
+        self.count = 0
         self.log: list[str] = []
 
     def step(self) -> None:
-        """One operation that can be done now."""
-        there = sorted(self.scene.engine.containers(), key=lambda one: one.name)
-        states = {one.name: one.inspect()["State"] for one in there}
-        doings = ["run"] if len(there) < 6 else []
-        doings += ["agent", "hang", "crash"] if self.random.random() < 0.1 else []
-        if there:
-            doings += ["kill", "stop", "remove", "freeze", "again", "rename", "restart"]
-            doings += ["orphan"] if self.random.random() < 0.1 else []
-        doing = self.random.choice(doings)
-        one = self.random.choice(there) if there else None
-        self.log.append(f"{doing} {one.name if one else ''}")
-        with contextlib.suppress(EngineError, ProcessLookupError):  # what was true when it was asked is not by now
-            getattr(self, doing)(one, states[one.name] if one else {})
+        """Perform one operation that is possible in the current state."""
+        containers = sorted(self.scene.engine.containers(), key=lambda container: container.name)
+        states = {container.name: container.inspect()["State"] for container in containers}
+        operations = ["run"] if len(containers) < 6 else []
+        operations += ["agent", "hang", "crash"] if self.random.random() < 0.1 else []
+        if containers:
+            operations += ["kill", "stop", "remove", "freeze", "start", "rename", "restart"]
+            operations += ["orphan"] if self.random.random() < 0.1 else []
+        operation = self.random.choice(operations)
+        container = self.random.choice(containers) if containers else None
+        self.log.append(f"{operation} {container.name if container else ''}")
+        with contextlib.suppress(EngineError, ProcessLookupError):  # the state may have changed since the inspection
+            getattr(self, operation)(container, states[container.name] if container else {})
 
-    def run(self, one: Container | None, state: State) -> None:
-        self.made += 1
-        self.scene.run(f"c{self.made}", service=self.random.choice(SERVICES))
+    def run(self, container: Container | None, state: State) -> None:
+        self.count += 1
+        self.scene.run(f"c{self.count}", service=self.random.choice(SERVICES))
 
-    def kill(self, one: Container, state: State) -> None:
+    def kill(self, container: Container, state: State) -> None:
         if state["Running"] and not state["Paused"]:
-            one.kill()
+            container.kill()
 
-    def stop(self, one: Container, state: State) -> None:
+    def stop(self, container: Container, state: State) -> None:
         if state["Running"] and not state["Paused"]:
-            one.stop()
+            container.stop()
 
-    def remove(self, one: Container, state: State) -> None:
-        one.remove()
+    def remove(self, container: Container, state: State) -> None:
+        container.remove()
 
-    def freeze(self, one: Container, state: State) -> None:
+    def freeze(self, container: Container, state: State) -> None:
         if state["Running"]:
-            one.unpause() if state["Paused"] else one.pause()
+            container.unpause() if state["Paused"] else container.pause()
 
-    def again(self, one: Container, state: State) -> None:
+    def start(self, container: Container, state: State) -> None:
         if not state["Running"]:
-            one.start()
+            container.start()
 
-    def rename(self, one: Container, state: State) -> None:
-        self.made += 1
-        one.rename(f"r{self.made}")
+    def rename(self, container: Container, state: State) -> None:
+        self.count += 1
+        container.rename(f"r{self.count}")
 
-    def restart(self, one: Container, state: State) -> None:
+    def restart(self, container: Container, state: State) -> None:
         if not state["Paused"]:
-            one.restart()
+            container.restart()
 
-    def agent(self, one: Container | None, state: State) -> None:
+    def agent(self, container: Container | None, state: State) -> None:
         self.scene.agent.kill()
         self.scene.agent.start()
 
-    def hang(self, one: Container | None, state: State) -> None:
+    def hang(self, container: Container | None, state: State) -> None:
         with self.scene.agent.paused():
             self.run(None, {})
 
-    def crash(self, one: Container | None, state: State) -> None:
+    def crash(self, container: Container | None, state: State) -> None:
         self.scene.engine.kill()
         if state.get("Pid"):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(int(state["Pid"]), signal.SIGKILL)
         self.scene.engine.start()
 
-    def orphan(self, one: Container, state: State) -> None:
+    def orphan(self, container: Container, state: State) -> None:
         if state["Running"] and not state["Paused"]:
-            os.kill(self.scene.engine.shim_pid(one), signal.SIGKILL)
-            one.kill()
+            os.kill(self.scene.engine.shim_pid(container), signal.SIGKILL)
+            container.kill()
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("count", "seed"), [(40, 1), *(pytest.param(200, seed, marks=pytest.mark.long) for seed in (2, 3))]
 )
-def test_after_random_operations_there_is_no_ghost_and_nobody_is_missing(
-    scene: ContainerEnv, count: int, seed: int
-) -> None:
-    chance = Chance(scene, seed)
+def test_dns_matches_containers_after_random_operations(scene: ContainerEnv, count: int, seed: int) -> None:
+    operations = RandomOperations(scene, seed)
     for number in range(1, count + 1):
-        chance.step()
+        operations.step()
         if number % 10 == 0:
             try:
                 scene.wait_converged(*SERVICES)
             except TimeoutError as error:
-                raise AssertionError(f"seed {seed}: {', '.join(chance.log)}\n{error}") from error
+                raise AssertionError(f"seed {seed}: {', '.join(operations.log)}\n{error}") from error
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_how_soon_containers_are_in_dns_and_out_of_it(scene: ContainerEnv, say: Say) -> None:
-    starts, told, deaths = [], [], []
+def test_start_and_kill_latency(scene: ContainerEnv, print_result: PrintResult) -> None:
+    starts, deliveries, kills = [], [], []
     with scene.engine.api.listening() as listener:
         for number in range(25):
             name = f"t{number}"
             web = scene.run(name)
-            shown, event = scene.wait_for_addresses(name, [web.address()]), listener.wait("start", name)
-            starts.append(shown - event.emitted_at)
-            told.append(max(0.0, shown - event.received_at))
+            resolved, event = scene.wait_for_addresses(name, [web.address()]), listener.wait("start", name)
+            starts.append(resolved - event.emitted_at)
+            deliveries.append(max(0.0, resolved - event.received_at))
             pid, killed = web.pid, time.time()
             os.kill(pid, signal.SIGKILL)
-            deaths.append(scene.wait_gone(name) - killed)
+            kills.append(scene.wait_gone(name) - killed)
     kind = scene.engine.kind
-    say(f"{kind}: start, as the engine dates it, to the answers of three nodes: {distribution(starts)}")
-    say(f"{kind}: start, as the engine delivers it, to the answers of three nodes: {distribution(told)}")
-    say(f"{kind}: kill -9 to gone from three nodes: {distribution(deaths)}; load {os.getloadavg()[0]:.1f}")
-    assert statistics.median(starts) <= STARTED_S_MAX
-    assert statistics.median(deaths) <= KILLED_S_MAX
+    print_result(f"{kind}: start event timestamp to DNS at three nodes: {distribution(starts)}")
+    print_result(f"{kind}: start event delivery to DNS at three nodes: {distribution(deliveries)}")
+    print_result(f"{kind}: kill -9 to gone from three nodes: {distribution(kills)}; load {os.getloadavg()[0]:.1f}")
+    assert statistics.median(starts) <= START_LATENCY_S_MAX
+    assert statistics.median(kills) <= KILL_LATENCY_S_MAX
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_how_soon_many_that_die_at_once_are_gone(scene: ContainerEnv, say: Say) -> None:
-    crowd = [scene.run(f"m{number}", service="crowd") for number in range(24)]  # as many as an answer holds
-    scene.wait_for_addresses("crowd", [one.address() for one in crowd])
-    pids = [one.pid for one in crowd]
+def test_mass_kill_latency(scene: ContainerEnv, print_result: PrintResult) -> None:
+    # the maximum that fits in one answer
+    containers = [scene.run(f"m{number}", service="many") for number in range(24)]
+    scene.wait_for_addresses("many", [container.address() for container in containers])
+    pids = [container.pid for container in containers]
     killed = time.time()
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
-    gone = scene.wait_gone("crowd") - killed
-    say(f"{scene.engine.kind}: {len(pids)} killed at once: gone from three nodes after {gone:.3f} s")
-    assert gone <= 10 * KILLED_S_MAX
+    elapsed_s = scene.wait_gone("many") - killed
+    print_result(f"{scene.engine.kind}: {len(pids)} killed at once: gone from three nodes after {elapsed_s:.3f} s")
+    assert elapsed_s <= 10 * KILL_LATENCY_S_MAX

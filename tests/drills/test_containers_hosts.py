@@ -1,4 +1,4 @@
-"""Containers on hosts of a network: they find each other by name, and a host that is cut off loses nothing for good."""
+"""Containers on networked hosts resolve each other by name, and recover after their host is partitioned."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from harness.containers.agents import ContainerEnv, running_agent
 from harness.containers.busybox import httpd_command
 from harness.containers.engines import docker, podman
 
-NOBODY: frozenset[str] = frozenset()
+NO_ADDRESSES: frozenset[str] = frozenset()
 SEARCH = ["default.svc.cluster.local", "svc.cluster.local", "cluster.local"]
 pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.fixture(scope="module")
 def network() -> Iterator[Hosts]:
-    with hosts(3) as made, made.inside():
-        yield made
+    with hosts(3) as network_hosts, network_hosts.inside():
+        yield network_hosts
 
 
 @pytest.fixture(scope="module")
 def nodes(network: Hosts, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Each also answers on the port where a container's resolver asks."""
+    """A cluster whose nodes also serve DNS on port 53, for the containers' resolvers."""
     cluster = cluster_on(network, tmp_path_factory.mktemp("nodes"))
     for node in cluster:
         node.options = (*node.options, "--dns", f"{node.host}:53")
@@ -48,18 +48,18 @@ def watching(
         yield scene
 
 
-def test_a_container_fetches_from_another_by_its_name(scene: ContainerEnv, network: Hosts) -> None:
+def test_container_reaches_another_by_service_name(scene: ContainerEnv, network: Hosts) -> None:
     web = scene.run("web", *httpd_command(8080))
     scene.wait_resolvable(web)
-    eventually(lambda: web.execute("wget", "-qO-", "http://127.0.0.1:8080/passwd"), 60, "a server that serves")
+    eventually(lambda: web.execute("wget", "-qO-", "http://127.0.0.1:8080/passwd"), 60, "the web server to start")
     resolver = {"Dns": [network.address(0)], "DnsSearch": SEARCH, "DnsOptions": ["ndots:5"]}
     client = scene.engine.run("client", "wget", "-qO-", "http://web:8080/passwd", host=resolver)
-    eventually(lambda: not client.running, 60, "the end of wget")
+    eventually(lambda: not client.running, 60, "wget to exit")
     assert client.inspect()["State"]["ExitCode"] == 0, client.logs()
     assert "root:x:0:0" in client.logs()
 
 
-def test_an_agent_goes_on_with_another_node_when_its_own_dies(scene: ContainerEnv) -> None:
+def test_agent_fails_over_when_its_node_is_killed(scene: ContainerEnv) -> None:
     before = scene.run("before")
     scene.wait_resolvable(before)
     scene.cluster["n1"].kill()
@@ -71,7 +71,7 @@ def test_an_agent_goes_on_with_another_node_when_its_own_dies(scene: ContainerEn
     scene.wait_resolvable(after)
 
 
-def test_a_host_that_was_cut_off_is_right_again_when_it_is_back(scene: ContainerEnv, network: Hosts) -> None:
+def test_registrations_recover_after_host_partition(scene: ContainerEnv, network: Hosts) -> None:
     ttl = {"discovery.ttl": "2s"}
     dies, stays = scene.run("dies", labels=ttl), scene.run("stays", labels=ttl)
     scene.wait_resolvable(dies, stays)
@@ -80,7 +80,9 @@ def test_a_host_that_was_cut_off_is_right_again_when_it_is_back(scene: Container
         dies.kill()
         later = scene.run("later", labels=ttl)
         others = [node for node in scene.cluster if node.id != "n1"]
-        eventually(lambda: {scene.resolve(node, name) for node in others for name in ("dies", "stays")} == {NOBODY}, 60)
+        eventually(
+            lambda: {scene.resolve(node, name) for node in others for name in ("dies", "stays")} == {NO_ADDRESSES}, 60
+        )
     finally:
         network.heal()
     scene.wait_gone("dies")

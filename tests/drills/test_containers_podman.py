@@ -1,4 +1,4 @@
-"""What only Podman does: helpers whose death it never notices, and pods."""
+"""Podman-specific behavior: killed conmon processes, which Podman never notices, and pods."""
 
 from __future__ import annotations
 
@@ -27,9 +27,7 @@ def engine(scene: ContainerEnv) -> Podman:
     return scene.engine
 
 
-def test_a_container_whose_conmon_was_killed_is_gone_when_it_dies_and_stays_gone(
-    scene: ContainerEnv, engine: Podman
-) -> None:
+def test_exited_container_stays_deregistered_after_conmon_is_killed(scene: ContainerEnv, engine: Podman) -> None:
     web, other = scene.run("web"), scene.run("other")
     scene.wait_resolvable(web, other)
     pid = web.pid
@@ -37,13 +35,13 @@ def test_a_container_whose_conmon_was_killed_is_gone_when_it_dies_and_stays_gone
     scene.wait_resolvable(web)
     os.kill(pid, signal.SIGKILL)
     scene.wait_gone("web")
-    scene.agent.kill()  # Podman goes on saying "running": the next agent hears it
+    scene.agent.kill()  # Podman still reports "running", and the next agent sees that
     scene.agent.start()
     scene.wait_resolvable(other, scene.run("later"))
-    assert len(scene.events("web", "registered")) == 1, "not for a moment is it back"
+    assert len(scene.events("web", "registered")) == 1, "the container must not be registered again"
 
 
-def test_a_container_of_a_pod_has_the_address_of_the_pod(scene: ContainerEnv, engine: Podman) -> None:
+def test_pod_member_is_registered_with_pod_address(scene: ContainerEnv, engine: Podman) -> None:
     engine.make_pod("pod")
     inside = engine.run_in_pod("pod", "inside", {"discovery.service": "inside"})
     scene.wait_resolvable(inside)
@@ -52,7 +50,7 @@ def test_a_container_of_a_pod_has_the_address_of_the_pod(scene: ContainerEnv, en
     engine.command("pod", "rm", "-f", "-t", "0", "pod")
 
 
-def test_a_service_that_restarts_changes_nothing(scene: ContainerEnv, engine: Podman) -> None:
+def test_api_service_restart_keeps_registrations(scene: ContainerEnv, engine: Podman) -> None:
     web = scene.run("web")
     scene.wait_resolvable(web)
     engine.kill(signal.SIGTERM)

@@ -29,29 +29,31 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-async def play(cluster: Cluster, scenario: str, plan: str) -> Result:
-    order = DrillOptions([scenario], cluster.urls, plan=parse(plan), scale=replace(SHORT, confirm_s=1.0))
-    (result,) = (await run_drill(order, lambda _: None, print, asyncio.Event())).results
+async def run_scenario(cluster: Cluster, scenario: str, plan: str) -> Result:
+    options = DrillOptions([scenario], cluster.urls, plan=parse(plan), scale=replace(SHORT, confirm_s=1.0))
+    (result,) = (await run_drill(options, lambda _: None, print, asyncio.Event())).results
     return result
 
 
 @pytest.mark.timeout(180)
 def test_plan_of_true_commands_fails_and_reports_no_fault(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "plan.toml").write_text(NO_EFFECT)
-    line = [str(Path(sys.executable).with_name("discovery")), "drill", "all", "--yes", "--short"]
-    line += ["--config", "plan.toml", "--json", "r.json", "--html", "r.html", "--server", cluster.urls[0]]
-    drill = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, check=False)
+    command = [str(Path(sys.executable).with_name("discovery")), "drill", "all", "--yes", "--short"]
+    command += ["--config", "plan.toml", "--json", "r.json", "--html", "r.html", "--server", cluster.urls[0]]
+    drill = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert drill.returncode == 1, drill.stdout
     assert "FAILED: 0 of 1" in drill.stdout, drill.stderr
-    assert "still answers HTTP requests" in drill.stdout
+    assert "still responds to HTTP requests" in drill.stdout
     assert {result["story"] for result in json.loads((tmp_path / "r.json").read_text())["results"]} == {""}
     page = (tmp_path / "r.html").read_text()
-    assert [claim for claim in ("was killed", "kill the leader", "down by the drill", "was cut") if claim in page] == []
+    assert [
+        claim for claim in ("was killed", "kill the leader", "down by the drill", "was isolated") if claim in page
+    ] == []
 
 
 @pytest.mark.parametrize("scenario", ["leader-pause", "partition", "node-kill", "rolling-restart"])
 async def test_scenario_fails_when_its_command_has_no_effect(cluster: Cluster, scenario: str) -> None:
-    result = await play(cluster, scenario, NO_EFFECT)
+    result = await run_scenario(cluster, scenario, NO_EFFECT)
     assert "the fault was not observed" in result.failure
     assert result.timeline is not None
     assert result.timeline.down == {}
@@ -63,4 +65,4 @@ async def test_pause_that_ends_by_itself_fails(cluster: Cluster) -> None:
     for node in cluster:
         pid = node.node_process()
         plan += f"[nodes.{node.id}]\npause = ['sh', '-c', 'kill -STOP {pid}; sleep 3; kill -CONT {pid}']\n"
-    assert "ended before the resume command" in (await play(cluster, "leader-pause", plan)).failure
+    assert "ended before the resume command" in (await run_scenario(cluster, "leader-pause", plan)).failure

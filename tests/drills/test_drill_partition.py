@@ -1,4 +1,4 @@
-"""``discovery drill partition`` where the network is truly cut: hosts of their own, the operator's commands."""
+"""``discovery drill partition`` with a real network partition, using separate hosts and a ``--config`` file."""
 
 from __future__ import annotations
 
@@ -18,47 +18,54 @@ from harness.cluster.hosts import RAFT_PORT, Hosts, cluster_on, hosts
 from harness.cluster.nodes import Cluster, eventually
 from harness.cluster.requirements import require_root, require_tool
 
-Say = Callable[[str], None]
-CUT = f"""table inet drill {{
-    chain hears {{ type filter hook input priority 0; tcp dport {RAFT_PORT} drop; tcp sport {RAFT_PORT} drop; }}
-    chain speaks {{ type filter hook output priority 0; tcp dport {RAFT_PORT} drop; tcp sport {RAFT_PORT} drop; }}
+PrintResult = Callable[[str], None]
+PARTITION_RULES = f"""table inet drill {{
+    chain incoming {{ type filter hook input priority 0; tcp dport {RAFT_PORT} drop; tcp sport {RAFT_PORT} drop; }}
+    chain outgoing {{ type filter hook output priority 0; tcp dport {RAFT_PORT} drop; tcp sport {RAFT_PORT} drop; }}
 }}
 """
 
 
-class Scene:
-    """Three nodes on three hosts, and the file that says how to cut each off: as docs/drill.md shows it."""
+class PartitionEnv:
+    """Three nodes on three hosts, and a plan that partitions each of them as docs/drill.md describes."""
 
     def __init__(self, network: Hosts, cluster: Cluster, folder: Path) -> None:
         self.network, self.cluster, self.plan = network, cluster, folder / "drill.toml"
         rules = folder / "cut-raft.nft"
-        rules.write_text(CUT)
+        rules.write_text(PARTITION_RULES)
         lines = []
         for number, node in enumerate(cluster):
-            at = " ".join(network.prefix(number))
-            lines.append(f"[nodes.{node.id}]\npartition = '{at} nft -f {rules}'\n")
-            lines.append(f"heal = '{at} nft delete table inet drill'\n")
+            prefix = " ".join(network.prefix(number))
+            lines.append(f"[nodes.{node.id}]\npartition = '{prefix} nft -f {rules}'\n")
+            lines.append(f"heal = '{prefix} nft delete table inet drill'\n")
         self.plan.write_text("".join(lines))
 
     def drill(self, *arguments: str) -> subprocess.Popen[str]:
-        line = [str(Path(sys.executable).with_name("discovery")), "drill", "partition", "--short", "--yes", *arguments]
-        line += ["--config", str(self.plan), "--server", self.cluster.nodes[0].url]
+        command = [
+            str(Path(sys.executable).with_name("discovery")),
+            "drill",
+            "partition",
+            "--short",
+            "--yes",
+            *arguments,
+        ]
+        command += ["--config", str(self.plan), "--server", self.cluster.nodes[0].url]
         return subprocess.Popen(
-            line, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
         )
 
-    def cut_off(self) -> list[str]:
-        """The nodes that are cut off now."""
-        found = []
+    def partitioned(self) -> list[str]:
+        """Return the nodes that are currently partitioned."""
+        nodes = []
         for number, node in enumerate(self.cluster):
-            line = [*self.network.prefix(number), "nft", "list", "tables"]
-            tables = subprocess.run(line, capture_output=True, text=True, check=True).stdout
-            found += [node.id] if "inet drill" in tables else []
-        return found
+            command = [*self.network.prefix(number), "nft", "list", "tables"]
+            tables = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+            nodes += [node.id] if "inet drill" in tables else []
+        return nodes
 
 
 @pytest.fixture(scope="module")
-def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
+def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PartitionEnv]:
     require_root()
     require_tool("ip", "iproute2")
     require_tool("nft", "nftables")
@@ -66,61 +73,61 @@ def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
     with hosts(3) as network, network.inside():
         cluster = cluster_on(network, folder)
         try:
-            yield Scene(network, cluster.start(), folder)
+            yield PartitionEnv(network, cluster.start(), folder)
         finally:
             cluster.close()
 
 
-def read(file: Path) -> tuple[dict[str, Any], dict[str, float]]:
-    """The report, and the values of its one result by their keys."""
+def read_report(file: Path) -> tuple[dict[str, Any], dict[str, float]]:
+    """Return the report, and the measured values of its only result by key."""
     report = json.loads(file.read_text())
     (result,) = report["results"]
     return report, {measure["key"]: measure["value"] for measure in result["measures"]}
 
 
 @pytest.mark.timeout(180)
-def test_a_leader_that_is_truly_cut_off_is_replaced_and_comes_back(scene: Scene, tmp_path: Path, say: Say) -> None:
-    drill = scene.drill("--json", f"{tmp_path}/r.json", "--html", f"{tmp_path}/r.html")
+def test_partitioned_leader_is_replaced_and_rejoins(
+    env: PartitionEnv, tmp_path: Path, print_result: PrintResult
+) -> None:
+    drill = env.drill("--json", f"{tmp_path}/r.json", "--html", f"{tmp_path}/r.html")
     out, err = drill.communicate(timeout=150)
-    say(out.strip())
+    print_result(out.strip())
     assert drill.returncode == 0, err
-    report, measures = read(tmp_path / "r.json")
+    report, measures = read_report(tmp_path / "r.json")
     assert {measures[key] for key in ("lost_writes", "risen_writes", "wrong_answers", "false_evictions")} == {0}
-    assert measures["write_gap"] > 0.1, "a cut that nobody feels is none"
+    assert measures["write_gap"] > 0.1, "a real partition must pause writes"
     marks = [mark["text"] for mark in report["results"][0]["timeline"]["marks"]]
-    (victim,) = re.findall(r"cut the leader (n\d) off", "\n".join(marks))
-    leaders = [reign["leader"] for reign in report["results"][0]["timeline"]["reigns"]]
+    (victim,) = re.findall(r"isolate the leader (n\d)", "\n".join(marks))
+    leaders = [term["leader"] for term in report["results"][0]["timeline"]["reigns"]]
     assert leaders[0] == victim
-    assert {None, victim} < set(leaders) or len(set(leaders)) > 1, "another one led meanwhile"
+    assert {None, victim} < set(leaders) or len(set(leaders)) > 1, "another node must have become leader"
     assert f"heal {victim}" in marks
-    assert report["results"][0]["timeline"]["down"] == {}, "a node that is cut off is not excused from answering"
+    assert report["results"][0]["timeline"]["down"] == {}, "a partition must not count as downtime"
     assert measures[f"dns_gap.{victim}"] < 10
     assert 'role="img"' in (tmp_path / "r.html").read_text()
-    assert scene.cut_off() == []
-    assert drill_leftovers(scene.cluster.nodes[0]) == ([], [])
+    assert env.partitioned() == []
+    assert drill_leftovers(env.cluster.nodes[0]) == ([], [])
 
 
 @pytest.mark.timeout(120)
-def test_sigterm_heals_what_is_cut_removes_what_was_made_and_reports_what_was_measured(
-    scene: Scene, tmp_path: Path
-) -> None:
-    drill = scene.drill("--json", f"{tmp_path}/r.json", "--html", f"{tmp_path}/r.html")
+def test_sigterm_heals_partition_cleans_up_and_writes_partial_report(env: PartitionEnv, tmp_path: Path) -> None:
+    drill = env.drill("--json", f"{tmp_path}/r.json", "--html", f"{tmp_path}/r.html")
     assert drill.stderr is not None
     for line in drill.stderr:
-        if "cut the leader" in line:
+        if "isolate the leader" in line:
             break
-    eventually(scene.cut_off, 30, "a node that is cut off")
+    eventually(env.partitioned, 30, "a partitioned node")
     drill.send_signal(signal.SIGTERM)
     out, err = drill.communicate(timeout=60)
     assert drill.returncode == 1
-    assert scene.cut_off() == []
-    assert "called off: bringing the nodes back" in err
-    assert "CALLED OFF: 0 of 1 scenarios passed; 0 of" in out
-    report, measures = read(tmp_path / "r.json")
+    assert env.partitioned() == []
+    assert "interrupted: restoring the nodes" in err
+    assert "INTERRUPTED: 0 of 1 scenarios passed; 0 of" in out
+    report, measures = read_report(tmp_path / "r.json")
     assert report["called_off"]
-    assert report["results"][0]["failure"] == "called off before its end"
-    assert measures["lost_writes"] == 0, "what was acknowledged until then was looked for"
+    assert report["results"][0]["failure"] == "interrupted"
+    assert measures["lost_writes"] == 0, "acknowledged writes must still be verified"
     assert "write_gap" in measures
-    assert "Called off" in (tmp_path / "r.html").read_text()
-    assert drill_leftovers(scene.cluster.nodes[0]) == ([], [])
-    eventually(lambda: all(node.request("GET", "/readyz").status == 200 for node in scene.cluster), 30, "all ready")
+    assert "Interrupted" in (tmp_path / "r.html").read_text()
+    assert drill_leftovers(env.cluster.nodes[0]) == ([], [])
+    eventually(lambda: all(node.request("GET", "/readyz").status == 200 for node in env.cluster), 30, "all ready")

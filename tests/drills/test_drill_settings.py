@@ -17,7 +17,7 @@ from discovery.drill.runner import DrillOptions, run_drill
 from harness.cluster.nodes import Node, eventually, running_cluster
 
 SCALE = replace(SHORT, ttl_s=10.0, mass=30, writes_per_second=10.0)
-DRILL_RIGHTS = ["read:system", "register:drill", "register:key:drill/*"]
+DRILL_PERMISSIONS = ["read:system", "register:drill", "register:key:drill/*"]
 
 
 @contextlib.contextmanager
@@ -29,9 +29,10 @@ def single_node(folder: Path, *options: str) -> Iterator[Node]:
 
 
 def drill(node: Node, scenario: str, token: str = "") -> dict[str, Result]:
-    order = DrillOptions([scenario], [node.url], token, Plan(), scale=SCALE)
+    options = DrillOptions([scenario], [node.url], token, Plan(), scale=SCALE)
     return {
-        result.name: result for result in asyncio.run(run_drill(order, lambda _: None, print, asyncio.Event())).results
+        result.name: result
+        for result in asyncio.run(run_drill(options, lambda _: None, print, asyncio.Event())).results
     }
 
 
@@ -56,7 +57,7 @@ def test_default_brake_does_not_hold_back_the_dead_instances(tmp_path: Path) -> 
 @pytest.mark.timeout(180)
 def test_all_skips_the_read_storm_if_the_token_does_not_allow_it(tmp_path: Path) -> None:
     with single_node(tmp_path, "--http-anonymous", "read") as node:
-        token = new_token(node, DRILL_RIGHTS)
+        token = new_token(node, DRILL_PERMISSIONS)
         results = drill(node, "all", token)
         assert {result.failure for result in results.values()} == {""}
         assert "lacks the right to register" in results["read-storm"].skipped

@@ -1,6 +1,6 @@
-"""The image, built by a real Docker from the Dockerfile as it stands, as the three nodes of compose.yaml.
+"""The node image, built from the unmodified Dockerfile by a real Docker and run as the nodes of compose.yaml.
 
-Nothing is fetched: see :mod:`harness.containers.image`. What is typed is what docs/deploy/docker.md says to type.
+Nothing is downloaded; see :mod:`harness.containers.image`. The commands are taken from docs/deploy/docker.md.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from harness.containers.sandbox import open_sandbox
 
 PAGE = image.ROOT / "docs/deploy/docker.md"
 NODES = ("n1", "n2", "n3")
-PATIENCE_S = 90
+TIMEOUT_S = 90
 DRILL = "discovery drill"
 SYSTEM = "discovery.system.svc.cluster.local."
 
 
-def typed() -> list[tuple[str, list[str]]]:
-    """What the page says to type to have three nodes on one host, each with the lines it shows."""
+def documented_commands() -> list[tuple[str, list[str]]]:
+    """Return the commands of the page's "Three nodes on one host" section, each with its documented output."""
     text = PAGE.read_text().partition("## Three nodes on one host")[2]
     block = re.search(r"^```console\n(.*?)^```$", text, re.M | re.S)
     assert block
@@ -47,12 +47,12 @@ def typed() -> list[tuple[str, list[str]]]:
 
 
 class Deployment:
-    """A folder as it comes out of the source distribution, and a Docker to type commands at."""
+    """An unpacked source distribution, and a Docker engine to run commands against."""
 
     def __init__(self, engine: Docker, folder: Path) -> None:
         self.engine, self.folder = engine, folder
-        self.said: dict[str, str] = {}
-        # Debian's package has the compose of before it became a plugin; it reads the same file.
+        self.outputs: dict[str, str] = {}
+        # Debian packages the standalone docker-compose, which reads the same file as the plugin.
         self.compose = "docker compose" if self._has_plugin() else require_tool("docker-compose", "docker-compose")
         self.environment = os.environ | {
             "DOCKER_HOST": engine.url,
@@ -64,27 +64,29 @@ class Deployment:
     def _has_plugin(self) -> bool:
         return subprocess.run(["docker", "compose", "version"], capture_output=True, check=False).returncode == 0
 
-    def type(self, command: str) -> str:
-        """Type a command in the folder, beside the engine; what it printed. Raises :class:`OSError` when it fails."""
-        here = command.replace("docker compose", self.compose).replace(
+    def shell(self, command: str) -> str:
+        """Run a shell command in the folder and sandbox, and return its output. Raises :class:`OSError` if it fails."""
+        local_command = command.replace("docker compose", self.compose).replace(
             "docker build", f"docker build --network=none --build-arg BASE={image.BASE}"
         )
-        line = [*self.engine.sandbox.prefix, "sh", "-c", f"cd {self.folder} && {here}"]
-        done = subprocess.run(line, env=self.environment, capture_output=True, text=True, timeout=300, check=False)
-        if done.returncode:
-            raise OSError(f"{command}:\n{done.stdout}{done.stderr}")
-        self.said[command] = done.stdout
-        return done.stdout
+        arguments = [*self.engine.sandbox.prefix, "sh", "-c", f"cd {self.folder} && {local_command}"]
+        process = subprocess.run(
+            arguments, env=self.environment, capture_output=True, text=True, timeout=300, check=False
+        )
+        if process.returncode:
+            raise OSError(f"{command}:\n{process.stdout}{process.stderr}")
+        self.outputs[command] = process.stdout
+        return process.stdout
 
     def inspect(self, name: str) -> dict[str, Any]:
-        (found,) = json.loads(self.type(f"docker inspect {name}"))
-        return dict(found)
+        (inspection,) = json.loads(self.shell(f"docker inspect {name}"))
+        return dict(inspection)
 
     def health(self, node: str) -> str:
         return str(self.inspect(f"discovery-{node}")["State"]["Health"]["Status"])
 
-    def in_step(self, node: str) -> bool:
-        """Whether a node of compose.yaml is ready and hears from all."""
+    def is_healthy(self, node: str) -> bool:
+        """Return whether a node of compose.yaml is ready and has contact with all members."""
         url = f"http://172.28.53.1{node[1]}:8500"
         with in_namespace(f"/proc/{self.engine.sandbox.holder_pid}/ns/net"):
             members = request(url, "GET", "/api/v1/cluster").json()["members"]
@@ -92,9 +94,9 @@ class Deployment:
         return ready and len(members) == len(NODES) and all(member["alive"] for member in members)
 
     def status(self, node: str) -> str:
-        """``discovery status`` within a node's container; empty while it does not say that all is well."""
-        ask = f"docker exec discovery-{node} discovery status --server http://172.28.53.1{node[1]}:8500 || true"
-        return self.type(ask)
+        """Return the output of ``discovery status`` inside a node's container, ignoring its exit code."""
+        command = f"docker exec discovery-{node} discovery status --server http://172.28.53.1{node[1]}:8500 || true"
+        return self.shell(command)
 
 
 @pytest.fixture(scope="module")
@@ -103,25 +105,26 @@ def deployed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
     image.require_wheels()
     folder = tmp_path_factory.mktemp("image") / "discovery"
     sdist(folder)
-    with open_sandbox() as place:
-        (place.folder / "data").mkdir()
-        place.run("mount", "-t", "tmpfs", "tmpfs", f"{place.folder}/data")  # thousands of small files come and go
-        engine = Docker(place, ["--cgroup-parent", f"/{place.name}"])
+    with open_sandbox() as sandbox:
+        (sandbox.folder / "data").mkdir()
+        # the build creates thousands of small files
+        sandbox.run("mount", "-t", "tmpfs", "tmpfs", f"{sandbox.folder}/data")
+        engine = Docker(sandbox, ["--cgroup-parent", f"/{sandbox.name}"])
         engine.start()
         engine.import_image(image.BASE, image.base_image())
         deployment = Deployment(engine, folder)
-        for command, _ in typed():
-            if command.startswith("docker exec"):  # who has just started may be waiting for the others
-                eventually(lambda c=command: (deployment.type(c),), PATIENCE_S, command)  # type: ignore[misc]
+        for command, _ in documented_commands():
+            if command.startswith("docker exec"):  # a node that just started may still be waiting for its peers
+                eventually(lambda c=command: (deployment.shell(c),), TIMEOUT_S, command)  # type: ignore[misc]
             elif not command.startswith(DRILL):
-                deployment.type(command)
+                deployment.shell(command)
         yield deployment
 
 
 def sdist(folder: Path) -> None:
-    """The unpacked source distribution."""
-    line = [sys.executable, "-P", "-m", "build", "--no-isolation", "--sdist", "--outdir", f"{folder}.dist"]
-    subprocess.run([*line, str(image.ROOT)], check=True, capture_output=True, timeout=100)
+    """Build the source distribution and unpack it into ``folder``."""
+    command = [sys.executable, "-P", "-m", "build", "--no-isolation", "--sdist", "--outdir", f"{folder}.dist"]
+    subprocess.run([*command, str(image.ROOT)], check=True, capture_output=True, timeout=100)
     (archive,) = Path(f"{folder}.dist").iterdir()
     shutil.unpack_archive(archive, folder.parent, filter="data")
     (unpacked,) = (path for path in folder.parent.iterdir() if path.name.startswith("discovery-"))
@@ -129,15 +132,15 @@ def sdist(folder: Path) -> None:
 
 
 @pytest.mark.timeout(400)
-def test_the_commands_of_the_page_build_start_and_ask_three_nodes(deployed: Deployment) -> None:
-    for command, shown in typed():
+def test_documented_commands_build_start_and_query_three_nodes(deployed: Deployment) -> None:
+    for command, expected in documented_commands():
         if not command.startswith(DRILL):
-            assert not shown or deployed.said[command].splitlines() == shown
-    assert "n1" in eventually(lambda: deployed.status("n1"), PATIENCE_S, "the status of n1")
+            assert not expected or deployed.outputs[command].splitlines() == expected
+    assert "n1" in eventually(lambda: deployed.status("n1"), TIMEOUT_S, "the status of n1")
 
 
 @pytest.mark.timeout(400)
-def test_the_image_runs_as_nobody_on_a_root_that_cannot_be_written(deployed: Deployment) -> None:
+def test_image_runs_unprivileged_with_read_only_root(deployed: Deployment) -> None:
     config = deployed.inspect("discovery")["Config"]
     assert config["User"] == "65532:65532"
     assert list(config["Volumes"]) == ["/var/lib/discovery"]
@@ -150,31 +153,31 @@ def test_the_image_runs_as_nobody_on_a_root_that_cannot_be_written(deployed: Dep
         assert container["HostConfig"]["ReadonlyRootfs"]
         status = Path(f"/proc/{container['State']['Pid']}/status").read_text()
         assert re.search(r"^Uid:\s+65532\s+65532\s+65532", status, re.M)
-        assert re.search(r"^CapEff:\s+0+$", status, re.M), "port 53 needs no right"
-        assert re.search(r"^NSpid:\s+\d+\s+1$", status, re.M), "the supervisor is the first process"
+        assert re.search(r"^CapEff:\s+0+$", status, re.M), "port 53 must need no capability"
+        assert re.search(r"^NSpid:\s+\d+\s+1$", status, re.M), "the supervisor must be PID 1"
 
 
 @pytest.mark.timeout(400)
-def test_a_stopped_container_drains_and_comes_back_with_its_data(deployed: Deployment) -> None:
+def test_stopped_container_drains_and_keeps_its_data(deployed: Deployment) -> None:
     put = "docker exec discovery-n2 discovery kv put kept value --server http://172.28.53.12:8500"
     get = "docker exec discovery-n2 discovery kv get kept --server http://172.28.53.12:8500 || true"
-    deployed.type(put)
-    deployed.type("docker stop --time 60 discovery-n2")
+    deployed.shell(put)
+    deployed.shell("docker stop --time 60 discovery-n2")
     state = deployed.inspect("discovery-n2")["State"]
     assert (state["ExitCode"], state["OOMKilled"], state["Status"]) == (0, False, "exited")
-    assert "draining" in deployed.type("docker logs discovery-n2 2>&1")
-    deployed.type("docker start discovery-n2")
-    eventually(lambda: deployed.type(get).strip() == "value", PATIENCE_S, "what n2 kept")
+    assert "draining" in deployed.shell("docker logs discovery-n2 2>&1")
+    deployed.shell("docker start discovery-n2")
+    eventually(lambda: deployed.shell(get).strip() == "value", TIMEOUT_S, "n2 to return the key")
 
 
 @pytest.mark.timeout(400)
-def test_the_leaders_container_is_killed_and_nobody_loses_a_write_or_an_answer(
-    deployed: Deployment, say: Callable[[str], None]
+def test_leader_container_kill_loses_no_write_or_answer(
+    deployed: Deployment, print_result: Callable[[str], None]
 ) -> None:
-    (command,) = (command for command, _ in typed() if command.startswith(DRILL))
-    for node in NODES:  # a drill begins with nothing less
-        eventually(lambda n=node: deployed.in_step(n), PATIENCE_S, f"{node} in step")  # type: ignore[misc]
-    say(deployed.type(command).strip().replace("\n", "\n    "))
+    (command,) = (command for command, _ in documented_commands() if command.startswith(DRILL))
+    for node in NODES:  # a drill requires a healthy cluster
+        eventually(lambda n=node: deployed.is_healthy(n), TIMEOUT_S, f"{node} to be healthy")  # type: ignore[misc]
+    print_result(deployed.shell(command).strip().replace("\n", "\n    "))
     report = json.loads((deployed.folder / "drill.json").read_text())
     (result,) = report["results"]
     measures = {measure["key"]: measure["value"] for measure in result["measures"]}
@@ -185,39 +188,41 @@ def test_the_leaders_container_is_killed_and_nobody_loses_a_write_or_an_answer(
 
 
 @pytest.mark.timeout(400)
-def test_the_line_for_three_hosts_founds_a_cluster_whose_nodes_advertise_their_hosts(deployed: Deployment) -> None:
-    """All three hosts of the page are this one, which has the addresses of all."""
+def test_documented_three_host_command_bootstraps_cluster(deployed: Deployment) -> None:
+    """This machine plays all three hosts of the page by holding all of their addresses."""
     hosts = {node: f"10.0.0.{node[1]}" for node in NODES}
-    line = re.search(r"^docker run --detach (?:.*\\\n)+.*$", PAGE.read_text().partition("## Three hosts")[2], re.M)
-    assert line
+    match = re.search(r"^docker run --detach (?:.*\\\n)+.*$", PAGE.read_text().partition("## Three hosts")[2], re.M)
+    assert match
     for node, address in hosts.items():
         deployed.engine.sandbox.run("ip", "address", "add", f"{address}/32", "dev", "lo")
-        told = re.sub(r"(?<!n1=)(?<!n2=)(?<!n3=)10\.0\.0\.1:", f"{address}:", line[0])
-        told = told.replace("--dns-advertise 10.0.0.1", f"--dns-advertise {address}").replace("--id n1", f"--id {node}")
-        told = told.replace("--name discovery", f"--name host-{node}").replace(
+        command = re.sub(r"(?<!n1=)(?<!n2=)(?<!n3=)10\.0\.0\.1:", f"{address}:", match[0])
+        command = command.replace("--dns-advertise 10.0.0.1", f"--dns-advertise {address}").replace(
+            "--id n1", f"--id {node}"
+        )
+        command = command.replace("--name discovery", f"--name host-{node}").replace(
             "--volume discovery:", f"--volume host-{node}:"
         )
-        deployed.type(told.replace("/etc/discovery/secret:", f"{deployed.folder}/cluster-secret:"))
+        deployed.shell(command.replace("/etc/discovery/secret:", f"{deployed.folder}/cluster-secret:"))
     with in_namespace(f"/proc/{deployed.engine.sandbox.holder_pid}/ns/net"):
         for address in hosts.values():
             url = f"http://{address}:8500"
-            eventually(lambda u=url: request(u, "GET", "/readyz").status == 200, PATIENCE_S, url)  # type: ignore[misc]
+            eventually(lambda u=url: request(u, "GET", "/readyz").status == 200, TIMEOUT_S, url)  # type: ignore[misc]
             eventually(
-                lambda a=address: query_dns((a, 53), SYSTEM).addresses == sorted(hosts.values()), PATIENCE_S, SYSTEM
+                lambda a=address: query_dns((a, 53), SYSTEM).addresses == sorted(hosts.values()), TIMEOUT_S, SYSTEM
             )  # type: ignore[misc]
 
 
 @pytest.mark.timeout(400)
-def test_the_health_check_tells_a_node_that_lives_from_none(deployed: Deployment) -> None:
-    """``discovery health`` within the container, as Docker asks it every ten seconds."""
+def test_health_check_distinguishes_running_node_from_none(deployed: Deployment) -> None:
+    """Docker runs ``discovery health`` inside the container every ten seconds."""
     for node in NODES:
-        eventually(lambda n=node: deployed.health(n) == "healthy", PATIENCE_S, f"the health of {node}")  # type: ignore[misc]
+        eventually(lambda n=node: deployed.health(n) == "healthy", TIMEOUT_S, f"the health of {node}")  # type: ignore[misc]
     assert re.fullmatch(
-        r"http://172.28.53.11:8500: 200 .*\n?", deployed.type("docker exec discovery-n1 discovery health")
+        r"http://172.28.53.11:8500: 200 .*\n?", deployed.shell("docker exec discovery-n1 discovery health")
     )
-    asked = deployed.type("docker run --rm discovery health 2>&1; echo $?")
-    assert asked.splitlines()[-1] == "1"
-    assert "no node runs on the data directory /var/lib/discovery" in asked
+    output = deployed.shell("docker run --rm discovery health 2>&1; echo $?")
+    assert output.splitlines()[-1] == "1"
+    assert "no node runs on the data directory /var/lib/discovery" in output
 
 
 @pytest.mark.long
@@ -231,7 +236,7 @@ def test_podman_builds_and_runs_the_same_image() -> None:
         run = ["run", "--detach", "--name", "node", "--read-only", "--cap-drop", "ALL"]
         run += ["--sysctl", "net.ipv4.ip_unprivileged_port_start=53", "--volume", "node:/var/lib/discovery"]
         engine.command(*run, "discovery", "serve", "--dns", "127.0.0.1:53")
-        eventually(lambda: "ready id=n1" in engine.command("logs", "node"), PATIENCE_S, "a node that serves")
+        eventually(lambda: "ready id=n1" in engine.command("logs", "node"), TIMEOUT_S, "the node's ready line")
         engine.command("healthcheck", "run", "node")
         engine.command("stop", "--time", "60", "node")
         (state,) = json.loads(engine.command("inspect", "node"))

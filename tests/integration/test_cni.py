@@ -1,4 +1,4 @@
-"""Our CNI plugin behind the real bridge and host-local, run as a runtime runs them, and as Podman does."""
+"""The CNI plugin chained after the real bridge and host-local plugins, run by a test runtime and by Podman."""
 
 from __future__ import annotations
 
@@ -21,30 +21,35 @@ from harness.containers.engines import podman
 from harness.containers.hook_host import TIMEOUT_S, HookHost, host
 
 numbers = itertools.count(1)
-Make = Callable[..., PluginChain]
+ChainFactory = Callable[..., PluginChain]
 
 
 @pytest.fixture(scope="module")
-def here(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HookHost]:
-    with host(tmp_path_factory.mktemp("host")) as made:
-        yield made
+def hook_host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HookHost]:
+    with host(tmp_path_factory.mktemp("host")) as hook_host:
+        yield hook_host
 
 
 @pytest.fixture
-def chain(here: HookHost, tmp_path: Path) -> Make:
-    """Makes a network on the host; every test has one of its own."""
+def chain(hook_host: HookHost, tmp_path: Path) -> ChainFactory:
+    """A function that creates a CNI network on the host."""
 
-    def make(version: str = "1.0.0", **ours: Any) -> PluginChain:
-        prefix = ["nsenter", f"--net=/run/netns/{here.network}"]
-        ours = {"servers": [here.node.url], "directory": here.records.path, "ttl": "60s", "wait": "10s"} | ours
-        return PluginChain(prefix, tmp_path, version, "10.90.0.0/16", **ours)
+    def make(version: str = "1.0.0", **settings: Any) -> PluginChain:
+        prefix = ["nsenter", f"--net=/run/netns/{hook_host.network}"]
+        settings = {
+            "servers": [hook_host.node.url],
+            "directory": hook_host.records.path,
+            "ttl": "60s",
+            "wait": "10s",
+        } | settings
+        return PluginChain(prefix, tmp_path, version, "10.90.0.0/16", **settings)
 
     return make
 
 
 @pytest.fixture
 def netns() -> Iterator[Callable[[], str]]:
-    """Makes network namespaces, as a runtime does before ADD; their paths."""
+    """A function that creates a network namespace, as a runtime does before ADD, and returns its path."""
     names: list[str] = []
 
     def make() -> str:
@@ -59,8 +64,8 @@ def netns() -> Iterator[Callable[[], str]]:
 
 
 @contextlib.contextmanager
-def living(path: str) -> Iterator[subprocess.Popen[bytes]]:
-    """A process in the namespace, as the container's."""
+def process_in(path: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a process in the namespace, in place of the container's."""
     process = subprocess.Popen(["nsenter", f"--net={path}", "sleep", "1000"])
     try:
         yield process
@@ -74,86 +79,86 @@ def address(result: Any) -> str:
 
 
 @pytest.mark.parametrize("version", ["0.4.0", "1.0.0"])
-def test_behind_the_bridge_a_container_is_in_dns_from_add_to_del(
-    here: HookHost, chain: Make, netns: Callable[[], str], version: str
+def test_container_is_in_dns_from_add_to_del(
+    hook_host: HookHost, chain: ChainFactory, netns: Callable[[], str], version: str
 ) -> None:
     pods, path = chain(version, service="web", ports={"http": 8080}), netns()
     result = pods.add("c1", path)
-    assert here.addresses("web") == [address(result)]  # ADD has waited for the registration
-    assert here.node.query("_http._tcp.web.default", "SRV").answers[0].startswith("0 1 8080 ")
+    assert hook_host.addresses("web") == [address(result)]  # ADD has waited for the registration
+    assert hook_host.node.query("_http._tcp.web.default", "SRV").answers[0].startswith("0 1 8080 ")
     assert result == pods.results[0]
     pods.check("c1", path, result)
     pods.delete("c1", path)
-    assert here.addresses("web") == []
+    assert hook_host.addresses("web") == []
     pods.delete("c1", path)
     with pytest.raises(PluginFailed, match="discovery-cni CHECK"):
         pods._run("CHECK", pods.plugins[1] | {"prevResult": result}, "c1", path, "")
 
 
-def test_the_name_comes_from_the_runtime(here: HookHost, chain: Make, netns: Callable[[], str]) -> None:
+def test_service_name_comes_from_cni_args(hook_host: HookHost, chain: ChainFactory, netns: Callable[[], str]) -> None:
     pods, path = chain(), netns()
     args = "IgnoreUnknown=1;K8S_POD_NAME=shop"
     result = pods.add("c2", path, args)
-    assert here.addresses("shop") == [address(result)]
-    assert here.node.query("shop.shop.default").addresses == [address(result)]
+    assert hook_host.addresses("shop") == [address(result)]
+    assert hook_host.node.query("shop.shop.default").addresses == [address(result)]
     pods.delete("c2", path, args)
-    assert here.addresses("shop") == []
+    assert hook_host.addresses("shop") == []
 
 
-def test_a_container_whose_process_dies_leaves_at_once_without_del_and_may_come_back(
-    here: HookHost, chain: Make, netns: Callable[[], str]
+def test_container_leaves_dns_on_exit_without_del_and_can_return(
+    hook_host: HookHost, chain: ChainFactory, netns: Callable[[], str]
 ) -> None:
-    pods, path = chain(service="mortal"), netns()
-    with living(path) as process:
+    pods, path = chain(service="restarting"), netns()
+    with process_in(path) as process:
         result = pods.add("c3", path)
-        eventually(lambda: watched(here, process.pid), TIMEOUT_S, "a pidfd of its process")
-    here.wait_for_addresses("mortal")
-    with living(path) as process:
-        here.wait_for_addresses("mortal", address(result))
-        eventually(lambda: watched(here, process.pid), TIMEOUT_S, "a pidfd of its process")
-    here.wait_for_addresses("mortal")
+        eventually(lambda: is_watched(hook_host, process.pid), TIMEOUT_S, "a pidfd of its process")
+    hook_host.wait_for_addresses("restarting")
+    with process_in(path) as process:
+        hook_host.wait_for_addresses("restarting", address(result))
+        eventually(lambda: is_watched(hook_host, process.pid), TIMEOUT_S, "a pidfd of its process")
+    hook_host.wait_for_addresses("restarting")
     pods.delete("c3", path)
 
 
-def watched(here: HookHost, pid: int) -> bool:
-    """Whether the attendant has a pidfd of that process."""
-    found = Path(f"/proc/{here.agent_pid()}/fdinfo").iterdir()
-    return any(f"Pid:\t{pid}\n" in info.read_text() for info in found)
+def is_watched(hook_host: HookHost, pid: int) -> bool:
+    """Return whether the hook agent holds a pidfd for the process."""
+    descriptors = Path(f"/proc/{hook_host.agent_pid()}/fdinfo").iterdir()
+    return any(f"Pid:\t{pid}\n" in info.read_text() for info in descriptors)
 
 
-def test_a_network_namespace_that_vanishes_takes_its_container_along(
-    here: HookHost, chain: Make, netns: Callable[[], str]
+def test_deleted_network_namespace_deregisters_container(
+    hook_host: HookHost, chain: ChainFactory, netns: Callable[[], str]
 ) -> None:
     pods, path = chain(service="vanished"), netns()
     pods.add("c4", path)
     run("ip", "netns", "del", Path(path).name)
-    here.wait_for_addresses("vanished")
-    eventually(lambda: not list(here.records.keys()), TIMEOUT_S, "no record left")
+    hook_host.wait_for_addresses("vanished")
+    eventually(lambda: not list(hook_host.records.keys()), TIMEOUT_S, "no record left")
 
 
-def test_while_the_registry_is_away_add_and_del_are_bounded_and_nothing_is_lost_or_left(
-    here: HookHost, chain: Make, netns: Callable[[], str]
+def test_add_and_del_are_bounded_and_catch_up_after_registry_outage(
+    hook_host: HookHost, chain: ChainFactory, netns: Callable[[], str]
 ) -> None:
     pods, path, other = chain(service="away", wait="100ms"), netns(), netns()
     leaving = chain(service="leaving")
     leaving.add("c5", other)
-    here.node.kill()
+    hook_host.node.kill()
     try:
-        began = time.monotonic()
+        started = time.monotonic()
         result = pods.add("c6", path)
         pods.check("c6", path, result)
         leaving.delete("c5", other)
-        assert time.monotonic() - began < 20
+        assert time.monotonic() - started < 20
         required = chain(service="needed", wait="100ms", required=True)
         with pytest.raises(PluginFailed, match='"code": 11'):
             required.add("c7", netns())
     finally:
-        here.node.restart()
-    here.wait_for_addresses("away", address(result))
-    here.wait_for_addresses("leaving")
-    here.wait_for_addresses("needed")
+        hook_host.node.restart()
+    hook_host.wait_for_addresses("away", address(result))
+    hook_host.wait_for_addresses("leaving")
+    hook_host.wait_for_addresses("needed")
     pods.delete("c6", path)
-    here.wait_for_addresses("away")
+    hook_host.wait_for_addresses("away")
 
 
 CONTAINERS_CONF = """[containers]
@@ -171,23 +176,29 @@ default_network = "pods"
 """
 
 
-def test_podman_has_its_containers_registered_through_its_cni_networks(here: HookHost, tmp_path: Path) -> None:
+def test_podman_cni_network_registers_containers(hook_host: HookHost, tmp_path: Path) -> None:
     networks = tmp_path / "networks"
     networks.mkdir()
-    ours = {"type": "discovery-cni", "servers": [here.node.url], "directory": here.records.path, "ttl": "60s"}
+    plugin_config = {
+        "type": "discovery-cni",
+        "servers": [hook_host.node.url],
+        "directory": hook_host.records.path,
+        "ttl": "60s",
+    }
     ipam = {"type": "host-local", "ranges": [[{"subnet": "10.91.0.0/24"}]], "dataDir": str(tmp_path / "addresses")}
     bridge = {"type": "bridge", "bridge": "cni-podman0", "isGateway": True, "ipam": ipam}
-    conflist = {"cniVersion": "0.4.0", "name": "pods", "plugins": [bridge, ours]}
+    conflist = {"cniVersion": "0.4.0", "name": "pods", "plugins": [bridge, plugin_config]}
     (networks / "pods.conflist").write_text(json.dumps(conflist))
     folder = plugin_folder(tmp_path / "plugins")
     config = CONTAINERS_CONF.format(networks=networks, ours=folder, plugins=PLUGINS)
-    here.kill_agent()  # it does not see the files of namespaces in Podman's room; the plugin starts one that does
-    with podman(here.network, config=config) as engine:
-        where = ["--network", "pods", "--cgroup-parent", f"/{engine.sandbox.name}"]  # so that the room finds it
-        engine.command("run", "--detach", "--name", "fromcni", *where, "bb:1", "sleep", "1000")
-        eventually(lambda: here.addresses("fromcni"), TIMEOUT_S, "the container in DNS")
-        assert here.addresses("fromcni")[0].startswith("10.91.0.")
+    hook_host.kill_agent()  # it cannot see the namespace files in Podman's sandbox; the plugin starts one that can
+    with podman(hook_host.network, config=config) as engine:
+        # so that the sandbox cleans it up
+        placement = ["--network", "pods", "--cgroup-parent", f"/{engine.sandbox.name}"]
+        engine.command("run", "--detach", "--name", "fromcni", *placement, "bb:1", "sleep", "1000")
+        eventually(lambda: hook_host.addresses("fromcni"), TIMEOUT_S, "the container in DNS")
+        assert hook_host.addresses("fromcni")[0].startswith("10.91.0.")
         engine.command("kill", "-s", "KILL", "fromcni")
-        here.wait_for_addresses("fromcni")
-        assert here.events("fromcni")[0] == "registered"
-        assert here.events("fromcni")[1] in ("deregistered", "container_died")  # who came first, pidfd or DEL
+        hook_host.wait_for_addresses("fromcni")
+        assert hook_host.events("fromcni")[0] == "registered"
+        assert hook_host.events("fromcni")[1] in ("deregistered", "container_died")  # the pidfd and DEL race

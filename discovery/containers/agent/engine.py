@@ -1,7 +1,7 @@
-"""A container engine behind its Unix socket: its events, its containers, and whether it answers at all.
+"""Client for the API of a container engine (Docker or Podman) on a Unix socket.
 
-aiodocker brings the connection and the version of the API. Its own subscription to events is not used: it tells neither
-when the stream stands, which must be before the first list, nor why it ended.
+aiodocker provides the connection and negotiates the API version. Its event subscription is not used, because it reports
+neither when the stream is established (which must happen before the first list request) nor why it ended.
 """
 
 from __future__ import annotations
@@ -22,28 +22,31 @@ from discovery.containers.model import container, services
 from discovery.containers.model.container import Container
 
 REQUEST_TIMEOUT_S: Final = 5.0
-LINE_BYTES_MAX: Final = 1024 * 1024  # of an event; labels are among its attributes
+LINE_BYTES_MAX: Final = 1024 * 1024  # per event; an event's attributes include the container's labels
 CONNECTIONS_MAX: Final = 12
-SHARED_NETWORK_DEPTH_MAX: Final = 4  # a container may share the network of one that shares it again
+SHARED_NETWORK_DEPTH_MAX: Final = 4  # a container can share the network of a container that itself shares another's
 SCHEME: Final = "unix://"
 _NOT_RUNNING_STATES: Final = frozenset({"created", "exited", "dead", "configured", "initialized"})
 _MALFORMED_RESPONSE_ERRORS: Final = (TypeError, LookupError, AttributeError, OverflowError)
-"""What an answer in another shape raises: whoever owns the socket decides what comes, and other engines go on."""
+"""Exceptions caused by a response with an unexpected structure.
+
+The socket's owner controls the responses, and a misbehaving engine must not affect the others.
+"""
 
 
 class EngineUnavailable(Exception):
-    """The engine cannot be reached, does not answer in time or in its own form, or says that it cannot."""
+    """The engine is unreachable, timed out, or returned an error or a malformed response."""
 
 
 class Event(msgspec.Struct, frozen=True):
-    """That something happened to a container.
+    """An engine event that concerns a container.
 
     Args:
-        action: the engine's word, such as ``start`` or ``health_status: unhealthy``.
-        id: of the container.
-        labelled: whether one of our labels stands in it; ``None``: it does not say.
-        signal: that was sent, for ``kill``; 0 for none.
-        at: when it happened, seconds of the engine's wall clock; 0: it does not say.
+        action: the engine's name for the event, such as ``start`` or ``health_status: unhealthy``.
+        id: the container id.
+        has_labels: whether the container has a ``discovery.`` label; ``None`` if the event does not include labels.
+        signal: the signal number of a ``kill`` event, otherwise 0.
+        at: the event's Unix timestamp on the engine's clock; 0 if it is missing.
     """
 
     action: str
@@ -54,18 +57,18 @@ class Event(msgspec.Struct, frozen=True):
 
 
 def parse_event(line: bytes) -> Event | None:
-    """The event in a line of the stream; ``None`` for what is no matter of a container."""
+    """Parse a line of the event stream. Return ``None`` if it is malformed or does not concern a container."""
     try:
-        tree = json.loads(line)
-        actor = tree.get("Actor") or {}
+        payload = json.loads(line)
+        actor = payload.get("Actor") or {}
         attributes = container.parse_labels(actor.get("Attributes"))
-        kind, action = str(tree.get("Type")), str(tree.get("Action"))
-        id = str(actor.get("ID") or tree.get("id") or "")
-        at = int(tree.get("timeNano") or 0) / 1e9
+        kind, action = str(payload.get("Type")), str(payload.get("Action"))
+        id = str(actor.get("ID") or payload.get("id") or "")
+        at = int(payload.get("timeNano") or 0) / 1e9
     except (*_MALFORMED_RESPONSE_ERRORS, ValueError, RecursionError):
         return None
     if kind == "network":
-        id = attributes.get("container") or id  # Docker's actor is the network, Podman's the container
+        id = attributes.get("container") or id  # Docker reports the network as the actor, Podman the container
         return Event(f"network {action}", id, None) if id else None
     if kind != "container" or not id:
         return None
@@ -75,7 +78,7 @@ def parse_event(line: bytes) -> Event | None:
 
 
 class Engine:
-    """One engine. Use it as an asynchronous context.
+    """A client for one engine. Use it as an async context manager.
 
     Args:
         url: ``unix:///path/to/socket``.
@@ -91,7 +94,7 @@ class Engine:
         connector = aiohttp.UnixConnector(self.path, limit=CONNECTIONS_MAX)
         session = aiohttp.ClientSession(connector=connector, timeout=timeout, read_bufsize=LINE_BYTES_MAX)
         self._docker = Docker(url=self.url, connector=connector, session=session, timeout=timeout)
-        self._docker.docker_host = SCHEME + "localhost"  # what stands before the path when a connector is given
+        self._docker.docker_host = SCHEME + "localhost"  # the URL prefix to use with a custom connector
         return self
 
     async def __aexit__(
@@ -105,24 +108,24 @@ class Engine:
         return self._docker
 
     async def ping(self) -> None:
-        """Ask whether it is there. Raises :class:`EngineUnavailable`."""
+        """Check that the engine responds. Raises :class:`EngineUnavailable`."""
         async with _translate_errors(), self._client.session.get(f"{self._client.docker_host}/_ping") as response:
             if response.status != 200:
-                raise EngineUnavailable(f"_ping: {response.status}")
+                raise EngineUnavailable(f"ping failed with status {response.status}")
 
     async def version(self) -> str:
-        """What it calls itself. Also fixes the version of the API that is spoken from now on. Raises EngineAway."""
+        """Return the engine's name and version, and negotiate the API version. Raises :class:`EngineUnavailable`."""
         async with _translate_errors():
-            told = await self._client.version()
-            components = told.get("Components") or [{}]
-            return f"{components[0].get('Name', 'engine')} {told.get('Version', '')}".strip()
+            info = await self._client.version()
+            components = info.get("Components") or [{}]
+            return f"{components[0].get('Name', 'engine')} {info.get('Version', '')}".strip()
 
     @asynccontextmanager
     async def events(self) -> AsyncIterator[AsyncIterator[Event]]:
-        """The stream of events, established when the context is entered; it ends when the engine ends it.
+        """Subscribe to events. The stream is established on entry and lasts until the engine closes it.
 
         Raises:
-            EngineAway: it cannot be established.
+            EngineUnavailable: the subscription failed.
         """
         docker = self._client
         url = f"{docker.docker_host}/{docker.api_version}/events"
@@ -132,49 +135,56 @@ class Engine:
                 response = await docker.session.get(url, params={"stream": "true"}, timeout=timeout)
         try:
             if response.status != 200:
-                raise EngineUnavailable(f"events: {response.status}")
+                raise EngineUnavailable(f"event subscription failed with status {response.status}")
             yield _read_events(response)
         finally:
             response.close()
 
     async def inspect(self, id: str) -> Container | None:
-        """The container as it is now, ``None`` when there is none. Raises :class:`EngineUnavailable`."""
-        found = await self._inspect(id)
-        other, deep = found, 0
+        """Return the container's current state, or ``None`` if it does not exist. Raises :class:`EngineUnavailable`.
+
+        A container that shares another container's network gets that container's addresses.
+        """
+        result = await self._inspect(id)
+        owner, depth = result, 0
         while (
-            found is not None
-            and other is not None
-            and not found.networks
-            and other.network_owner
-            and deep < SHARED_NETWORK_DEPTH_MAX
+            result is not None
+            and owner is not None
+            and not result.networks
+            and owner.network_owner
+            and depth < SHARED_NETWORK_DEPTH_MAX
         ):
-            other, deep = await self._inspect(other.network_owner), deep + 1
-            if other is not None and (other.networks or other.network_mode == "host"):
-                mode = other.network_mode if other.network_mode == "host" else found.network_mode
-                found = msgspec.structs.replace(found, networks=other.networks, network_mode=mode)
-        return found
+            owner, depth = await self._inspect(owner.network_owner), depth + 1
+            if owner is not None and (owner.networks or owner.network_mode == "host"):
+                mode = owner.network_mode if owner.network_mode == "host" else result.network_mode
+                result = msgspec.structs.replace(result, networks=owner.networks, network_mode=mode)
+        return result
 
     async def _inspect(self, id: str) -> Container | None:
         async with _translate_errors():
             try:
-                found = await self._client.containers.get(id)
-            except DockerError as problem:
-                if problem.status == 404:
+                inspection = await self._client.containers.get(id)
+            except DockerError as error:
+                if error.status == 404:
                     return None
                 raise
-            return container.parse_inspection(self.path, found._container)
+            return container.parse_inspection(self.path, inspection._container)
 
     async def list_ids(self) -> list[str]:
-        """Ids of the containers with a label of ours that are not surely dead. Raises :class:`EngineUnavailable`."""
+        """Return the ids of containers with a ``discovery.`` label that may be running.
+
+        Raises:
+            EngineUnavailable: the request failed.
+        """
         async with _translate_errors():
-            found = await self._client.containers.list(all=True)
-            return [str(one._container["Id"]) for one in found if _is_candidate(one._container)]
+            entries = await self._client.containers.list(all=True)
+            return [str(entry._container["Id"]) for entry in entries if _is_candidate(entry._container)]
 
 
-def _is_candidate(one: dict[str, Any]) -> bool:
+def _is_candidate(entry: dict[str, Any]) -> bool:
     return (
-        services.has_discovery_labels(container.parse_labels(one.get("Labels")))
-        and str(one.get("State", "")).lower() not in _NOT_RUNNING_STATES
+        services.has_discovery_labels(container.parse_labels(entry.get("Labels")))
+        and str(entry.get("State", "")).lower() not in _NOT_RUNNING_STATES
     )
 
 
@@ -184,21 +194,21 @@ async def _read_events(response: aiohttp.ClientResponse) -> AsyncIterator[Event]
             event = parse_event(line)
             if event is not None:
                 yield event
-    except (aiohttp.ClientError, OSError, ValueError) as problem:  # ValueError: a line too long
-        raise EngineUnavailable(f"events: {problem or type(problem).__name__}") from None
+    except (aiohttp.ClientError, OSError, ValueError) as error:  # ValueError: the line is too long
+        raise EngineUnavailable(f"event stream failed: {error or type(error).__name__}") from None
 
 
 @asynccontextmanager
 async def _translate_errors() -> AsyncIterator[None]:
-    """What is raised when the engine is not there, refuses, or answers something else, as one error.
+    """Convert connection errors, error responses and malformed responses to :class:`EngineUnavailable`.
 
-    RuntimeError: the session was closed meanwhile. ValueError: no JSON, or no container.
+    RuntimeError means that the session was closed. ValueError means invalid JSON or a malformed inspection.
     """
     try:
         yield
     except TimeoutError:
-        raise EngineUnavailable("no answer in time") from None
-    except (DockerError, aiohttp.ClientError, OSError, ValueError, RuntimeError) as problem:
-        raise EngineUnavailable(str(problem) or type(problem).__name__) from None
-    except _MALFORMED_RESPONSE_ERRORS as problem:
-        raise EngineUnavailable(f"an answer that is none of an engine: {problem!r}") from None
+        raise EngineUnavailable("request timed out") from None
+    except (DockerError, aiohttp.ClientError, OSError, ValueError, RuntimeError) as error:
+        raise EngineUnavailable(str(error) or type(error).__name__) from None
+    except _MALFORMED_RESPONSE_ERRORS as error:
+        raise EngineUnavailable(f"malformed response from the engine: {error!r}") from None

@@ -1,7 +1,7 @@
-"""The agent as a process: watchers of engines, the desk, its own small listener.
+"""The container agent process: one watcher per engine, the reconciler, and a small HTTP listener.
 
-When it is told to end it leaves everything registered: its successor finds it again, and if none comes the leases run
-out. A task that fails ends the process: whoever supervises it starts it again.
+On shutdown the agent deregisters nothing. The next agent adopts the registrations, and if none starts, the leases
+expire. An exception in any task terminates the process, so that its supervisor restarts it.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ SWEEP_INTERVAL_S: Final = 600.0
 
 
 class Agent:
-    """One agent; made within the loop.
+    """The container agent. Create it inside a running event loop.
 
     Attributes:
-        listens: address and port of its listener, once it has one.
+        listen_address: the host and port of the HTTP listener, once it is bound.
 
     Args:
-        ready: called once, when all containers of all engines have been looked at.
+        ready: called once, after the first resync of every engine.
     """
 
     def __init__(self, settings: Settings, ready: Callable[[], None] = lambda: None) -> None:
@@ -62,7 +62,7 @@ class Agent:
         ]
 
     async def run(self) -> None:
-        """Work until SIGTERM or SIGINT."""
+        """Run until SIGTERM or SIGINT."""
         loop = asyncio.get_running_loop()
         stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -77,7 +77,7 @@ class Agent:
                     watcher.close()
                 if runner is not None:
                     await runner.cleanup()
-        logger.info("ended; what is registered stays until its leases run out or an agent comes back")
+        logger.info("agent stopped; registrations remain until their leases expire or an agent restarts")
 
     async def _run_tasks(self, stop: asyncio.Event) -> None:
         async with asyncio.TaskGroup() as group:
@@ -95,28 +95,28 @@ class Agent:
             self._ready()
 
     async def _sweep(self) -> None:
-        """Remove what an earlier agent registered for containers that died meanwhile: at first, and now and then."""
+        """Deregister containers that exited while no agent was running. Runs at startup and then periodically."""
         swept: set[str] = set()
         failures = 0
         while True:
-            complete = [watcher for watcher in self._watchers if watcher.synced]
-            paths = [watcher.engine.path for watcher in complete]
+            synced = [watcher for watcher in self._watchers if watcher.synced]
+            paths = [watcher.engine.path for watcher in synced]
             if not set(paths) - swept:
                 await self._wait_for_next_sweep(swept)
                 continue
             try:
                 await self._reconciler.sweep(
-                    paths, [one.short_id for watcher in complete for one in watcher.running.values()]
+                    paths, [container.short_id for watcher in synced for container in watcher.running.values()]
                 )
                 swept.update(paths)
                 failures = 0
-            except REGISTRY_ERRORS as problem:
+            except REGISTRY_ERRORS as error:
                 failures += 1
-                self._telemetry.registry_unreachable(describe_error(problem))
+                self._telemetry.registry_unreachable(describe_error(error))
                 await asyncio.sleep(backoff_s(failures))
 
     async def _wait_for_next_sweep(self, swept: set[str]) -> None:
-        """Wait for an engine that was listed, or for the time to begin anew."""
+        """Wait until another engine is synced or, if all have been swept, until the next periodic sweep."""
         self._resynced.clear()
         if len(swept) < len(self._watchers):
             await self._resynced.wait()
@@ -124,7 +124,7 @@ class Agent:
             await asyncio.sleep(SWEEP_INTERVAL_S)
             swept.clear()
 
-    # The listener
+    # HTTP listener
 
     async def _listen(self) -> web.AppRunner | None:
         if not self._settings.listen:
@@ -144,14 +144,14 @@ class Agent:
         return web.Response(body=self._telemetry.exposition(), headers={"Content-Type": "text/plain; version=0.0.4"})
 
     async def _healthz(self, request: web.Request) -> web.Response:
-        """200 while the process lives, with what it sees: an engine that is away is no reason to restart the agent."""
-        seen = {
+        """Return 200 and a status summary. An unavailable engine is not a reason to restart the agent."""
+        engines = {
             watcher.engine.path: {"listed": watcher.synced, "living": len(watcher.running)}
             for watcher in self._watchers
         }
         return _json(
             {
-                "engines": seen,
+                "engines": engines,
                 "registered": len(self._reconciler.planner.registered),
                 "registry": self._client.reachable,
             }
@@ -166,8 +166,8 @@ def _json(value: object) -> web.Response:
 
 
 def run(settings: Settings, ready: Callable[[], None] = lambda: None) -> int:
-    """Run an agent. Returns its exit code."""
-    process.raise_file_limit()  # two descriptors for each container
+    """Run the agent and return its exit code."""
+    process.raise_file_limit()  # two descriptors per container
 
     async def main() -> None:
         await Agent(settings, ready).run()

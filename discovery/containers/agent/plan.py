@@ -1,8 +1,8 @@
-"""What is claimed, what is held, and what therefore has to be done next for an id. Pure.
+"""Compare desired and actual registrations, and decide the next action for each instance. No I/O.
 
-Claims come from the containers that live, holdings from the answers of the registry. For each instance there is at most
-one next action; whoever carries it out enters the outcome here and asks again, until there is nothing to do. So it does
-not matter in which order events came, or which were lost.
+A claim is a registration that a running container should have. The actual state comes from the registry's responses.
+Each instance has at most one next action. The caller performs it, records the outcome and repeats until no action is
+left. The result therefore does not depend on the order of events or on lost events.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ DEREGISTERED: Final = "deregistered"
 
 
 class Cause(msgspec.Struct, frozen=True):
-    """Why the claims of a container ended: the reason and detail of the registry's event."""
+    """The reason why a container's claims ended, as the reason and detail of the registry event."""
 
     reason: str = DEREGISTERED
     detail: str = ""
@@ -30,13 +30,13 @@ NO_CAUSE: Final = Cause()
 
 
 class Registered(msgspec.Struct, frozen=True):
-    """A registration of ours.
+    """A registration that this agent holds.
 
     Args:
-        container: id of the container it is of.
-        lease: its lease; ``None`` for one without.
-        ttl_s: of the lease.
-        revision: at which it was last changed, as far as we know.
+        container: the container id.
+        lease: the lease id, or ``None`` if it has no lease.
+        ttl_s: the TTL of the lease.
+        revision: the last known modification revision.
     """
 
     container: str
@@ -48,27 +48,27 @@ class Registered(msgspec.Struct, frozen=True):
 
 
 class Register(msgspec.Struct, frozen=True):
-    """Register a claim whose id nobody may have."""
+    """Action: register a claim, provided that its instance id is free."""
 
     claim: Claim
 
 
 class Update(msgspec.Struct, frozen=True):
-    """Register a claim in the place of what we hold."""
+    """Action: replace the current registration with a claim."""
 
     claim: Claim
     current: Registered
 
 
 class SetStatus(msgspec.Struct, frozen=True):
-    """Change nothing but the status."""
+    """Action: change only the status."""
 
     claim: Claim
     current: Registered
 
 
 class Remove(msgspec.Struct, frozen=True):
-    """Deregister what we hold."""
+    """Action: deregister the current registration."""
 
     current: Registered
     cause: Cause
@@ -78,38 +78,38 @@ Action = Register | Update | SetStatus | Remove
 
 
 class Planner:
-    """The claims and holdings of an agent."""
+    """The claims and the current registrations of one agent."""
 
     def __init__(self) -> None:
         self.registered: dict[Key, Registered] = {}
         self._claims: dict[Key, dict[str, Claim]] = {}
         self._keys: dict[str, frozenset[Key]] = {}
         self._causes: dict[str, Cause] = {}
-        self._registering: dict[Key, str] = {}  # the container that is being registered
-        self._lost_leases: dict[tuple[Key, str], str | None] = {}  # by id and container, while it claims the id
+        self._registering: dict[Key, str] = {}  # the container whose registration is in flight
+        self._lost_leases: dict[tuple[Key, str], str | None] = {}  # by key and container, while it claims the key
 
     def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause = NO_CAUSE) -> set[Key]:
-        """What a container claims from now on, instead of what it claimed before.
+        """Replace a container's claims.
 
         Args:
-            cause: why it claims less, when it does.
+            cause: the reason for any claims that are withdrawn.
 
         Returns:
-            The ids for which something may have to be done.
+            The keys that may need an action.
         """
-        before = self._keys.pop(container, frozenset())
-        now = {claim.key: claim for claim in claims}
-        changed = {key for key in before if key not in now}
+        previous = self._keys.pop(container, frozenset())
+        current = {claim.key: claim for claim in claims}
+        changed = {key for key in previous if key not in current}
         for key in changed:
             self._causes[container] = cause
             self._withdraw(key, container)
-        for key, claim in now.items():
+        for key, claim in current.items():
             by_container = self._claims.setdefault(key, {})
             if by_container.get(container) != claim:
                 by_container[container] = claim
                 changed.add(key)
-        if now:
-            self._keys[container] = frozenset(now)
+        if current:
+            self._keys[container] = frozenset(current)
         self._forget_cause(container)
         return changed
 
@@ -121,27 +121,27 @@ class Planner:
             self._claims.pop(key, None)
 
     def _forget_cause(self, container: str) -> None:
-        held = (one.container for one in self.registered.values())
-        if container in self._causes and container not in self._registering.values() and container not in held:
+        holders = (registration.container for registration in self.registered.values())
+        if container in self._causes and container not in self._registering.values() and container not in holders:
             del self._causes[container]
 
     def owner(self, key: Key) -> Claim | None:
-        """The claim that counts: of who holds the id already, else of the container that was started first."""
+        """Return the winning claim: that of the current holder, otherwise that of the container that started first."""
         claims = self._claims.get(key)
         if not claims:
             return None
-        held = self.registered.get(key)
-        if held is not None and held.container in claims:
-            return claims[held.container]
+        current = self.registered.get(key)
+        if current is not None and current.container in claims:
+            return claims[current.container]
         return min(claims.values(), key=lambda claim: (claim.started_at, claim.container))
 
     def rejected_claims(self, key: Key) -> list[Claim]:
-        """The claims of other living containers on the same id: they are refused."""
+        """Return the claims that lose to the owner's claim on the same key."""
         owner = self.owner(key)
         return [claim for claim in self._claims.get(key, {}).values() if claim is not owner]
 
     def keys_of(self, container: str) -> frozenset[Key]:
-        """The ids that a container claims."""
+        """Return the keys that a container claims."""
         return self._keys.get(container, frozenset())
 
     def lost_lease(self, claim: Claim) -> str | None:
@@ -149,45 +149,46 @@ class Planner:
         return self._lost_leases.get((claim.key, claim.container))
 
     def claimed_keys(self) -> Iterable[Key]:
-        """Every id that a living container claims."""
+        """Return every key that a running container claims."""
         return tuple(self._claims)
 
     def next_action(self, key: Key) -> Action | None:
-        """What has to be done for an id, ``None`` when all is as it should be.
+        """Return the next action for a key, or ``None`` if the registry is up to date.
 
-        Why a container died is remembered while it is being registered: it may be held before that is known.
+        A container can exit while its registration is in flight. The cause is retained until the outcome is known, so
+        that the deregistration can report it.
         """
         action = self._decide(key)
-        before = self._registering.pop(key, None)
+        previous = self._registering.pop(key, None)
         if isinstance(action, Register):
             self._registering[key] = action.claim.container
-        if before is not None:
-            self._forget_cause(before)
+        if previous is not None:
+            self._forget_cause(previous)
         return action
 
     def _decide(self, key: Key) -> Action | None:
-        owner, held = self.owner(key), self.registered.get(key)
-        if held is None:
+        owner, current = self.owner(key), self.registered.get(key)
+        if current is None:
             return None if owner is None else Register(owner)
-        if owner is None or owner.container != held.container:
-            return Remove(held, self._causes.get(held.container, NO_CAUSE))
-        if owner.body != held.body:
-            return Update(owner, held)
-        return None if owner.status == held.status else SetStatus(owner, held)
+        if owner is None or owner.container != current.container:
+            return Remove(current, self._causes.get(current.container, NO_CAUSE))
+        if owner.body != current.body:
+            return Update(owner, current)
+        return None if owner.status == current.status else SetStatus(owner, current)
 
     # Outcomes
 
-    def mark_registered(self, key: Key, held: Registered) -> None:
-        """It is registered so."""
-        self.registered[key] = held
+    def mark_registered(self, key: Key, registration: Registered) -> None:
+        """Record a successful registration or update."""
+        self.registered[key] = registration
 
     def mark_lost(self, key: Key, lease: str | None) -> bool:
-        """It is not ours any more: it was evicted, removed, or another holder has the id. Whether that was news."""
-        held = self.registered.get(key)
-        if held is None or held.lease != lease:
+        """Record that a registration was evicted, removed or taken over. Return whether the state changed."""
+        current = self.registered.get(key)
+        if current is None or current.lease != lease:
             return False
         del self.registered[key]
-        if key in self.keys_of(held.container):
-            self._lost_leases[key, held.container] = lease
-        self._forget_cause(held.container)
+        if key in self.keys_of(current.container):
+            self._lost_leases[key, current.container] = lease
+        self._forget_cause(current.container)
         return True

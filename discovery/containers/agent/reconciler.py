@@ -1,8 +1,8 @@
-"""Keeps the registry in step with the book: one task for each id that has something to be done, and the heartbeats.
+"""Apply the planner's actions to the registry, with one task per instance, and send heartbeats.
 
-A task asks the book for the next action, carries it out, enters the outcome and asks again. Failures of servers are
-retried with growing, jittered pauses; what the registry refuses is told once and tried again rarely. An id that another
-living container has, on this or another host, is not fought over: it is taken once it is free.
+Each task gets the next action from the planner, performs it, records the outcome and repeats. Server failures are
+retried with exponential backoff and jitter. A registration that the registry rejects is reported once and retried
+infrequently. If another running container, on any host, holds the instance id, the task waits until the id is free.
 """
 
 from __future__ import annotations
@@ -28,42 +28,40 @@ from discovery.containers.agent.plan import (
 )
 from discovery.containers.agent.tasks import BackgroundTasks, wait_for_event
 from discovery.containers.agent.telemetry import ID_TAKEN, REJECTED_BY_REGISTRY, Telemetry
-from discovery.containers.model import desired as marks
-from discovery.containers.model.desired import Claim, Key
+from discovery.containers.model.desired import META_ENGINE, META_HOST, META_ID, META_NAME, Claim, Key
 
 logger: Final = logging.getLogger(__name__)
 
 HEARTBEATS_PER_TTL: Final = 3
 HEARTBEAT_BATCH_MAX: Final = 5_000
-BATCH_WINDOW_FRACTION: Final = 0.2  # of the time between heartbeats: what is due so soon goes along
-HEARTBEAT_TIMEOUT_S_MAX: Final = 2.5  # for one server's answer; a node itself gives up after 2
+BATCH_WINDOW_FRACTION: Final = 0.2  # of the heartbeat interval; leases that are due within this window join the batch
+HEARTBEAT_TIMEOUT_S_MAX: Final = 2.5  # per server; a node itself times out after 2 s
 RETRY_S_MIN: Final = 0.1
 RETRY_S_MAX: Final = 2.0
-ID_TAKEN_RETRY_S: Final = 1.0  # an id that another has
-REJECTED_RETRY_S: Final = 30.0  # what the registry does not accept
+ID_TAKEN_RETRY_S: Final = 1.0
+REJECTED_RETRY_S: Final = 30.0
 CONCURRENT_REQUESTS_MAX: Final = 64
 REGISTRY_ERRORS: Final = (Unreachable, KeyError, TypeError)
-"""No server answers, or what answers, such as a proxy, is no server of the registry."""
+"""Exceptions raised when no server responds, or when the response (from a proxy, for example) is malformed."""
 
 
-def describe_error(problem: Exception) -> str:
-    """A failure in words."""
-    return str(problem) if isinstance(problem, Unreachable) else f"an answer that is none of a registry: {problem!r}"
+def describe_error(error: Exception) -> str:
+    """Return a message for one of :data:`REGISTRY_ERRORS`."""
+    return str(error) if isinstance(error, Unreachable) else f"malformed response from the registry: {error!r}"
 
 
 def backoff_s(failures: int) -> float:
-    """Seconds before the next try after ``failures`` in a row: 0.1, 0.2, 0.4 … 2, each times 0.5 to 1."""
-    whole = min(RETRY_S_MIN * 2.0 ** min(failures - 1, 10), RETRY_S_MAX)
-    return whole * random.uniform(0.5, 1.0)  # noqa: S311 -- no secret
+    """Return the delay after ``failures`` consecutive failures: 0.1, 0.2, 0.4 … 2 s, times a jitter of 0.5 to 1."""
+    delay_s = min(RETRY_S_MIN * 2.0 ** min(failures - 1, 10), RETRY_S_MAX)
+    return delay_s * random.uniform(0.5, 1.0)  # noqa: S311 -- not used for security
 
 
 class Reconciler:
-    """The agent's side of the registry.
+    """The component that makes the registry match the containers' claims.
 
     Args:
-        host: that names this agent's registrations.
-        teller: is told what happens.
-        tasks: has the tasks of single ids.
+        host: the host name stored in this agent's registrations.
+        tasks: runs the per-instance tasks.
     """
 
     def __init__(self, client: AsyncClient, host: str, telemetry: Telemetry, tasks: BackgroundTasks) -> None:
@@ -72,20 +70,19 @@ class Reconciler:
         self._host = host
         self._telemetry = telemetry
         self._start_task = tasks.start
-        self._wakeups: dict[Key, asyncio.Event] = {}  # of the ids that have a task
+        self._wakeups: dict[Key, asyncio.Event] = {}  # one per key that has a running task
         self._renew_at: dict[Key, float] = {}
-        self._schedule_changed = asyncio.Event()  # a holding whose heartbeats have to be planned
+        self._schedule_changed = asyncio.Event()  # set when a heartbeat is scheduled
         self._request_slots = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)
 
     def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause = NO_CAUSE) -> None:
-        """What a container claims from now on; returns at once, the registry follows."""
+        """Replace a container's claims. Returns immediately; the registry is updated in the background."""
         for key in self.planner.set_claims(container, claims, cause):
-            for loser in self.planner.rejected_claims(key):
+            for rejected in self.planner.rejected_claims(key):
                 owner = self.planner.owner(key)
                 assert owner is not None
-                self._report_refusal(
-                    loser, ID_TAKEN, f"id {key[2]} of {key[1]} belongs to container {owner.name}, which lives"
-                )
+                message = f"instance id {key[2]} of service {key[1]} is in use by running container {owner.name}"
+                self._report_refusal(rejected, ID_TAKEN, message)
             self._trigger(key)
 
     def _trigger(self, key: Key) -> None:
@@ -96,7 +93,7 @@ class Reconciler:
             self._start_task(self._reconcile(key))
 
     async def _reconcile(self, key: Key) -> None:
-        """Carry out what is to be done for an id until nothing is."""
+        """Perform the planner's actions for a key until none is left."""
         failures = 0
         try:
             while (action := self.planner.next_action(key)) is not None:
@@ -105,9 +102,9 @@ class Reconciler:
                     async with self._request_slots:
                         wait_s = await _HANDLERS[type(action)](self, key, action)
                     failures = 0
-                except REGISTRY_ERRORS as problem:
+                except REGISTRY_ERRORS as error:
                     failures += 1
-                    self._telemetry.registry_unreachable(describe_error(problem))
+                    self._telemetry.registry_unreachable(describe_error(error))
                     wait_s = backoff_s(failures)
                 if wait_s:
                     await wait_for_event(self._wakeups[key], wait_s)
@@ -115,94 +112,102 @@ class Reconciler:
             del self._wakeups[key]
             self._telemetry.set_registered(len(self.planner.registered))
 
-    # Actions: each returns the seconds to wait before the next one
+    # Action handlers. Each returns the seconds to wait before the next action.
 
     async def _register(self, key: Key, action: Register) -> float:
         claim = action.claim
-        query = {"if_revision": 0, "lease": self.planner.lost_lease(claim)}  # naming it keeps an operator's drain
-        answer = await self._client.send("PUT", instance_path(key), query, {**claim.body, "status": claim.status})
-        if answer.ok:
-            return self._record_success(key, claim, answer, "registered")
-        return await self._resolve_conflict(key, claim) if answer.status == 412 else self._on_rejected(claim, answer)
+        # Passing the lost lease preserves a drain that an operator set.
+        query = {"if_revision": 0, "lease": self.planner.lost_lease(claim)}
+        response = await self._client.send("PUT", instance_path(key), query, {**claim.body, "status": claim.status})
+        if response.ok:
+            return self._record_success(key, claim, response, "registered")
+        return (
+            await self._resolve_conflict(key, claim) if response.status == 412 else self._on_rejected(claim, response)
+        )
 
     async def _resolve_conflict(self, key: Key, claim: Claim) -> float:
-        """Somebody has the id. It may be what we registered ourselves, in an earlier life or without hearing of it."""
-        answer = await self._client.send("GET", instance_path(key), {"consistency": "strong"})
-        if answer.status == 404:
+        """Handle an instance id that is already registered.
+
+        The registration may be this agent's own, from before a restart or from a request whose response was lost.
+        """
+        response = await self._client.send("GET", instance_path(key), {"consistency": "strong"})
+        if response.status == 404:
             return 0.0
-        if not answer.ok:
-            return self._on_rejected(claim, answer)
-        whose = answer.value["meta"]
-        ours = all(whose.get(name) == _meta(claim)[name] for name in (marks.META_HOST, marks.META_ENGINE))
-        mine = [
-            one
-            for one in (claim, *self.planner.rejected_claims(key))
-            if whose.get(marks.META_ID) == _meta(one)[marks.META_ID]
+        if not response.ok:
+            return self._on_rejected(claim, response)
+        meta = response.value["meta"]
+        same_engine = all(meta.get(name) == _meta(claim)[name] for name in (META_HOST, META_ENGINE))
+        own_claims = [
+            candidate
+            for candidate in (claim, *self.planner.rejected_claims(key))
+            if meta.get(META_ID) == _meta(candidate)[META_ID]
         ]
-        if ours and mine:
-            return await self._update(key, Update(mine[0], _from_response(mine[0].container, answer.value)))
-        if ours:  # of a container of this engine that claims it no longer
-            cause = Cause(DIED, f"found dead; container {whose.get(marks.META_NAME)}")
-            return await self._remove(key, Remove(_from_response("", answer.value), cause))
-        other = (
-            f"container {whose.get(marks.META_NAME) or whose.get(marks.META_ID)}"
-            if marks.META_ID in whose
-            else "another holder"
-        )
-        text = f"id {key[2]} of {key[1]} belongs to {other} on host {whose.get(marks.META_HOST, 'unknown')}"
-        self._report_refusal(claim, ID_TAKEN, text)
+        if same_engine and own_claims:
+            return await self._update(
+                key, Update(own_claims[0], _from_response(own_claims[0].container, response.value))
+            )
+        if same_engine:  # held by a container of this engine that no longer claims it
+            cause = Cause(DIED, f"no longer running; container {meta.get(META_NAME)}")
+            return await self._remove(key, Remove(_from_response("", response.value), cause))
+        holder = f"container {meta.get(META_NAME) or meta.get(META_ID)}" if META_ID in meta else "another client"
+        host = meta.get(META_HOST, "unknown")
+        message = f"instance id {key[2]} of service {key[1]} is in use by {holder} on host {host}"
+        self._report_refusal(claim, ID_TAKEN, message)
         return ID_TAKEN_RETRY_S
 
     async def _update(self, key: Key, action: Update) -> float:
-        claim, held = action.claim, action.current
-        query = {"lease": held.lease, "if_revision": held.revision}
-        answer = await self._client.send("PUT", instance_path(key), query, {**claim.body, "status": claim.status})
-        if answer.ok:
-            return self._record_success(key, claim, answer, "updated")
-        if answer.status == 412:
-            self._mark_lost(key, held.lease)
+        claim, current = action.claim, action.current
+        query = {"lease": current.lease, "if_revision": current.revision}
+        response = await self._client.send("PUT", instance_path(key), query, {**claim.body, "status": claim.status})
+        if response.ok:
+            return self._record_success(key, claim, response, "updated")
+        if response.status == 412:
+            self._mark_lost(key, current.lease)
             return 0.0
-        return self._on_rejected(claim, answer)
+        return self._on_rejected(claim, response)
 
     async def _set_status(self, key: Key, action: SetStatus) -> float:
-        claim, held = action.claim, action.current
-        answer = await self._client.send(
-            "PUT", instance_path(key) + "/status", {"lease": held.lease}, {"status": claim.status}
+        claim, current = action.claim, action.current
+        response = await self._client.send(
+            "PUT", instance_path(key) + "/status", {"lease": current.lease}, {"status": claim.status}
         )
-        if answer.ok:
-            return self._record_success(key, claim, answer, claim.status, renewed=False)
-        if answer.status in (404, 409):
-            self._mark_lost(key, held.lease)
+        if response.ok:
+            return self._record_success(key, claim, response, claim.status, renewed=False)
+        if response.status in (404, 409):
+            self._mark_lost(key, current.lease)
             return 0.0
-        return self._on_rejected(claim, answer)
+        return self._on_rejected(claim, response)
 
     async def _remove(self, key: Key, action: Remove) -> float:
-        """Deregister, which passes every brake. A server too old to be told the reason is not told it."""
-        held, cause = action.current, action.cause
+        """Deregister, which bypasses the brake. Retry without the reason if an older server rejects it."""
+        current, cause = action.current, action.cause
         detail = cause.detail[: limits.EVENT_DETAIL_CHARS_MAX]
-        why = {"reason": cause.reason, "detail": detail or None}
-        answer = await self._client.send("DELETE", instance_path(key), {"lease": held.lease, **why})
-        if answer.status == 400:
-            answer = await self._client.send("DELETE", instance_path(key), {"lease": held.lease})
-        if not answer.ok and answer.status not in (404, 409):
-            raise Unreachable(answer.error_text())
-        self._mark_lost(key, held.lease)
-        what = "left" if answer.status == 409 else "removed"  # to who has taken it
-        self._telemetry.registry_changed(what, key, cause.detail or cause.reason)
+        cause_query = {"reason": cause.reason, "detail": detail or None}
+        response = await self._client.send("DELETE", instance_path(key), {"lease": current.lease, **cause_query})
+        if response.status == 400:
+            response = await self._client.send("DELETE", instance_path(key), {"lease": current.lease})
+        if not response.ok and response.status not in (404, 409):
+            raise Unreachable(response.error_text())
+        self._mark_lost(key, current.lease)
+        change = "left" if response.status == 409 else "removed"  # "left": another client now holds the id
+        self._telemetry.registry_changed(change, key, cause.detail or cause.reason)
         return 0.0
 
-    def _record_success(self, key: Key, claim: Claim, answer: Response, what: str, *, renewed: bool = True) -> float:
-        lease = answer.value["lease"]
+    def _record_success(
+        self, key: Key, claim: Claim, response: Response, change: str, *, renewed: bool = True
+    ) -> float:
+        lease = response.value["lease"]
         ttl_s = float(lease["ttl"]) if lease else 0.0
-        held = Registered(
-            claim.container, lease and lease["id"], ttl_s, answer.value["revision"], claim.body, claim.status
+        registration = Registered(
+            claim.container, lease and lease["id"], ttl_s, response.value["revision"], claim.body, claim.status
         )
-        self.planner.mark_registered(key, held)
-        if lease and (renewed or key not in self._renew_at):  # a status that changes often postpones no heartbeat
+        self.planner.mark_registered(key, registration)
+        # A status change does not renew the lease, so it must not postpone the heartbeat.
+        if lease and (renewed or key not in self._renew_at):
             self._renew_at[key] = asyncio.get_running_loop().time() + ttl_s / HEARTBEATS_PER_TTL
             self._schedule_changed.set()
         self._telemetry.clear_refusals(claim.container, ID_TAKEN, REJECTED_BY_REGISTRY, key=key)
-        self._telemetry.registry_changed(what, key, f"container {claim.name}")
+        self._telemetry.registry_changed(change, key, f"container {claim.name}")
         return 0.0
 
     def _mark_lost(self, key: Key, lease: str | None) -> bool:
@@ -211,17 +216,17 @@ class Reconciler:
         self._renew_at.pop(key, None)
         return True
 
-    def _on_rejected(self, claim: Claim, answer: Response) -> float:
-        self._report_refusal(claim, REJECTED_BY_REGISTRY, f"the registry refuses it: {answer.error_text()}")
+    def _on_rejected(self, claim: Claim, response: Response) -> float:
+        self._report_refusal(claim, REJECTED_BY_REGISTRY, f"rejected by the registry: {response.error_text()}")
         return REJECTED_RETRY_S
 
-    def _report_refusal(self, claim: Claim, kind: str, text: str) -> None:
-        self._telemetry.report_refusal(claim.container, claim.name, kind, text, key=claim.key)
+    def _report_refusal(self, claim: Claim, kind: str, message: str) -> None:
+        self._telemetry.report_refusal(claim.container, claim.name, kind, message, key=claim.key)
 
     # Heartbeats
 
     async def run_heartbeats(self) -> None:
-        """Renew what is held, in batches, for ever."""
+        """Renew the leases of all registrations in batches, forever."""
         failures = 0
         while True:
             now = asyncio.get_running_loop().time()
@@ -233,59 +238,59 @@ class Reconciler:
             try:
                 await self._renew(self._due(now))
                 failures = 0
-            except REGISTRY_ERRORS as problem:
+            except REGISTRY_ERRORS as error:
                 failures += 1
-                self._telemetry.registry_unreachable(describe_error(problem))
+                self._telemetry.registry_unreachable(describe_error(error))
                 await asyncio.sleep(backoff_s(failures))
 
     def _due(self, now: float) -> list[tuple[Key, Registered]]:
-        held = self.planner.registered
-        found = [
-            (key, held[key])
-            for key, at in self._renew_at.items()
-            if at <= now + held[key].ttl_s / HEARTBEATS_PER_TTL * BATCH_WINDOW_FRACTION
+        registered = self.planner.registered
+        due = [
+            (key, registered[key])
+            for key, renew_at in self._renew_at.items()
+            if renew_at <= now + registered[key].ttl_s / HEARTBEATS_PER_TTL * BATCH_WINDOW_FRACTION
         ]
-        return found[:HEARTBEAT_BATCH_MAX]
+        return due[:HEARTBEAT_BATCH_MAX]
 
     async def _renew(self, due: list[tuple[Key, Registered]]) -> None:
-        begun = asyncio.get_running_loop().time()
-        timeout_s = max(0.5, min(HEARTBEAT_TIMEOUT_S_MAX, *(held.ttl_s / 4 for _, held in due)))
-        items = [[*key, held.lease] for key, held in due]
-        answer = await self._client.send("POST", f"{API}/heartbeats", None, {"instances": items}, timeout_s=timeout_s)
-        if not answer.ok:
-            raise Unreachable(f"{answer.server}: {answer.error_text()}")
-        gone = {tuple(names) for kind in ("missing", "conflict") for names in answer.value[kind]}
-        self._telemetry.leases_renewed(len(due) - len(gone), len(gone))
-        for key, held in due:
-            if key in gone and self._mark_lost(key, held.lease):
+        started = asyncio.get_running_loop().time()
+        timeout_s = max(0.5, min(HEARTBEAT_TIMEOUT_S_MAX, *(registration.ttl_s / 4 for _, registration in due)))
+        items = [[*key, registration.lease] for key, registration in due]
+        response = await self._client.send("POST", f"{API}/heartbeats", None, {"instances": items}, timeout_s=timeout_s)
+        if not response.ok:
+            raise Unreachable(f"{response.server}: {response.error_text()}")
+        lost = {tuple(names) for kind in ("missing", "conflict") for names in response.value[kind]}
+        self._telemetry.leases_renewed(len(due) - len(lost), len(lost))
+        for key, registration in due:
+            if key in lost and self._mark_lost(key, registration.lease):
                 self._trigger(key)
-            elif key in self._renew_at and key not in gone:
-                self._renew_at[key] = begun + held.ttl_s / HEARTBEATS_PER_TTL
+            elif key in self._renew_at and key not in lost:
+                self._renew_at[key] = started + registration.ttl_s / HEARTBEATS_PER_TTL
 
-    # What an earlier life of this agent left behind
+    # Cleanup after a previous agent
 
     async def sweep(self, engines: Sequence[str], live_ids: Sequence[str]) -> int:
-        """Deregister what is registered for containers of these engines that no longer live.
+        """Deregister the instances of containers that are no longer running.
 
         Args:
-            engines: that have been listed whole.
-            living: short ids of their living containers.
+            engines: the socket paths of the engines that are synced. Other engines' instances are not touched.
+            live_ids: the short ids of their running containers.
 
         Returns:
-            How many were removed.
+            The number of instances removed.
 
         Raises:
-            Unreachable: no server could be asked.
+            Unreachable: no server responded.
         """
         alive, removed = frozenset(live_ids), 0
-        for found in await self._client.list_instances(f"{marks.META_HOST}={self._host}"):
-            meta = found["meta"]
-            key = (found["namespace"], found["service"], found["id"])
-            known = key in self.planner.registered or key in self._wakeups or meta.get(marks.META_ID) in alive
-            if known or meta.get(marks.META_HOST) != self._host or meta.get(marks.META_ENGINE) not in engines:
+        for instance in await self._client.list_instances(f"{META_HOST}={self._host}"):
+            meta = instance["meta"]
+            key = (instance["namespace"], instance["service"], instance["id"])
+            known = key in self.planner.registered or key in self._wakeups or meta.get(META_ID) in alive
+            if known or meta.get(META_HOST) != self._host or meta.get(META_ENGINE) not in engines:
                 continue
-            cause = Cause(DIED, f"died while no agent was there; container {meta.get(marks.META_NAME)}")
-            await self._remove(key, Remove(_from_response("", found), cause))
+            cause = Cause(DIED, f"exited while no agent was running; container {meta.get(META_NAME)}")
+            await self._remove(key, Remove(_from_response("", instance), cause))
             removed += 1
         return removed
 
@@ -296,11 +301,11 @@ def _meta(claim: Claim) -> dict[str, str]:
     return meta
 
 
-def _from_response(container: str, answer: dict[str, Any]) -> Registered:
-    """What the registry has, as a holding."""
-    lease = answer["lease"]
+def _from_response(container: str, instance: dict[str, Any]) -> Registered:
+    """Convert an instance returned by the API to a :class:`Registered`."""
+    lease = instance["lease"]
     return Registered(
-        container, lease and lease["id"], lease["ttl"] if lease else 0.0, answer["revision"], {}, answer["status"]
+        container, lease and lease["id"], lease["ttl"] if lease else 0.0, instance["revision"], {}, instance["status"]
     )
 
 

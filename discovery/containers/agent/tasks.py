@@ -1,4 +1,4 @@
-"""Tasks that nobody waits for, and how a task waits. What one of them raises is a fault of ours and ends the agent."""
+"""Background tasks for the agent. An exception in such a task is an internal error and terminates the agent."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import Any
 
 
 async def wait_for_event(event: asyncio.Event, timeout_s: float) -> bool:
-    """Wait for an event, at most so long; whether it is set.
+    """Wait up to ``timeout_s`` for an event, and return whether it is set.
 
-    Unlike :func:`asyncio.wait_for` before Python 3.12 it is cancelled also in the moment in which the event is set: a
-    task that went on waiting then would never end, and whoever cancelled it would wait for it.
+    Before Python 3.12, :func:`asyncio.wait_for` swallows a cancellation that coincides with the event being set. The
+    task would then run forever and block the code that cancelled it. This function does not have that race.
     """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
@@ -21,14 +21,14 @@ async def wait_for_event(event: asyncio.Event, timeout_s: float) -> bool:
 
 
 class BackgroundTasks:
-    """Of one agent. Made within the loop."""
+    """A set of background tasks that reports the first failure. Create it inside a running event loop."""
 
     def __init__(self) -> None:
         self._running: set[asyncio.Task[None]] = set()
         self._failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Begin; the task is kept until it ends."""
+        """Start a task and hold a reference to it until it finishes."""
         task = asyncio.create_task(work)
         self._running.add(task)
         task.add_done_callback(self._on_done)
@@ -36,15 +36,15 @@ class BackgroundTasks:
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         self._running.discard(task)
-        if not task.cancelled() and (problem := task.exception()) is not None and not self._failure.done():
-            self._failure.set_exception(problem)
+        if not task.cancelled() and (error := task.exception()) is not None and not self._failure.done():
+            self._failure.set_exception(error)
 
     async def wait_for_failure(self) -> None:
-        """Wait for ever, or raise what a task raised."""
+        """Wait until a task fails, and raise its exception."""
         await asyncio.shield(self._failure)
 
     def close(self) -> None:
-        """Cancel those that run."""
+        """Cancel all running tasks."""
         for task in tuple(self._running):
             task.cancel()
         with contextlib.suppress(asyncio.InvalidStateError):

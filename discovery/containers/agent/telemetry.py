@@ -1,7 +1,7 @@
-"""What the agent tells: log lines, metrics, and the last things that happened.
+"""The container agent's logs, metrics and recent events.
 
-Everything that happens goes to the log with its fields; the last few hundred are kept for ``/events`` of the agent's
-own listener, and counted for ``/metrics``.
+Each event is logged with its fields and counted for ``/metrics``. The last few hundred are served at ``/events`` on the
+agent's listener.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ logger: Final = logging.getLogger(__name__)
 
 
 class Telemetry:
-    """Of one agent."""
+    """The metrics and recent events of one agent."""
 
     def __init__(self) -> None:
         self.recent_events: deque[dict[str, Any]] = deque(maxlen=limits.AGENT_EVENTS_MAX)
@@ -34,26 +34,24 @@ class Telemetry:
         def gauge(name: str, text: str, *labels: str) -> Gauge:
             return Gauge(f"discovery_containers_{name}", text, labels, registry=self._registry)
 
-        self._up = gauge("engine_up", "Whether the engine answers", "engine")
-        self._running = gauge("living", "Living containers with labels of ours", "engine")
-        self._unwatched = gauge("unwatched", "Those whose process the kernel does not show us", "engine")
+        self._up = gauge("engine_up", "Whether the engine is reachable", "engine")
+        self._running = gauge("living", "Running containers with discovery labels", "engine")
+        self._unwatched = gauge("unwatched", "Running containers whose process the agent cannot watch", "engine")
         self._registered = gauge("registered", "Instances registered by this agent")
-        self._reachable = gauge("registry_up", "Whether a server of the registry answers")
-        self._refused = gauge("refused", "Containers that are not registered, for a fault in labels or a taken id")
-        self._connects = counter("engine_connects", "Times the engine's events were subscribed", "engine")
-        self._engine_failures = counter(
-            "engine_failures", "Times the engine could not be reached or did not answer", "engine"
-        )
-        self._events = counter("engine_events", "Events of containers", "engine")
-        self._listings = counter("listings", "Times all containers were listed and inspected", "engine")
-        self._deaths = counter("deaths", "Deaths, by what told of them: kernel or engine", "engine", "source")
+        self._reachable = gauge("registry_up", "Whether a registry server is reachable")
+        self._refused = gauge("refused", "Containers not registered: invalid labels, id in use, or rejected")
+        self._connects = counter("engine_connects", "Subscriptions to the engine's event stream", "engine")
+        self._engine_failures = counter("engine_failures", "Failed or lost connections to the engine", "engine")
+        self._events = counter("engine_events", "Container events received from the engine", "engine")
+        self._listings = counter("listings", "Full resyncs (list and inspect all containers)", "engine")
+        self._deaths = counter("deaths", "Container exits, by source: kernel or engine", "engine", "source")
         self._changes = counter("changes", "Changes made in the registry", "what")
-        self._heartbeats = counter("heartbeats", "Leases renewed, or found lost", "result")
-        self._refusals_total = counter("refusals", "Containers refused", "kind")
-        self._registry_failures = counter("registry_failures", "Requests that no server could serve")
+        self._heartbeats = counter("heartbeats", "Heartbeats, by result: renewed or lost", "result")
+        self._refusals_total = counter("refusals", "Refused registrations, by kind", "kind")
+        self._registry_failures = counter("registry_failures", "Registry requests that failed on every server")
 
     def exposition(self) -> bytes:
-        """The text of ``/metrics``."""
+        """Return the body of ``/metrics``."""
         return generate_latest(self._registry)
 
     def _add_event(self, kind: str, **fields: Any) -> None:
@@ -61,88 +59,91 @@ class Telemetry:
 
     # Engines
 
-    def engine_status(self, path: str, up: bool, text: str) -> None:
-        """An engine came or went."""
+    def engine_status(self, path: str, up: bool, detail: str) -> None:
+        """Record that an engine became available or unavailable."""
         self._up.labels(path).set(up)
         (self._connects if up else self._engine_failures).labels(path).inc()
-        logger.log(logging.INFO if up else logging.WARNING, "engine %s", text, extra={"engine": path})
-        self._add_event("engine_up" if up else "engine_away", engine=path, detail=text)
+        if up:
+            logger.info("connected to container engine: %s", detail, extra={"engine": path})
+        else:
+            logger.warning("container engine is unavailable: %s", detail, extra={"engine": path})
+        self._add_event("engine_up" if up else "engine_away", engine=path, detail=detail)
 
     def engine_event(self, path: str) -> None:
-        """An engine told of something."""
+        """Count an event received from an engine."""
         self._events.labels(path).inc()
 
-    def resynced(self, path: str, living: int, unwatched: int) -> None:
-        """All containers of an engine were looked at."""
+    def resynced(self, path: str, running: int, unwatched: int) -> None:
+        """Record a full resync of an engine."""
         self._listings.labels(path).inc()
-        self._running.labels(path).set(living)
+        self._running.labels(path).set(running)
         self._unwatched.labels(path).set(unwatched)
 
     def container_died(self, path: str, source: str, name: str, detail: str) -> None:
-        """A container died."""
+        """Record a container exit. ``source`` is ``kernel`` or ``engine``."""
         self._deaths.labels(path, source).inc()
         logger.info("container %s died: %s", name, detail, extra={"engine": path, "source": source})
         self._add_event("died", engine=path, container=name, detail=detail)
 
     # Registry
 
-    def registry_changed(self, what: str, key: Key, detail: str) -> None:
-        """Something was changed in the registry."""
-        self._changes.labels(what).inc()
+    def registry_changed(self, change: str, key: Key, detail: str) -> None:
+        """Record a successful change in the registry."""
+        self._changes.labels(change).inc()
         self.registry_reachable()
-        logger.info("%s %s/%s/%s: %s", what, *key, detail)
-        self._add_event(what, namespace=key[0], service=key[1], id=key[2], detail=detail)
+        logger.info("%s %s/%s/%s: %s", change, *key, detail)
+        self._add_event(change, namespace=key[0], service=key[1], id=key[2], detail=detail)
 
     def set_registered(self, count: int) -> None:
-        """So many instances are registered."""
+        """Set the gauge of registered instances."""
         self._registered.set(count)
 
-    def leases_renewed(self, kept: int, lost: int) -> None:
-        """A batch of heartbeats was answered."""
+    def leases_renewed(self, renewed: int, lost: int) -> None:
+        """Record the result of a heartbeat batch."""
         self.registry_reachable()
-        self._heartbeats.labels("renewed").inc(kept)
+        self._heartbeats.labels("renewed").inc(renewed)
         self._heartbeats.labels("lost").inc(lost)
 
     def registry_reachable(self) -> None:
-        """A server answered."""
+        """Record that a server responded."""
         self._reachable.set(1)
         if self._unreachable:
-            logger.info("the registry answers again")
+            logger.info("registry is reachable again")
         self._unreachable = False
 
-    def registry_unreachable(self, text: str) -> None:
-        """No server answered; said once until one does."""
+    def registry_unreachable(self, detail: str) -> None:
+        """Record that no server responded. The warning is logged once per outage."""
         self._registry_failures.inc()
         self._reachable.set(0)
         if not self._unreachable:
-            logger.warning("no server of the registry answers: %s", text)
-            self._add_event("registry_away", detail=text)
+            logger.warning("registry is unreachable: %s", detail)
+            self._add_event("registry_away", detail=detail)
         self._unreachable = True
 
     # Refusals
 
-    def report_refusal(self, container: str, name: str, kind: str, *texts: str, key: Key | None = None) -> None:
-        """A container is not registered, and why; said once for each reason. It runs on.
+    def report_refusal(self, container: str, name: str, kind: str, *messages: str, key: Key | None = None) -> None:
+        """Report why a container is not registered. Each reason is reported once. The container keeps running.
 
         Args:
-            key: of the instance, where the others of the container may fare differently.
+            key: the affected instance, if the container's other instances may still be registered.
         """
-        said = self._refusals.setdefault((container, kind), {})
-        if said.get(key) == texts:
+        reported = self._refusals.setdefault((container, kind), {})
+        if reported.get(key) == messages:
             return
-        said[key] = texts
+        reported[key] = messages
         self._update_refused_gauge()
         self._refusals_total.labels(kind).inc()
-        for text in texts:
-            logger.warning("container %s is not registered: %s", name, text, extra={"container": container[:12]})
-            self._add_event("refused", container=name, id=container[:12], detail=text)
+        for message in messages:
+            logger.warning("container %s is not registered: %s", name, message, extra={"container": container[:12]})
+            self._add_event("refused", container=name, id=container[:12], detail=message)
 
     def clear_refusals(self, container: str, *kinds: str, key: Key | None = None) -> None:
-        """What was wrong with a container in these ways is right now, with one instance or all; or it is gone."""
+        """Clear the refusals of these kinds, for one instance or for the whole container."""
         for kind in kinds:
-            said = self._refusals.get((container, kind), {})
-            said.pop(key, None)
-            if key is None or not said:
+            reported = self._refusals.get((container, kind), {})
+            reported.pop(key, None)
+            if key is None or not reported:
                 self._refusals.pop((container, kind), None)
         self._update_refused_gauge()
 
@@ -150,6 +151,7 @@ class Telemetry:
         self._refused.set(len({container for container, _ in self._refusals}))
 
 
+# Kinds of refusal, used as values of the metric label "kind".
 INVALID_LABELS: Final = "labels"
 ID_TAKEN: Final = "id_taken"
 REJECTED_BY_REGISTRY: Final = "registry"

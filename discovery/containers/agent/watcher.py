@@ -1,8 +1,9 @@
-"""One engine's containers, followed: what its events, its lists and the kernel say, brought to the desk.
+"""Track one engine's containers through events, periodic resyncs and pidfds, and pass their claims to the reconciler.
 
-An event only says which container to look at. Inspections are numbered, so that an older one never overrules a newer.
-The kernel has the last word on death: a container whose process ended is dead, whatever the engine says of that life.
-While the engine is away nothing is concluded from its silence; the kernel goes on telling of deaths.
+An event only triggers an inspection. Inspections are numbered, so that an older result never overwrites a newer one.
+The kernel is authoritative about exits: once a container's process has exited, that incarnation is dead even if the
+engine reports it as running. While the engine is unavailable, containers keep their last known state and pidfds still
+report exits.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ logger: Final = logging.getLogger(__name__)
 RESYNC_INTERVAL_S: Final = 60.0
 PING_INTERVAL_S: Final = 5.0
 CONCURRENT_INSPECTIONS_MAX: Final = 6
-INSPECT_RETRY_S: Final = 1.0  # after an inspection that failed; twice as long each time it fails again
-HEALTH_POLL_DELAYS_S: Final = (0.0, 0.1, 0.3, 1.0, 3.0, 10.0)  # pauses before looks for the result of a health check
-DRAIN_S_MIN: Final = 60.0  # for which a container that was told to stop is not ready, if it lives on
-EXIT_CODE_TIMEOUT_S: Final = 0.03  # for the kernel to tell how a process ended: its parent may have to ask first
-EXIT_STATE_TIMEOUT_S: Final = 0.04  # for the engine to tell more; a death is not held back longer
+INSPECT_RETRY_S: Final = 1.0  # after a failed inspection; doubles with each further failure
+HEALTH_POLL_DELAYS_S: Final = (0.0, 0.1, 0.3, 1.0, 3.0, 10.0)  # before each poll for the result of a health check
+DRAIN_S_MIN: Final = 60.0  # how long a container drains after a stop signal if it keeps running
+EXIT_CODE_TIMEOUT_S: Final = 0.03  # the kernel may not report the exit code until the parent reaps the process
+EXIT_STATE_TIMEOUT_S: Final = 0.04  # the longest that a deregistration waits for the engine to report the cause
 POLL_S: Final = 0.003
 SIGKILL_EXIT_CODE: Final = 128 + signal.SIGKILL
 _INSPECT_ACTIONS: Final = frozenset(
@@ -48,12 +49,12 @@ _INSPECT_ACTIONS: Final = frozenset(
 
 
 class EngineWatcher:
-    """Follows one engine for ever.
+    """The watcher of one container engine.
 
     Args:
-        url: of the engine's socket.
-        tasks: has the tasks of single containers.
-        listed: called after each complete look at all containers.
+        url: the URL of the engine's socket.
+        tasks: runs the per-container tasks.
+        on_resync: called after each full resync.
     """
 
     def __init__(
@@ -75,7 +76,7 @@ class EngineWatcher:
         self._on_resync = on_resync
         self._shares_pid_namespace = False
         self._watches: dict[str, tuple[tuple[str, int], pidfd.ProcessWatch]] = {}
-        self._exited: dict[str, tuple[str, int]] = {}  # lives whose end the kernel told, while the engine may not know
+        self._exited: dict[str, tuple[str, int]] = {}  # incarnations that exited; the engine may not know yet
         self._stopping: dict[str, tuple[tuple[str, int], float]] = {}
         self._oom: set[str] = set()
         self._start_task = tasks.start
@@ -85,46 +86,44 @@ class EngineWatcher:
         self._last_applied: dict[str, int] = {}
         self._resync_requested = asyncio.Event()
         self._resync_at = math.inf
-        self._incomplete_resyncs = 0  # lists in a row of which the engine could not tell every container
+        self._incomplete_resyncs = 0  # consecutive resyncs in which an inspection failed
 
     async def run(self) -> None:
-        """Follow it; a socket that is away or does not answer is tried again with growing pauses."""
+        """Watch the engine forever. Reconnect with backoff when it is unavailable."""
         while True:
             try:
                 async with self.engine:
                     await self._watch_engine()
-                raise EngineUnavailable("the stream of events ended")
-            except EngineUnavailable as problem:
+                raise EngineUnavailable("the event stream ended")
+            except EngineUnavailable as error:
                 self._failures += 1
-                self._telemetry.engine_status(self.engine.path, False, f"is away: {problem}")
+                self._telemetry.engine_status(self.engine.path, False, str(error))
             await asyncio.sleep(backoff_s(self._failures))
 
     async def _watch_engine(self) -> None:
-        """Subscribe, look at all, then follow until the stream ends. Raises :class:`EngineUnavailable`."""
+        """Subscribe to events, resync, then process events until the stream ends. Raises :class:`EngineUnavailable`."""
         name = await self.engine.version()
         self._shares_pid_namespace = _in_our_pid_namespace(self.engine.path)
         async with self.engine.events() as events:
             self._resync_at = math.inf
             reader = asyncio.create_task(self._read_events(events))
-            keeper = asyncio.create_task(self._ping_and_resync())
+            monitor = asyncio.create_task(self._ping_and_resync())
             try:
                 await self._resync()
-                self._telemetry.engine_status(
-                    self.engine.path, True, f"is followed: {name}{self._pid_namespace_note()}"
-                )
+                self._telemetry.engine_status(self.engine.path, True, f"{name}{self._pid_namespace_note()}")
                 self._failures = 0
-                done, _ = await asyncio.wait({reader, keeper}, return_when=asyncio.FIRST_COMPLETED)
+                done, _ = await asyncio.wait({reader, monitor}, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     task.result()
             finally:
-                for task in (reader, keeper):
+                for task in (reader, monitor):
                     task.cancel()
-                await asyncio.gather(reader, keeper, return_exceptions=True)
+                await asyncio.gather(reader, monitor, return_exceptions=True)
 
     def _pid_namespace_note(self) -> str:
-        return (
-            "" if self._shares_pid_namespace else "; its processes are not ours to see, deaths come by its events alone"
-        )
+        if self._shares_pid_namespace:
+            return ""
+        return "; it runs in another PID namespace, so exits are detected only through its events"
 
     async def _read_events(self, events: AsyncIterator[Event]) -> None:
         async for event in events:
@@ -132,7 +131,7 @@ class EngineWatcher:
             self._on_event(event)
 
     async def _ping_and_resync(self) -> None:
-        """Look whether it answers, and from time to time at all containers."""
+        """Ping the engine regularly, and resync when a resync is due or requested."""
         loop = asyncio.get_running_loop()
         while True:
             if await wait_for_event(
@@ -148,25 +147,25 @@ class EngineWatcher:
     # Events
 
     def _on_event(self, event: Event) -> None:
-        word = event.action.partition(":")[0]
-        known = self.running.get(event.id)
-        if known is None and not event.has_labels and event.id not in self._inspecting:
+        action = event.action.partition(":")[0]
+        container = self.running.get(event.id)
+        if container is None and not event.has_labels and event.id not in self._inspecting:
             return
-        if word == "oom":
+        if action == "oom":
             self._oom.add(event.id)
-        elif word == "kill" and known is not None and event.signal in (known.stop_signal, signal.SIGTERM):
-            until = asyncio.get_running_loop().time() + max(DRAIN_S_MIN, known.stop_timeout_s)
-            self._stopping[event.id] = (known.incarnation, until)
-            self._update_claims(known)
-        elif word == "exec_died" and (known is None or known.health):
+        elif action == "kill" and container is not None and event.signal in (container.stop_signal, signal.SIGTERM):
+            until = asyncio.get_running_loop().time() + max(DRAIN_S_MIN, container.stop_timeout_s)
+            self._stopping[event.id] = (container.incarnation, until)
+            self._update_claims(container)
+        elif action == "exec_died" and (container is None or container.health):
             self._start_task(self._poll_health_result(event))
-        elif word in _INSPECT_ACTIONS:
+        elif action in _INSPECT_ACTIONS:
             self._schedule_inspection(event.id)
 
-    # Looking
+    # Inspection
 
     def _schedule_inspection(self, id: str) -> None:
-        """Inspect a container soon; when that is under way, once more after it."""
+        """Inspect a container in the background. If an inspection is in flight, inspect again after it."""
         if id in self._inspecting:
             self._reinspect.add(id)
         else:
@@ -185,62 +184,65 @@ class EngineWatcher:
             self._inspecting.discard(id)
 
     async def _poll_health_result(self, check: Event) -> None:
-        """Look until the result of a health check that has ended is there.
+        """Poll until the result of a finished health check is available.
 
-        Podman before 4.7 says that one runs and that it has ended, then writes its result, and says no more of it. Its
-        word for the end is that of every command in the container: one that was no check is looked after in vain.
+        Podman before 4.7 emits the events for a health check before it writes the result, and emits none afterward.
+        Every command run in the container ends with the same ``exec_died`` event, so some polls find no new result.
         """
         with self._resync_on_error(check.id):
-            for pause_s in HEALTH_POLL_DELAYS_S:
-                await asyncio.sleep(pause_s)
+            for delay_s in HEALTH_POLL_DELAYS_S:
+                await asyncio.sleep(delay_s)
                 await self._inspect(check.id)
-                known = self.running.get(check.id)
-                if known is None or not known.health or known.checked_at >= check.at:
+                container = self.running.get(check.id)
+                if container is None or not container.health or container.checked_at >= check.at:
                     return
 
     @contextlib.contextmanager
     def _resync_on_error(self, id: str) -> Iterator[None]:
-        """What cannot be inspected now is looked at soon, with all others."""
+        """Request a resync if the inspection in the block fails."""
         try:
             yield
-        except EngineUnavailable as problem:
-            logger.debug("cannot inspect %s: %s", id[:12], problem)
+        except EngineUnavailable as error:
+            logger.debug("cannot inspect container %s: %s", id[:12], error)
             self._resync_requested.set()
 
     async def _inspect(self, id: str) -> None:
-        number = next(self._sequence)
-        found = await self.engine.inspect(id)
-        if number < self._last_applied.get(id, -1):
+        sequence = next(self._sequence)
+        container = await self.engine.inspect(id)
+        if sequence < self._last_applied.get(id, -1):
             return
-        self._last_applied[id] = number
-        if found is None or not found.alive:
-            self._on_not_running(id, found)
-        elif self._exited.get(id) != found.incarnation:
-            self._on_running(found)
+        self._last_applied[id] = sequence
+        if container is None or not container.alive:
+            self._on_not_running(id, container)
+        elif self._exited.get(id) != container.incarnation:
+            self._on_running(container)
 
-    async def _inspect_limited(self, id: str, room: asyncio.Semaphore) -> bool:
-        """One of many looks, which leave connections for those that events ask for. Whether the engine could tell."""
-        async with room:
+    async def _inspect_limited(self, id: str, slots: asyncio.Semaphore) -> bool:
+        """Inspect a container during a resync, and return whether the inspection succeeded.
+
+        The semaphore leaves connections free for inspections that events trigger.
+        """
+        async with slots:
             try:
                 await self._inspect(id)
-            except EngineUnavailable as problem:
-                logger.warning("cannot inspect %s, it stays as it was: %s", id[:12], problem)
+            except EngineUnavailable as error:
+                logger.warning("cannot inspect container %s, keeping its last known state: %s", id[:12], error)
                 return False
             return True
 
     async def _resync(self) -> None:
-        """List and inspect: what lives and is not known, what is known and lives no longer. Raises EngineAway."""
+        """Inspect every listed or known container. Raises :class:`EngineUnavailable`."""
         self._resync_requested.clear()
-        room = asyncio.Semaphore(CONCURRENT_INSPECTIONS_MAX)
-        known = set(self.running)
+        slots = asyncio.Semaphore(CONCURRENT_INSPECTIONS_MAX)
+        known_ids = set(self.running)
         ids = set(await self.engine.list_ids())
-        told = all(await asyncio.gather(*(self._inspect_limited(id, room) for id in ids | known)))
-        self._incomplete_resyncs = 0 if told else self._incomplete_resyncs + 1
-        if not told:
-            await self.engine.ping()  # a single container that the engine cannot tell of is no reason to leave it
-        for memory in (self._exited, self._last_applied, self._stopping):
-            for id in set(memory) - ids - set(self.running):
-                del memory[id]
+        complete = all(await asyncio.gather(*(self._inspect_limited(id, slots) for id in ids | known_ids)))
+        self._incomplete_resyncs = 0 if complete else self._incomplete_resyncs + 1
+        if not complete:
+            await self.engine.ping()  # one failed inspection is not a reason to disconnect
+        for table in (self._exited, self._last_applied, self._stopping):
+            for id in set(table) - ids - set(self.running):
+                del table[id]
         self._oom &= ids | set(self.running)
         self._resync_at = asyncio.get_running_loop().time() + self._resync_delay_s()
         self.synced = True
@@ -249,20 +251,20 @@ class EngineWatcher:
         self._on_resync()
 
     def _resync_delay_s(self) -> float:
-        """Seconds until the next look at all."""
-        again_s = (
+        """Return the seconds until the next resync."""
+        delay_s = (
             INSPECT_RETRY_S * 2.0 ** min(self._incomplete_resyncs - 1, 10)
             if self._incomplete_resyncs
             else RESYNC_INTERVAL_S
         )
-        return min(again_s, RESYNC_INTERVAL_S) * random.uniform(0.8, 1.0)  # noqa: S311 -- no secret
+        return min(delay_s, RESYNC_INTERVAL_S) * random.uniform(0.8, 1.0)  # noqa: S311 -- not used for security
 
-    # Life and death
+    # Starts and exits
 
     def _on_running(self, container: Container) -> None:
         self._exited.pop(container.id, None)
-        life, watch = self._watches.get(container.id, (None, None))
-        if life != container.incarnation:
+        incarnation, watch = self._watches.get(container.id, (None, None))
+        if incarnation != container.incarnation:
             self._oom.discard(container.id)
             if watch is not None:
                 watch.close()
@@ -274,9 +276,9 @@ class EngineWatcher:
         self._update_claims(container)
 
     def _watch_process(self, container: Container) -> bool:
-        """Have the kernel tell of its death. False when it is dead already.
+        """Open a pidfd for the container's process. Return False if the process has already exited.
 
-        The pid may be another's by now: the container is looked at once more, with the watch in place.
+        The pid may have been reused since the inspection, so the container is inspected again once the pidfd is open.
         """
         try:
             if pidfd.is_pid_reused(container.pid, container.id, container.started_at):
@@ -285,15 +287,15 @@ class EngineWatcher:
         except pidfd.ProcessGone:
             self._exited[container.id] = container.incarnation
             self._telemetry.container_died(
-                self.engine.path, "kernel", container.name, "has no process, although its engine says so"
+                self.engine.path, "kernel", container.name, "process is gone, but the engine reports it as running"
             )
             return False
-        except OSError as problem:
+        except OSError as error:
             logger.warning(
-                "cannot watch process %d of container %s, its engine will tell of its death: %s",
+                "cannot watch process %d of container %s, relying on engine events: %s",
                 container.pid,
                 container.name,
-                problem,
+                error,
             )
             return True
         self._watches[container.id] = (container.incarnation, watch)
@@ -301,60 +303,59 @@ class EngineWatcher:
         return True
 
     def _update_claims(self, container: Container) -> None:
-        life, until = self._stopping.get(container.id, (None, 0.0))
-        stopping = life == container.incarnation and asyncio.get_running_loop().time() < until
-        verdict = desired_state(container, self._options, stopping=stopping)
-        texts = tuple(map(_format_error, verdict.errors))
-        if texts:
-            self._telemetry.report_refusal(container.id, container.name, INVALID_LABELS, *texts)
+        incarnation, until = self._stopping.get(container.id, (None, 0.0))
+        stopping = incarnation == container.incarnation and asyncio.get_running_loop().time() < until
+        desired = desired_state(container, self._options, stopping=stopping)
+        errors = tuple(map(_format_error, desired.errors))
+        if errors:
+            self._telemetry.report_refusal(container.id, container.name, INVALID_LABELS, *errors)
         else:
             self._telemetry.clear_refusals(container.id, INVALID_LABELS)
-        self._reconciler.set_claims(container.id, verdict.claims, Cause(detail="; ".join(texts)))
+        self._reconciler.set_claims(container.id, desired.claims, Cause(detail="; ".join(errors)))
 
-    def _on_not_running(self, id: str, found: Container | None) -> None:
-        """The engine says that it does not run (any more), or there is no such container."""
-        known = self.running.pop(id, None)
+    def _on_not_running(self, id: str, inspection: Container | None) -> None:
+        """Handle a container that the engine reports as stopped or missing."""
+        container = self.running.pop(id, None)
         _, watch = self._watches.pop(id, (None, None))
         if watch is not None:
             watch.close()
-        if known is None:
+        if container is None:
             return
-        code, oom = (None, False) if found is None else (found.exit_code, found.oom_killed)
-        self._deregister(known, "engine", known.describe_exit(code, oom=oom or id in self._oom))
+        code, oom = (None, False) if inspection is None else (inspection.exit_code, inspection.oom_killed)
+        self._deregister(container, "engine", container.describe_exit(code, oom=oom or id in self._oom))
 
     def _on_process_exit(self, container: Container) -> None:
-        """The kernel says that it has died."""
+        """Handle a process exit reported by the pidfd."""
         self._exited[container.id] = container.incarnation
         _, watch = self._watches.pop(container.id)
         self._start_task(self._handle_exit(container, watch))
 
     async def _handle_exit(self, container: Container, watch: pidfd.ProcessWatch) -> None:
-        """Find out how it ended, but not for long; then it is buried, unless the engine told of it meanwhile."""
+        """Wait briefly for the exit status, then deregister the container unless an engine event already did."""
         with contextlib.closing(watch):
             kills = watch.oom_kills.count()
             code = await _wait_for_exit_code(watch)
         oom = code in (None, SIGKILL_EXIT_CODE) and (bool(kills) or container.id in self._oom)
         if code is None or (code == SIGKILL_EXIT_CODE and kills is None and not oom):
-            found = await self._wait_for_exit_state(container)
-            if found is not None:
-                code, oom = found.exit_code if code is None else code, oom or found.oom_killed
-            oom = oom or (
-                code in (None, SIGKILL_EXIT_CODE) and container.id in self._oom
-            )  # the event may have come meanwhile
-        known = self.running.get(container.id)
-        if known is not None and known.incarnation == container.incarnation:
+            inspection = await self._wait_for_exit_state(container)
+            if inspection is not None:
+                code, oom = inspection.exit_code if code is None else code, oom or inspection.oom_killed
+            # The "oom" event may have arrived in the meantime.
+            oom = oom or (code in (None, SIGKILL_EXIT_CODE) and container.id in self._oom)
+        current = self.running.get(container.id)
+        if current is not None and current.incarnation == container.incarnation:
             del self.running[container.id]
-            self._deregister(known, "kernel", known.describe_exit(code, oom=oom))
+            self._deregister(current, "kernel", current.describe_exit(code, oom=oom))
 
     async def _wait_for_exit_state(self, container: Container) -> Container | None:
-        """What the engine says of its death, as soon as it knows; ``None`` when it does not in time."""
+        """Poll the engine until it reports the container as stopped. Return ``None`` on timeout or error."""
         try:
             async with asyncio.timeout(EXIT_STATE_TIMEOUT_S):
-                while (found := await self.engine.inspect(container.id)) is not None:
-                    if found.incarnation[0] != container.started_at:
+                while (inspection := await self.engine.inspect(container.id)) is not None:
+                    if inspection.incarnation[0] != container.started_at:
                         return None
-                    if not found.alive:
-                        return found
+                    if not inspection.alive:
+                        return inspection
                     await asyncio.sleep(POLL_S)
         except (TimeoutError, EngineUnavailable):
             pass
@@ -368,13 +369,13 @@ class EngineWatcher:
         self._reconciler.set_claims(container.id, (), Cause(DIED, detail))
 
     def close(self) -> None:
-        """Watch no process any longer."""
+        """Close all pidfds."""
         for _, watch in self._watches.values():
             watch.close()
 
 
-def _format_error(fault: FieldError) -> str:
-    return f"{fault.field} {fault.rule}" + ("" if fault.value in (None, "") else f" (got {fault.value!r})")
+def _format_error(error: FieldError) -> str:
+    return f"{error.field} {error.rule}" + ("" if error.value in (None, "") else f" (got {error.value!r})")
 
 
 def _in_our_pid_namespace(path: str) -> bool:
@@ -385,7 +386,7 @@ def _in_our_pid_namespace(path: str) -> bool:
 
 
 async def _wait_for_exit_code(watch: pidfd.ProcessWatch) -> int | None:
-    """The exit code, once the kernel tells it; ``None`` when it does not in time."""
+    """Return the exit code, or ``None`` if the kernel does not report it in time."""
     for _ in range(round(EXIT_CODE_TIMEOUT_S / POLL_S)):
         code = pidfd.exit_code(watch.fd)
         if code is not None:

@@ -1,13 +1,14 @@
-"""The network configuration of our CNI plugin: who a container on this network is (CNI specification 1.0.0).
+"""Parse the network configuration of the CNI plugin (CNI specification 1.0.0). No I/O.
 
-Pure. Everything it says about an instance becomes labels, so that :mod:`discovery.containers.model.labels` judges it::
+Instance settings are converted to labels, so that :mod:`discovery.containers.model.labels` validates them::
 
     {"type": "discovery-cni", "servers": ["http://127.0.0.1:8500"], "service": "web", "ports": {"http": 8080},
      "namespace": "default", "ttl": "10s", "tags": ["v2"], "meta": {"version": "2.1"}, "wait": "1s"}
 
-The name of the service comes from, in this order: ``CNI_ARGS`` (``DISCOVERY_SERVICE=web``), ``args.cni.labels`` (CNI
-conventions: ``[{"key": "discovery.service", "value": "web"}]``), ``service``, and ``K8S_POD_NAME`` of ``CNI_ARGS``. The
-id of the instance: ``DISCOVERY_ID``, the label ``discovery.id``, else ``K8S_POD_NAME``, else the container's id.
+The service name is the first of: ``DISCOVERY_SERVICE`` in ``CNI_ARGS``, ``discovery.service`` in ``args.cni.labels``
+(CNI conventions: ``[{"key": "discovery.service", "value": "web"}]``), ``service``, and ``K8S_POD_NAME`` in
+``CNI_ARGS``. The instance id is the first of: ``DISCOVERY_ID``, the label ``discovery.id``, ``K8S_POD_NAME``, and the
+container id.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ _WAIT_PATTERN: Final = re.compile(r"(\d{1,6}(?:\.\d{1,6})?)(ms|s)?")
 
 
 class CniError(Exception):
-    """What is answered to the runtime (CNI specification, section 5, "Error")."""
+    """An error to return to the runtime (CNI specification, section 5, "Error")."""
 
     def __init__(self, code: int, text: str, details: str = "") -> None:
         super().__init__(text)
@@ -49,13 +50,13 @@ class CniError(Exception):
         self.details = details
 
     def to_json(self, version: str) -> dict[str, Any]:
-        """The error as JSON."""
-        found: dict[str, Any] = {"cniVersion": version, "code": self.code, "msg": str(self)}
-        return found | ({"details": self.details} if self.details else {})
+        """Return the error object of the CNI protocol."""
+        result: dict[str, Any] = {"cniVersion": version, "code": self.code, "msg": str(self)}
+        return result | ({"details": self.details} if self.details else {})
 
 
 class NetworkConfig(NamedTuple):
-    """What the configuration says beside the instance itself."""
+    """The plugin's settings that do not describe the instance."""
 
     servers: list[str]
     token_file: str
@@ -65,7 +66,7 @@ class NetworkConfig(NamedTuple):
 
 
 def check_version(config: Mapping[str, Any]) -> str:
-    """The version the configuration is written for. Raises :class:`CniError`."""
+    """Return the configuration's ``cniVersion``. Raises :class:`CniError` if it is not supported."""
     version = config.get("cniVersion")
     if version not in VERSIONS:
         raise CniError(
@@ -75,10 +76,10 @@ def check_version(config: Mapping[str, Any]) -> str:
 
 
 def parse_network(config: Mapping[str, Any]) -> NetworkConfig:
-    """Judge the configuration. Raises :class:`CniError` that names the key."""
+    """Validate the configuration and return the plugin's settings. Raises :class:`CniError` naming the key."""
     unknown = sorted(set(config) - KEYS)
     if unknown:
-        raise CniError(ERR_INVALID_CONFIG, f"unknown key {unknown[0]}", f"known: {', '.join(sorted(KEYS))}")
+        raise CniError(ERR_INVALID_CONFIG, f"unknown key {unknown[0]}", f"valid keys: {', '.join(sorted(KEYS))}")
     servers = _value(config, "servers", list, [])
     if not all(isinstance(url, str) and url.startswith(("http://", "https://")) for url in servers):
         raise CniError(ERR_INVALID_CONFIG, "servers must be URLs: http://HOST:PORT")
@@ -96,44 +97,44 @@ def parse_network(config: Mapping[str, Any]) -> NetworkConfig:
 
 
 def _value(config: Mapping[str, Any], key: str, kind: type, default: Any) -> Any:
-    found = config.get(key, default)
-    if not isinstance(found, kind):
+    value = config.get(key, default)
+    if not isinstance(value, kind):
         raise CniError(ERR_INVALID_CONFIG, f"{key} must be of type {kind.__name__}")
-    return found
+    return value
 
 
 def parse_args(text: str) -> dict[str, str]:
-    """``CNI_ARGS``: ``KEY=VALUE;KEY=VALUE``. What is no pair is left out."""
+    """Parse ``CNI_ARGS`` (``KEY=VALUE;KEY=VALUE``). Parts without ``=`` are ignored."""
     pairs = (part.partition("=") for part in text.split(";"))
     return {key.strip(): value for key, equals, value in pairs if equals}
 
 
 def instance_labels(config: Mapping[str, Any], args: Mapping[str, str]) -> dict[str, str]:
-    """Labels of a container on this network; without a service it is none of ours.
+    """Return the labels of a container on this network. Without a service label it is not registered.
 
     Raises:
-        CniError: naming every label that breaks a rule.
+        CniError: a label is invalid. The message names every invalid label.
     """
-    found = {labels.PREFIX + key: _text(key, config[key]) for key in _SCALAR_KEYS if key in config}
-    found |= _port_labels(config.get("ports", {}))
+    result = {labels.PREFIX + key: _text(key, config[key]) for key in _SCALAR_KEYS if key in config}
+    result |= _port_labels(config.get("ports", {}))
     if "tags" in config:
-        found[f"{labels.PREFIX}tags"] = ",".join(_text("tags", tag) for tag in _value(config, "tags", list, []))
+        result[f"{labels.PREFIX}tags"] = ",".join(_text("tags", tag) for tag in _value(config, "tags", list, []))
     meta = _value(config, "meta", dict, {})
-    found |= {f"{labels.PREFIX}meta.{key}": _text("meta", value) for key, value in meta.items()}
-    found |= _args_labels(config)
-    found |= {labels.PREFIX + name: args[key] for key, name in _ARG_LABELS.items() if args.get(key)}
+    result |= {f"{labels.PREFIX}meta.{key}": _text("meta", value) for key, value in meta.items()}
+    result |= _args_labels(config)
+    result |= {labels.PREFIX + name: args[key] for key, name in _ARG_LABELS.items() if args.get(key)}
     pod = args.get("K8S_POD_NAME", "")
-    if pod and labels.SERVICE not in found:
-        found[labels.SERVICE] = pod
+    if pod and labels.SERVICE not in result:
+        result[labels.SERVICE] = pod
     try:
-        services.parse_services(found)
-    except labels.InvalidLabels as problem:
-        raise CniError(ERR_INVALID_CONFIG, f"the instance breaks a rule: {problem}") from problem
-    return found
+        services.parse_services(result)
+    except labels.InvalidLabels as error:
+        raise CniError(ERR_INVALID_CONFIG, f"invalid instance settings: {error}") from error
+    return result
 
 
 def _port_labels(ports: Any) -> dict[str, str]:
-    """``{"http": 8080, "dns": "53/udp"}``, or a list of ports without names."""
+    """Convert ``{"http": 8080, "dns": "53/udp"}``, or a list of unnamed ports, to labels."""
     if isinstance(ports, list):
         return {f"{labels.PREFIX}port": ",".join(_text("ports", port) for port in ports)} if ports else {}
     if not isinstance(ports, dict):
@@ -142,24 +143,24 @@ def _port_labels(ports: Any) -> dict[str, str]:
 
 
 def _args_labels(config: Mapping[str, Any]) -> dict[str, str]:
-    """``args.cni.labels`` of the CNI conventions, as far as they are ours."""
+    """Return the ``discovery.`` labels in ``args.cni.labels`` (CNI conventions)."""
     args = config.get("args") or {}
-    given = (args.get("cni") or {}).get("labels") or [] if isinstance(args, dict) else []
+    entries = (args.get("cni") or {}).get("labels") or [] if isinstance(args, dict) else []
     try:
-        pairs = {pair["key"]: pair["value"] for pair in given}
-    except (TypeError, KeyError) as problem:
-        raise CniError(ERR_INVALID_CONFIG, 'args.cni.labels must be [{"key": KEY, "value": VALUE}]') from problem
+        pairs = {pair["key"]: pair["value"] for pair in entries}
+    except (TypeError, KeyError) as error:
+        raise CniError(ERR_INVALID_CONFIG, 'args.cni.labels must be [{"key": KEY, "value": VALUE}]') from error
     return {key: _text(key, value) for key, value in pairs.items() if str(key).startswith(labels.PREFIX)}
 
 
 def _text(key: str, value: Any) -> str:
     if isinstance(value, bool) or not isinstance(value, str | int | float):
-        raise CniError(ERR_INVALID_CONFIG, f"{key} must be a text or a number")
+        raise CniError(ERR_INVALID_CONFIG, f"{key} must be a string or a number")
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
 def result_addresses(previous: Any) -> list[str]:
-    """The addresses that the plugins before ours gave, without their prefix length."""
+    """Return the addresses in the previous plugins' result, without prefix lengths."""
     ips = previous.get("ips") if isinstance(previous, dict) else None
-    found = [ip.get("address") for ip in ips or () if isinstance(ip, dict)] if isinstance(ips, list) else []
-    return [text.partition("/")[0] for text in found if isinstance(text, str)]
+    cidrs = [ip.get("address") for ip in ips or () if isinstance(ip, dict)] if isinstance(ips, list) else []
+    return [text.partition("/")[0] for text in cidrs if isinstance(text, str)]

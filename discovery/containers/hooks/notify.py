@@ -1,4 +1,4 @@
-"""Telling the attendant of this host about a container, and starting it when it does not run. Ends at once."""
+"""Notify the hook agent about a container, and start the hook agent if it is not running. Never blocks."""
 
 from __future__ import annotations
 
@@ -9,33 +9,33 @@ from discovery.containers.hooks.records import Record, RecordDirectory
 HOOK_AGENT_MODULE = "discovery.cli.attend"
 
 
-def report_started(folder: RecordDirectory, key: str, record: Record) -> None:
-    """There is a container. Raises :class:`OSError`."""
-    folder.write(key, record)
-    _wake_agent(folder, key)
+def report_started(records: RecordDirectory, key: str, record: Record) -> None:
+    """Write the record of a started container and wake the hook agent. Raises :class:`OSError`."""
+    records.write(key, record)
+    _wake_agent(records, key)
 
 
-def report_stopped(folder: RecordDirectory, key: str) -> bool:
-    """It is gone. Returns whether it was known. Raises :class:`OSError`."""
-    known = folder.mark_gone(key)
-    if known:
-        _wake_agent(folder, key)
-    return known
+def report_stopped(records: RecordDirectory, key: str) -> bool:
+    """Mark a container as gone and wake the hook agent. Return whether it had a record. Raises :class:`OSError`."""
+    tracked = records.mark_gone(key)
+    if tracked:
+        _wake_agent(records, key)
+    return tracked
 
 
-def _wake_agent(folder: RecordDirectory, key: str) -> None:
-    if not folder.notify(key):
-        start_agent(folder)
+def _wake_agent(records: RecordDirectory, key: str) -> None:
+    if not records.notify(key):
+        start_agent(records)
 
 
-def start_agent(folder: RecordDirectory) -> None:
-    """Start the attendant, in a session of its own and with nothing open whose end anybody waits for.
+def start_agent(records: RecordDirectory) -> None:
+    """Start the hook agent in its own session, without inherited pipes that the runtime would wait on.
 
-    One too many ends by itself.
+    If another hook agent is already running, the new one exits.
     """
-    import subprocess  # only here: most hooks find one that runs
+    import subprocess  # imported late: usually the hook agent is already running
 
-    line = [sys.executable, "-P", "-m", HOOK_AGENT_MODULE, folder.path]
+    command = [sys.executable, "-P", "-m", HOOK_AGENT_MODULE, records.path]
     null = subprocess.DEVNULL
-    process = subprocess.Popen(line, stdin=null, stdout=null, stderr=null, cwd="/", start_new_session=True)  # noqa: S603
-    process.returncode = 0  # nobody waits for it
+    process = subprocess.Popen(command, stdin=null, stdout=null, stderr=null, cwd="/", start_new_session=True)  # noqa: S603
+    process.returncode = 0  # never waited for; this suppresses the ResourceWarning

@@ -1,9 +1,9 @@
-"""What is known of containers that others told us about (OCI hooks, the CNI plugin): one file each, in a folder.
+"""The record directory, through which the OCI hook and the CNI plugin report containers to the hook agent.
 
-Whoever learns of a container (a hook, which must not wait) writes a record and pokes whoever attends to them (one
-process a host). Each file has one writer, so nothing is read and written back: ``KEY.json`` and ``KEY.gone`` are the
-teller's; ``KEY.lease`` and ``KEY.said`` the attendant's, who removes all four once the container is deregistered.
-Standard library only and small, for hooks are started often.
+A hook must not block, so it writes a record and sends the hook agent a datagram. Each file has a single writer, which
+avoids read-modify-write races. The hook writes ``KEY.json`` (the record) and ``KEY.gone`` (the container stopped). The
+hook agent writes ``KEY.lease`` (the leases) and ``KEY.said`` (the last message), and removes all four files after
+deregistration. Hooks start often, so this module imports only a small part of the standard library.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ NOTIFICATION_BYTES_MAX: Final = 256
 _UNSAFE_CHARS: Final = re.compile(r"[^A-Za-z0-9_.:-]")
 _FIELD_TYPES: Final = {"id": str, "labels": dict, "servers": list, "token_file": str, "addresses": list, "pid": int,
                  "began": int, "netns": str, "space": list}  # fmt: skip
-_START_TIME_KEY: Final = "began"  # beside the leases, whose names are paths
+_START_TIME_KEY: Final = "began"  # stored next to the leases, whose keys are API paths
 # In order of deletion. A record without its ".gone" marker would be registered again.
 _SUFFIXES: Final = (".lease", ".said", ".json", ".gone")
 
 
 class Record(NamedTuple):
-    """A container as it was told.
+    """A container as a hook reported it. The field names are the on-disk format and must not change.
 
     Args:
-        id: of the instance, unless the labels name one.
-        labels: of :mod:`discovery.containers.model.labels`.
-        servers: to register with, in turn.
-        addresses: as told, or empty: to be found in its network namespace.
-        pid: of its main process, 0 when it is not known.
-        began: when that began (:func:`discovery.containers.linux.liveness.start_time`); without a process, when it was told. One of
-            the same name that began at another time is another container.
-        netns: file of its network namespace, or empty.
-        space: device and inode of that, so that another one in its place is not taken for it.
+        id: the instance id, unless the labels specify one.
+        labels: see :mod:`discovery.containers.model.labels`.
+        servers: the servers to register with, tried in order.
+        addresses: the addresses to register. If empty, they are read from the network namespace.
+        pid: the pid of the main process, or 0 if unknown.
+        began: the start time of that process (see ``liveness.start_time``) or, without a process, the time of the
+            report. It distinguishes containers that have the same name.
+        netns: the path of the network namespace, or empty.
+        space: the device and inode of that namespace, to detect when the path is reused.
     """
 
     id: str
@@ -60,37 +60,37 @@ class Record(NamedTuple):
 
 
 class InvalidRecord(ValueError):
-    """A file that is no record of ours."""
+    """A file does not contain a valid record."""
 
 
 def record_key(kind: str, *names: str) -> str:
-    """A file name for a container: ``oci-ID``, ``cni-ID-eth0``."""
+    """Return a safe file name stem for a container: ``oci-ID`` or ``cni-ID-eth0``."""
     exact = "-".join((kind, *names))
-    plain = _UNSAFE_CHARS.sub("_", exact)
-    if plain == exact and len(exact) <= KEY_CHARS_MAX:
+    sanitized = _UNSAFE_CHARS.sub("_", exact)
+    if sanitized == exact and len(exact) <= KEY_CHARS_MAX:
         return exact
-    import hashlib  # hardly ever
+    import hashlib  # imported late: rarely needed
 
-    return f"{plain[: KEY_CHARS_MAX - 33]}-{hashlib.sha256(os.fsencode(exact)).hexdigest()[:32]}"
+    return f"{sanitized[: KEY_CHARS_MAX - 33]}-{hashlib.sha256(os.fsencode(exact)).hexdigest()[:32]}"
 
 
 def default_directory() -> str:
-    """The folder of this host's records: the variable, else ``/run/discovery-attend``, else one of the user's own.
+    """Return ``$DISCOVERY_CONTAINERS_DIR``, else ``/run/discovery-attend`` for root, else a per-user directory.
 
     Raises:
-        OSError: the user has no place that others cannot write to.
+        OSError: the user has no private runtime directory.
     """
-    if given := os.environ.get(DIRECTORY_ENV):
-        return given
+    if configured := os.environ.get(DIRECTORY_ENV):
+        return configured
     if os.geteuid() == 0 and os.access("/run", os.W_OK):
         return DEFAULT_DIRECTORY
-    if own := os.environ.get("XDG_RUNTIME_DIR"):
-        return os.path.join(own, "discovery")
-    raise FileNotFoundError(errno.ENOENT, f"neither {DIRECTORY_ENV} nor XDG_RUNTIME_DIR says where records may lie")
+    if runtime_dir := os.environ.get("XDG_RUNTIME_DIR"):
+        return os.path.join(runtime_dir, "discovery")
+    raise FileNotFoundError(errno.ENOENT, f"no record directory: set {DIRECTORY_ENV} or XDG_RUNTIME_DIR")
 
 
 class RecordDirectory:
-    """The records of a host. Raises :class:`OSError` when the folder cannot be made or is another user's."""
+    """A host's record directory. Raises :class:`OSError` if it cannot be created or belongs to another user."""
 
     def __init__(self, path: str = "") -> None:
         self.path = path or default_directory()
@@ -98,48 +98,48 @@ class RecordDirectory:
             raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG), self.path)
         os.makedirs(self.path, mode=0o700, exist_ok=True)
         if os.stat(self.path).st_uid != os.geteuid():
-            raise PermissionError(f"{self.path} is another user's")
+            raise PermissionError(f"{self.path} is owned by another user")
 
     def file(self, name: str) -> str:
-        """The path of a file in it."""
+        """Return the path of a file in the directory."""
         return os.path.join(self.path, name)
 
-    # Whoever tells
+    # Used by the hooks
 
     def write(self, key: str, record: Record) -> None:
-        """Tell a container, or tell it anew."""
+        """Write or replace a container's record, and clear its "gone" marker."""
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self.file(f"{key}.gone"))
         self._write_file(f"{key}.json", json.dumps(record._asdict()))
 
     def mark_gone(self, key: str) -> bool:
-        """Tell that a container is gone. Returns whether there was one."""
-        known = os.path.exists(self.file(f"{key}.json"))
-        if known:
+        """Mark a container as gone. Return whether it has a record."""
+        exists = os.path.exists(self.file(f"{key}.json"))
+        if exists:
             self._write_file(f"{key}.gone", "")
-        return known
+        return exists
 
     def notify(self, key: str) -> bool:
-        """Have the attendant look at a record; false when nobody attends."""
+        """Notify the hook agent that a record changed. Return False if no hook agent is listening."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
             sock.setblocking(False)
             try:
                 sock.connect(self.socket_path())
                 sock.send(key.encode())
             except BlockingIOError:
-                return True  # he is busy, and looks at all of them when he cannot keep up
+                return True  # the hook agent is busy; its periodic scan will find the record
             except OSError:
                 return False
         return True
 
-    # Whoever attends
+    # Used by the hook agent
 
     def socket_path(self) -> str:
-        """Where pokes arrive."""
+        """Return the path of the notification socket."""
         return self.file("attend.sock")
 
     def listen(self) -> socket.socket:
-        """The socket of pokes; for the one who holds the lock."""
+        """Bind the notification socket. The caller must hold the lock."""
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self.socket_path())
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -148,7 +148,7 @@ class RecordDirectory:
         return sock
 
     def lock(self) -> int | None:
-        """Become the one who attends; the lock lasts as long as the descriptor. ``None``: there is one."""
+        """Take the hook agent's lock and return the descriptor that holds it, or ``None`` if it is already taken."""
         fd = os.open(self.file("attend.lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -160,56 +160,56 @@ class RecordDirectory:
         return fd
 
     def keys(self) -> Iterator[str]:
-        """The keys of all records."""
+        """Yield the keys of all records."""
         for name in sorted(os.listdir(self.path)):
             if name.endswith(".json"):
                 yield name.removesuffix(".json")
 
     def read(self, key: str) -> Record | None:
-        """A record, ``None`` when there is none. Raises :class:`InvalidRecord`."""
+        """Return a record, or ``None`` if it does not exist. Raises :class:`InvalidRecord`."""
         text = self._read_file(f"{key}.json")
         if text is None:
             return None
         try:
             return _parse_record(json.loads(text))
-        except (ValueError, TypeError) as problem:
-            raise InvalidRecord(f"{key}.json is no record: {problem}") from problem
+        except (ValueError, TypeError) as error:
+            raise InvalidRecord(f"{key}.json is not a valid record: {error}") from error
 
     def is_gone(self, key: str) -> bool:
-        """Whether it was told to be gone."""
+        """Return whether a hook marked the container as gone."""
         return os.path.exists(self.file(f"{key}.gone"))
 
-    def read_leases(self, key: str, began: int | None = None) -> dict[str, str]:
-        """The leases under which it is registered, by path of the API; empty when it is not.
+    def read_leases(self, key: str, start_time: int | None = None) -> dict[str, str]:
+        """Return the container's lease ids by API path. The result is empty if it is not registered.
 
         Args:
-            began: of the record that is meant; without it those of one before, of the same name, count as well.
+            start_time: the record's start time. If given, leases of an earlier container with the same key are ignored.
         """
         try:
-            found = json.loads(self._read_file(f"{key}.lease") or "{}")
+            leases = json.loads(self._read_file(f"{key}.lease") or "{}")
         except ValueError:
             return {}
-        if not isinstance(found, dict) or began not in (None, found.pop(_START_TIME_KEY, began)):
+        if not isinstance(leases, dict) or start_time not in (None, leases.pop(_START_TIME_KEY, start_time)):
             return {}
-        return {str(path): str(lease) for path, lease in found.items()}
+        return {str(path): str(lease) for path, lease in leases.items()}
 
-    def write_leases(self, key: str, leases: Mapping[str, str], began: int) -> None:
-        """The one that began then is registered now."""
-        self._write_file(f"{key}.lease", json.dumps({**leases, _START_TIME_KEY: began}))
+    def write_leases(self, key: str, leases: Mapping[str, str], start_time: int) -> None:
+        """Store the leases of the container with that start time."""
+        self._write_file(f"{key}.lease", json.dumps({**leases, _START_TIME_KEY: start_time}))
 
     def write_message(self, key: str, text: str) -> None:
-        """What was said about it last."""
+        """Store the last log message about a container."""
         self._write_file(f"{key}.said", text[:MESSAGE_CHARS_MAX])
 
     def read_message(self, key: str) -> str:
-        """What was said about it last."""
+        """Return the last log message about a container."""
         return self._read_file(f"{key}.said") or ""
 
     def remove(self, key: str) -> None:
-        """Remove all about it."""
-        for ending in _SUFFIXES:
+        """Delete all files of a container."""
+        for suffix in _SUFFIXES:
             with contextlib.suppress(FileNotFoundError):
-                os.unlink(self.file(key + ending))
+                os.unlink(self.file(key + suffix))
 
     def _write_file(self, name: str, text: str) -> None:
         partial = self.file(f".{name}.{os.getpid()}")
@@ -230,7 +230,9 @@ def _parse_record(fields: Any) -> Record:
     for name, kind in _FIELD_TYPES.items():
         if not isinstance(getattr(record, name), kind):
             raise TypeError(f"{name} must be of type {kind.__name__}")
-    texts = [*record.labels.items(), record.servers, record.addresses]
-    if not all(isinstance(text, str) for some in texts for text in some) or len(record.space) != 2 * bool(record.netns):
-        raise TypeError("a text or the namespace is none")
+    groups = [*record.labels.items(), record.servers, record.addresses]
+    if not all(isinstance(text, str) for group in groups for text in group) or len(record.space) != 2 * bool(
+        record.netns
+    ):
+        raise TypeError("labels, servers and addresses must be strings, and netns and space must be set together")
     return record._replace(addresses=tuple(record.addresses), space=tuple(record.space))

@@ -1,4 +1,4 @@
-"""One container that is attended to: from its record to its registration and back."""
+"""The hook agent's state for one container: registration, lease renewal and deregistration."""
 
 from __future__ import annotations
 
@@ -25,25 +25,28 @@ LogFunction = Callable[[str], None]
 
 
 class ClientPool:
-    """HTTP clients by their servers, each thread with its own: a connection serves one at a time."""
+    """A cache of HTTP clients by thread and server list. A connection serves one request at a time."""
 
     def __init__(self) -> None:
         self._local = threading.local()
 
     def client(self, servers: tuple[str, ...], token_file: str) -> Client:
-        """That of the thread. Raises :class:`Unreachable` when the first token cannot be read."""
-        known: dict[tuple[tuple[str, ...], str], Client] = self._local.__dict__.setdefault("known", {})
-        if (servers, token_file) not in known:
+        """Return the calling thread's client.
+
+        Raises :class:`Unreachable` if the token file cannot be read initially.
+        """
+        clients: dict[tuple[tuple[str, ...], str], Client] = self._local.__dict__.setdefault("clients", {})
+        if (servers, token_file) not in clients:
             try:
                 token = Path(token_file).read_text("ascii").strip() if token_file else ""
-            except (OSError, UnicodeDecodeError) as problem:
-                raise Unreachable(f"the token file cannot be read: {problem}") from problem
-            known[servers, token_file] = Client(servers, token, token_file=Path(token_file) if token_file else None)
-        return known[servers, token_file]
+            except (OSError, UnicodeDecodeError) as error:
+                raise Unreachable(f"cannot read the token file: {error}") from error
+            clients[servers, token_file] = Client(servers, token, token_file=Path(token_file) if token_file else None)
+        return clients[servers, token_file]
 
 
 class ThreadLocalSender:
-    """What a registration sends through: the client of the thread that it is in just now."""
+    """A request sender for a :class:`Registration` that uses the calling thread's client."""
 
     def __init__(self, clients: ClientPool, record: Record) -> None:
         self._clients = clients
@@ -53,21 +56,21 @@ class ThreadLocalSender:
         self, method: str, path: str, body: bytes | None = None, headers: Mapping[str, str] | None = None, *,
         timeout_s: float | None = None,
     ) -> Response:  # fmt: skip
-        """As :meth:`Client.send`."""
+        """Send a request as :meth:`Client.send` does."""
         return self._clients.client(*self._client_key).send(method, path, body, headers, timeout_s=timeout_s)
 
 
 class TrackedContainer:
-    """A container, of one service or several. :meth:`step` and :meth:`deregister` may come from different threads.
+    """A container with one or more services. :meth:`step` and :meth:`deregister` may run in different threads.
 
     Args:
-        leases: under which it is registered, by path, when that was so before.
+        leases: the lease ids by API path, if a previous hook agent registered the container.
 
     Attributes:
-        finished: it will not come back, and is forgotten once it is deregistered.
-        away: it is not registered, or not for long.
-        watchable: whether its process could be watched at the last attempt.
-        cause: for the event of its end: its kind, and a line for people.
+        finished: the container will not return. Its files are removed after deregistration.
+        inactive: the container is deregistered, or is about to be.
+        watchable: whether the last attempt to open a pidfd succeeded.
+        cause: the reason and detail of the deregistration event.
     """
 
     def __init__(
@@ -96,99 +99,106 @@ class TrackedContainer:
         self._deregister_deadline: float | None = None
 
     def log(self, text: str) -> None:
-        """Of this container. A folder that is full ends nothing: that would cost all the others their heartbeats."""
+        """Log a message about this container and store it in ``KEY.said``.
+
+        Write errors are ignored, so that a full disk does not stop the heartbeats of other containers.
+        """
         self._log(f"{self.key}: {text}")
         with suppress(OSError):
             self._records.write_message(self.key, text)
 
     def step(self) -> float:
-        """Register it or renew its leases. Returns the seconds until the next step is due."""
+        """Register the container or renew its leases. Return the seconds until the next step."""
         with self._lock:
             if self.inactive:
                 return IDLE_S
-            if not self._registrations and (due := self._prepare()) > 0:
-                return due
+            if not self._registrations and (delay_s := self._prepare()) > 0:
+                return delay_s
             for position, registration in enumerate(self._registrations):
-                began = time.monotonic()
-                if self._due[position] <= began:
-                    self._due[position] = began + registration.step()
+                now = time.monotonic()
+                if self._due[position] <= now:
+                    self._due[position] = now + registration.step()
             self._save_leases()
             return max(0.0, min(self._due) - time.monotonic())
 
     def _save_leases(self) -> None:
-        """Once all of it is registered."""
-        held = {one.path: one.lease for one in self._registrations if one.lease is not None}
-        if held != self._leases and len(held) == len(self._registrations):
-            self._leases = held
-            self._records.write_leases(self.key, held, self.record.began)
+        """Store the leases once all of the container's services are registered."""
+        leases = {
+            registration.path: registration.lease
+            for registration in self._registrations
+            if registration.lease is not None
+        }
+        if leases != self._leases and len(leases) == len(self._registrations):
+            self._leases = leases
+            self._records.write_leases(self.key, leases, self.record.began)
 
     def _prepare(self) -> float:
-        """Make the registrations. Returns 0, or the seconds after which to try again."""
+        """Create the registrations. Return 0 on success, otherwise the seconds until the next attempt."""
         try:
-            wanted = services.parse_services(self.record.labels)
-        except labels.InvalidLabels as problem:
-            self.log(f"not registered, its labels make no sense: {problem}")
+            specs = services.parse_services(self.record.labels)
+        except labels.InvalidLabels as error:
+            self.log(f"not registered: invalid labels: {error}")
             return IDLE_S
-        made = []
-        for one in wanted:
-            addresses, trouble = self._find_addresses(one)
+        registrations = []
+        for spec in specs:
+            addresses, reason = self._find_addresses(spec)
             if not addresses:
-                return self._address_retry_s(trouble)
-            made.append(self._new_registration(one, addresses))
-        self._registrations, self._due = made, [0.0] * len(made)
-        return 0.0 if made else IDLE_S
+                return self._address_retry_s(reason)
+            registrations.append(self._new_registration(spec, addresses))
+        self._registrations, self._due = registrations, [0.0] * len(registrations)
+        return 0.0 if registrations else IDLE_S
 
-    def _address_retry_s(self, trouble: str) -> float:
+    def _address_retry_s(self, reason: str) -> float:
         self._address_failures += 1
         if self._address_failures == 1:
-            self.log(f"no address yet: {trouble}")
+            self.log(f"no address yet: {reason}")
         return min(ADDRESS_RETRY_S_MIN * 2.0 ** min(self._address_failures, 10), ADDRESS_RETRY_S_MAX)
 
-    def _new_registration(self, wanted: labels.ServiceSpec, addresses: Sequence[str]) -> Registration:
-        where = path(
-            "namespaces", wanted.namespace, "services", wanted.service, "instances", wanted.id or self.record.id
+    def _new_registration(self, spec: labels.ServiceSpec, addresses: Sequence[str]) -> Registration:
+        instance_path = path(
+            "namespaces", spec.namespace, "services", spec.service, "instances", spec.id or self.record.id
         )
-        turns = ThreadLocalSender(self._clients, self.record)
-        made = Registration(turns, where, wanted.body(tuple(addresses)), None, self.log, only_new=True)
-        made.lease = self._leases.get(where)
-        return made
+        sender = ThreadLocalSender(self._clients, self.record)
+        registration = Registration(sender, instance_path, spec.body(tuple(addresses)), None, self.log, only_new=True)
+        registration.lease = self._leases.get(instance_path)
+        return registration
 
-    def _find_addresses(self, wanted: labels.ServiceSpec) -> tuple[list[str], str]:
-        """The addresses to register, and why there are none."""
-        if wanted.address_mode == labels.PUBLISHED:
-            return [], "discovery.address=published is for engines that publish ports"
-        told = list(wanted.addresses) or ([] if wanted.address_mode else list(self.record.addresses))
-        if told:
-            return told, ""
-        space = self.record.netns or f"/proc/{self.record.pid}/ns/net"
-        if wanted.address_mode == labels.HOST or liveness.netns_id(space) == liveness.netns_id("/proc/self/ns/net"):
+    def _find_addresses(self, spec: labels.ServiceSpec) -> tuple[list[str], str]:
+        """Return the addresses to register, and the reason to report if there are none."""
+        if spec.address_mode == labels.PUBLISHED:
+            return [], "discovery.address=published is only supported by `discovery agent`"
+        explicit = list(spec.addresses) or ([] if spec.address_mode else list(self.record.addresses))
+        if explicit:
+            return explicit, ""
+        netns_path = self.record.netns or f"/proc/{self.record.pid}/ns/net"
+        if spec.address_mode == labels.HOST or liveness.netns_id(netns_path) == liveness.netns_id("/proc/self/ns/net"):
             server = urlsplit((self.record.servers or [DEFAULT_SERVER])[0])
-            mine = netns.source_address(server.hostname or "", server.port or 80)
-            return [mine] if mine else [], "the host has none towards a server of its own: set discovery.address"
+            host_address = netns.source_address(server.hostname or "", server.port or 80)
+            return [host_address] if host_address else [], "no non-loopback route to the server; set discovery.address"
         try:
-            found = netns.addresses(space, wanted.network)
-        except OSError as problem:
-            return [], f"its network namespace: {problem.strerror}"
-        return found, f"its network namespace has none{f' on {wanted.network}' if wanted.network else ''}"
+            addresses = netns.addresses(netns_path, spec.network)
+        except OSError as error:
+            return [], f"cannot read the network namespace: {error.strerror}"
+        return addresses, f"the network namespace has no address{f' on {spec.network}' if spec.network else ''}"
 
     def deregister(self) -> float | None:
-        """Deregister it. ``None`` when that is done, or its lease has run out; else seconds until the next attempt.
+        """Deregister the container. Return the seconds until the next attempt, or ``None`` if none is needed.
 
-        Also ``None`` when it is back: what is left of its registration is renewed.
+        No further attempt is needed after success, after the leases have expired, or after the container was
+        reactivated. In the last case its remaining registrations are renewed.
         """
         with self._lock:
             if not (self.inactive or self.finished):
                 self._deregister_deadline = None
                 return None
-            if not self._registrations and self._leases:  # it died while nobody attended: addresses do not matter
-                self._registrations = [
-                    self._new_registration(one, ["192.0.2.1"]) for one in services.parse_services(self.record.labels)
-                ]
-            done = [one.deregister(*self.cause) for one in self._registrations]
+            if not self._registrations and self._leases:  # registered by a previous hook agent; the address is unused
+                specs = services.parse_services(self.record.labels)
+                self._registrations = [self._new_registration(spec, ["192.0.2.1"]) for spec in specs]
+            done = [registration.deregister(*self.cause) for registration in self._registrations]
             if not all(done):
                 now = time.monotonic()
                 if self._deregister_deadline is None:
-                    longest_s = max(one.interval_s for one in self._registrations)
+                    longest_s = max(registration.interval_s for registration in self._registrations)
                     self._deregister_deadline = now + longest_s * HEARTBEATS_PER_TTL
                 if now < self._deregister_deadline:
                     return DEREGISTER_RETRY_S
@@ -196,11 +206,11 @@ class TrackedContainer:
             return None
 
     def _reset(self) -> None:
-        """Whether it comes back or not: from the beginning."""
+        """Discard the registration state, and remove the files if the container is finished."""
         self._leases, self._deregister_deadline, self._registrations = {}, None, []
         if self.finished and self._records.read(self.key) in (None, self.record):
             self._records.remove(self.key)
 
     def reactivate(self) -> None:
-        """It lives after all. Does not wait for a farewell under way, after which it is registered anew."""
+        """Mark the container as running again. If a deregistration is in flight, it is registered again afterward."""
         self.inactive = False

@@ -1,8 +1,8 @@
-"""Whether a container lives: its process, or who is in its network namespace. Linux only, standard library only.
+"""Liveness of a container's process or network namespace. Linux only; imports only the standard library.
 
-A process is known by its id *and* the moment it began, for ids are used again; a pidfd (pidfd_open(2)) stays with the
-one process and becomes readable at the moment it dies, whoever is or is not there to report it. A network namespace
-is known by the device and inode of its file.
+Pids are reused, so a process is identified by its pid and start time. A pidfd (pidfd_open(2)) refers to exactly one
+process and becomes readable when it exits, without help from a runtime. A network namespace is identified by the device
+and inode of its file.
 """
 
 from __future__ import annotations
@@ -12,61 +12,64 @@ import os
 from contextlib import suppress
 
 NamespaceId = tuple[int, int]  # st_dev and st_ino of a namespace
-_RESOURCE_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)  # ours or the host's: they say nothing of the process
+_RESOURCE_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)  # these do not imply that the process is gone
 
 
 def start_time(pid: int) -> int | None:
-    """When a process began, in clock ticks since boot (proc(5), field 22); ``None`` when it does not live.
+    """Return a process's start time in clock ticks since boot (proc(5), field 22), or ``None`` if it has exited.
 
-    Raises :class:`OSError` when that cannot be told for want of descriptors or memory.
+    Raises :class:`OSError` if file descriptors or memory are exhausted.
     """
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             state, *fields = file.read().rpartition(b")")[2].split()
-    except OSError as problem:
-        if problem.errno in _RESOURCE_ERRORS:
+    except OSError as error:
+        if error.errno in _RESOURCE_ERRORS:
             raise
         return None
     return None if state in (b"Z", b"X") else int(fields[18])
 
 
-def open_pidfd(pid: int, began_at: int | None = None) -> int | None:
-    """A pidfd of the process that began then; ``None`` when that one does not live any more.
+def open_pidfd(pid: int, expected_start: int | None = None) -> int | None:
+    """Return a pidfd for the process with that pid and start time, or ``None`` if it has exited.
 
-    Raises :class:`OSError` as :func:`start_time`.
+    Raises :class:`OSError` if file descriptors or memory are exhausted.
     """
     try:
         fd = os.pidfd_open(pid)
-    except OSError as problem:  # also EINVAL: the number is that of a mere thread now
-        if problem.errno in _RESOURCE_ERRORS:
+    except OSError as error:  # includes EINVAL: the pid now belongs to a thread
+        if error.errno in _RESOURCE_ERRORS:
             raise
         return None
-    meant = False
+    matches = False
     try:
-        now = start_time(pid)  # after the fd is there: it cannot become another's any more
-        meant = now is not None and began_at in (None, now)
+        actual_start = start_time(pid)  # read after opening the pidfd, so that a reused pid is detected
+        matches = actual_start is not None and expected_start in (None, actual_start)
     finally:
-        if not meant:
+        if not matches:
             os.close(fd)
-    return fd if meant else None
+    return fd if matches else None
 
 
 def netns_id(path: str) -> NamespaceId | None:
-    """The network namespace behind a file, ``/proc/PID/ns/net`` for instance; ``None`` when there is no such file."""
+    """Return the id of the network namespace at a path such as ``/proc/PID/ns/net``, or ``None`` if it is missing."""
     try:
-        found = os.stat(path)
+        stat = os.stat(path)
     except OSError:
         return None
-    return found.st_dev, found.st_ino
+    return stat.st_dev, stat.st_ino
 
 
-def oldest_processes(wanted: set[NamespaceId]) -> dict[NamespaceId, int]:
-    """The eldest process of each wanted network namespace that has one, as far as descriptors suffice to look."""
-    eldest: dict[NamespaceId, tuple[int, int]] = {}
+def oldest_processes(namespace_ids: set[NamespaceId]) -> dict[NamespaceId, int]:
+    """Return the pid of the oldest process in each of the network namespaces that has one.
+
+    The result is incomplete if file descriptors are exhausted.
+    """
+    oldest: dict[NamespaceId, tuple[int, int]] = {}
     with suppress(OSError):
         for pid in [int(name) for name in os.listdir("/proc") if name.isdecimal()]:
-            space = netns_id(f"/proc/{pid}/ns/net")
-            if space is None or space not in wanted or (at := start_time(pid)) is None:
+            namespace_id = netns_id(f"/proc/{pid}/ns/net")
+            if namespace_id is None or namespace_id not in namespace_ids or (started := start_time(pid)) is None:
                 continue
-            eldest[space] = min(eldest.get(space, (at, pid)), (at, pid))
-    return {space: pid for space, (_, pid) in eldest.items()}
+            oldest[namespace_id] = min(oldest.get(namespace_id, (started, pid)), (started, pid))
+    return {namespace_id: pid for namespace_id, (_, pid) in oldest.items()}

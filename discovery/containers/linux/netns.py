@@ -1,4 +1,4 @@
-"""The addresses of a network namespace, asked of the kernel (rtnetlink(7)) from inside it, without another program."""
+"""List the addresses of a network namespace through rtnetlink(7), without running another program."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _CLONE_NEWNET: Final = 0x40000000  # linux/sched.h
 _RTM_GETADDR: Final = 22  # linux/rtnetlink.h
 _NLM_F_REQUEST_DUMP: Final = 0x301
 _NLMSG_ERROR, _NLMSG_DONE = 2, 3
-_IFA_ADDRESS, _IFA_LOCAL = 1, 2  # linux/if_addr.h; of a point-to-point link, IFA_LOCAL is ours
+_IFA_ADDRESS, _IFA_LOCAL = 1, 2  # linux/if_addr.h; on a point-to-point link, IFA_LOCAL is the local end
 _IFA_F_DADFAILED: Final = 0x08
 _SCOPE_UNIVERSE: Final = 0
 _HEADER: Final = struct.Struct("=IHHII")  # struct nlmsghdr
@@ -27,48 +27,48 @@ _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def addresses(path: str, interface: str | None = None) -> list[str]:
-    """The addresses in a network namespace under which others reach it: of global scope, IPv4 first.
+    """Return the global-scope addresses in a network namespace, IPv4 first.
 
     Args:
-        path: of the namespace: ``/proc/PID/ns/net``, ``/run/netns/NAME``.
-        interface: only this one.
+        path: the namespace file, such as ``/proc/PID/ns/net`` or ``/run/netns/NAME``.
+        interface: return only the addresses of this interface.
 
     Raises:
-        OSError: the namespace is gone, or entering it is not allowed (CAP_SYS_ADMIN).
+        OSError: the namespace is gone, or the process lacks CAP_SYS_ADMIN.
     """
-    found: list[tuple[str, str]] = []
-    trouble: list[OSError] = []
+    entries: list[tuple[str, str]] = []
+    errors: list[OSError] = []
 
-    def inside() -> None:  # a thread of its own, for it does not come back
+    def list_in_namespace() -> None:  # runs in its own thread, which never leaves the namespace
         try:
             _enter(path)
-            found.extend(_dump_addresses())
-        except OSError as problem:
-            trouble.append(problem)
+            entries.extend(_dump_addresses())
+        except OSError as error:
+            errors.append(error)
 
-    thread = threading.Thread(target=inside, name="netns")
+    thread = threading.Thread(target=list_in_namespace, name="netns")
     thread.start()
     thread.join()
-    if trouble:
-        raise trouble[0]
-    return usable_addresses(address for name, address in found if interface in (None, name))
+    if errors:
+        raise errors[0]
+    return usable_addresses(address for name, address in entries if interface in (None, name))
 
 
-def usable_addresses(found: Iterator[str]) -> list[str]:
-    """Those that can be registered, each once: IPv4 before IPv6, else as they came."""
-    usable = [text for text in dict.fromkeys(found) if not ip_address(text).is_loopback]
+def usable_addresses(candidates: Iterator[str]) -> list[str]:
+    """Drop duplicate and loopback addresses, and sort IPv4 before IPv6. The order is otherwise preserved."""
+    usable = [text for text in dict.fromkeys(candidates) if not ip_address(text).is_loopback]
     return sorted(usable, key=lambda text: ":" in text)
 
 
 def _enter(path: str) -> None:
-    with open(path, "rb") as space:
-        if _libc.setns(space.fileno(), _CLONE_NEWNET) != 0:
-            number = ctypes.get_errno()
-            raise OSError(number, os.strerror(number), path)
+    with open(path, "rb") as file:
+        if _libc.setns(file.fileno(), _CLONE_NEWNET) != 0:
+            code = ctypes.get_errno()
+            raise OSError(code, os.strerror(code), path)
 
 
 def _dump_addresses() -> Iterator[tuple[str, str]]:
-    """Interface and address, of the namespace this thread is in."""
+    """Yield the interface name and address of each address in the calling thread's namespace."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as sock:
         sock.settimeout(1)
         sock.send(
@@ -83,7 +83,7 @@ def _dump_addresses() -> Iterator[tuple[str, str]]:
 
 
 def messages(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """Type and payload of each netlink message."""
+    """Yield the type and payload of each netlink message."""
     while len(data) >= _HEADER.size:
         length, kind = _HEADER.unpack_from(data)[:2]
         if not _HEADER.size <= length <= len(data):
@@ -93,19 +93,19 @@ def messages(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def is_last_message(data: bytes) -> bool:
-    """Whether a list ends here. Raises :class:`OSError` when the kernel refuses."""
-    kinds = [(kind, payload) for kind, payload in messages(data) if kind in (_NLMSG_ERROR, _NLMSG_DONE)]
-    for kind, payload in kinds:
-        number = -struct.unpack_from("=i", payload)[0] if kind == _NLMSG_ERROR else 0
-        if number:
-            raise OSError(number, os.strerror(number))
+    """Return whether ``data`` ends the netlink dump. Raises :class:`OSError` if the kernel returned an error."""
+    terminators = [(kind, payload) for kind, payload in messages(data) if kind in (_NLMSG_ERROR, _NLMSG_DONE)]
+    for kind, payload in terminators:
+        code = -struct.unpack_from("=i", payload)[0] if kind == _NLMSG_ERROR else 0
+        if code:
+            raise OSError(code, os.strerror(code))
     if not data:
         raise OSError(errno.ENODATA, os.strerror(errno.ENODATA))
-    return bool(kinds)
+    return bool(terminators)
 
 
 def parse_addresses(data: bytes) -> Iterator[tuple[int, str]]:
-    """Index of the interface and address, of each message about an address of global scope that works."""
+    """Yield the interface index and address of each global-scope address that did not fail duplicate detection."""
     for kind, payload in messages(data):
         if kind != 20 or len(payload) < _ADDRESS.size:  # RTM_NEWADDR
             continue
@@ -127,13 +127,13 @@ def _attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
         data = data[(length + 3) & ~3 :]
 
 
-def source_address(towards: str, port: int) -> str | None:
-    """The address of this host towards another one; ``None`` when that is this host itself, or is not reached."""
+def source_address(host: str, port: int) -> str | None:
+    """Return the local address used to reach a host, or ``None`` if it is loopback or there is no route."""
     try:
-        family, kind, number, _, target = socket.getaddrinfo(towards, port, type=socket.SOCK_DGRAM)[0]
-        with socket.socket(family, kind, number) as sock:
+        family, kind, protocol, _, target = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
+        with socket.socket(family, kind, protocol) as sock:
             sock.connect(target)  # sends nothing
-            found = str(sock.getsockname()[0])
+            address = str(sock.getsockname()[0])
     except OSError:
         return None
-    return None if ip_address(found).is_loopback else found
+    return None if ip_address(address).is_loopback else address

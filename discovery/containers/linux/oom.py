@@ -1,7 +1,7 @@
-"""Whether processes of a container were killed for want of memory, as its memory control group counts it.
+"""Detect OOM kills in a container through the counter of its memory cgroup.
 
-Podman does not tell, Docker tells late. The file is opened while the container lives: it can be read until the group
-is removed, which its runtime does some milliseconds after the death.
+Podman does not report OOM kills, and Docker reports them late. The counter file is opened while the container runs. It
+stays readable until the runtime removes the cgroup, a few milliseconds after the exit.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ _READ_BYTES: Final = 4096
 
 
 class OomKillCounter:
-    """The counter of one process's memory control group. ``count()`` is ``None`` where nobody knows."""
+    """The OOM kill counter of one process's memory cgroup."""
 
     def __init__(self, pid: int) -> None:
         self._fd = _open(pid)
 
     def count(self) -> int | None:
-        """How many processes of the group were killed since it was made."""
+        """Return the number of OOM kills since the cgroup was created, or ``None`` if the counter is unavailable."""
         if self._fd < 0:
             return None
         try:
             text = os.pread(self._fd, _READ_BYTES, 0).decode("ascii", "replace")
-        except OSError:  # the group is gone
+        except OSError:  # the cgroup was removed
             return None
         return next((int(line.split()[1]) for line in text.splitlines() if line.startswith("oom_kill ")), None)
 
@@ -51,18 +51,18 @@ def _open(pid: int) -> int:
 
 
 def counter_paths(groups: str) -> list[Path]:
-    """Where the counter may be: in version 1 of control groups, then in version 2 (cgroups(7)). Pure.
+    """Return the possible paths of the counter, cgroup v1 before v2 (cgroups(7)). No I/O.
 
     Args:
-        groups: ``/proc/PID/cgroup``.
+        groups: the contents of ``/proc/PID/cgroup``.
     """
-    found: list[Path] = []
+    paths: list[Path] = []
     for line in groups.splitlines():
         number, _, rest = line.partition(":")
         controllers, _, path = rest.partition(":")
-        inner = path.lstrip("/")
+        relative = path.lstrip("/")
         if "memory" in controllers.split(","):
-            found.insert(0, CGROUP_ROOT / "memory" / inner / "memory.oom_control")
-        elif number == "0" and not controllers and inner:
-            found.append(CGROUP_ROOT / inner / "memory.events")
-    return found
+            paths.insert(0, CGROUP_ROOT / "memory" / relative / "memory.oom_control")
+        elif number == "0" and not controllers and relative:
+            paths.append(CGROUP_ROOT / relative / "memory.events")
+    return paths

@@ -1,7 +1,8 @@
-"""Where a container is reached: which of its networks counts, or its host. Pure.
+"""Choose the addresses and ports to register for a container. No I/O.
 
-In this order: an address in the label; the host, for ``host`` networking and for published ports; the network that a
-label or the agent names; the container's first network (the one it was started on), else the first by name.
+The first rule that applies wins: addresses given in a label; the host's address, for host networking and published
+ports; the network named by a label or by the agent's settings; the network that the container was started on; the first
+network by name.
 """
 
 from __future__ import annotations
@@ -15,50 +16,52 @@ from discovery.errors import FieldError
 from discovery.model import Port
 
 _COMPOSE_PROJECT = "com.docker.compose.project"
-_WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")  # noqa: S104 -- recognised, not bound
+_WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")  # noqa: S104 -- compared against, not bound
 _DEFAULT_MODES = ("default", "bridge", "")
 
 
 class Endpoint(msgspec.Struct, frozen=True):
-    """Addresses and ports under which others reach a service of a container."""
+    """The addresses and ports at which clients reach a container's service."""
 
     addresses: tuple[str, ...]
     ports: tuple[Port, ...]
 
 
 class Options(msgspec.Struct, frozen=True):
-    """What the agent is told about addresses.
+    """The agent's address settings.
 
     Args:
-        host_address: of this host, for containers that are reached by it; ``""``: not said.
-        network: name of the network to prefer; ``""``: none.
+        host_address: the host's address, for host networking and published ports; empty if not configured.
+        network: the name of the preferred network; empty for no preference.
     """
 
     host_address: str = ""
     network: str = ""
 
 
-def resolve_endpoint(container: Container, wish: ServiceSpec, options: Options) -> Endpoint | FieldError:
-    """Where the wished service is reached, or why nobody can say."""
-    if wish.addresses:
-        return Endpoint(wish.addresses, wish.ports)
-    if wish.address_mode == PUBLISHED:
-        return _published_endpoint(container, wish, options)
-    if wish.address_mode == HOST or container.network_mode == "host":
-        return _host_endpoint(wish.ports, options)
-    return _network_endpoint(container, wish, options)
+def resolve_endpoint(container: Container, spec: ServiceSpec, options: Options) -> Endpoint | FieldError:
+    """Return the endpoint of a container's service, or an error that explains why it has none."""
+    if spec.addresses:
+        return Endpoint(spec.addresses, spec.ports)
+    if spec.address_mode == PUBLISHED:
+        return _published_endpoint(container, spec, options)
+    if spec.address_mode == HOST or container.network_mode == "host":
+        return _host_endpoint(spec.ports, options)
+    return _network_endpoint(container, spec, options)
 
 
 def _host_endpoint(ports: tuple[Port, ...], options: Options) -> Endpoint | FieldError:
     if not options.host_address:
-        return FieldError(f"{PREFIX}address", "is the host's, and the agent was not told it: give it --host-address")
+        return FieldError(
+            f"{PREFIX}address", "resolves to the host's address, which is not set: start the agent with --host-address"
+        )
     return Endpoint((options.host_address,), ports)
 
 
-def _published_endpoint(container: Container, wish: ServiceSpec, options: Options) -> Endpoint | FieldError:
-    """Ports as they are published. Those published on one address of the host are reached there."""
+def _published_endpoint(container: Container, spec: ServiceSpec, options: Options) -> Endpoint | FieldError:
+    """Return the published ports. Ports published on a specific host address are registered at that address."""
     ports, hosts = [], set()
-    for port in wish.ports:
+    for port in spec.ports:
         bindings = container.published.get(f"{port.port}/{port.protocol}", ())
         if not bindings:
             return FieldError(f"{PREFIX}port", "must be published", f"{port.port}/{port.protocol}")
@@ -66,38 +69,40 @@ def _published_endpoint(container: Container, wish: ServiceSpec, options: Option
         hosts.add("" if bindings[0].host_ip in _WILDCARD_ADDRESSES else bindings[0].host_ip)
     if len(hosts) > 1:
         return FieldError(
-            f"{PREFIX}address", "needs ports that are published on the same address", ", ".join(sorted(hosts))
+            f"{PREFIX}address", "requires all ports to be published on the same address", ", ".join(sorted(hosts))
         )
-    only = next(iter(hosts), "")
+    host_ip = next(iter(hosts), "")
     return (
-        Endpoint((validation.canonical_address(only),), tuple(ports)) if only else _host_endpoint(tuple(ports), options)
+        Endpoint((validation.canonical_address(host_ip),), tuple(ports))
+        if host_ip
+        else _host_endpoint(tuple(ports), options)
     )
 
 
-def _network_endpoint(container: Container, wish: ServiceSpec, options: Options) -> Endpoint | FieldError:
-    network = _select_network(container, wish, options)
+def _network_endpoint(container: Container, spec: ServiceSpec, options: Options) -> Endpoint | FieldError:
+    network = _select_network(container, spec, options)
     if isinstance(network, FieldError):
         return network
-    given = tuple(validation.canonical_address(one) for one in (network.ipv4, network.ipv6) if one)
-    addresses = tuple(one for one in given if validation.address_rule(one) is None)
+    candidates = tuple(validation.canonical_address(address) for address in (network.ipv4, network.ipv6) if address)
+    addresses = tuple(address for address in candidates if validation.address_rule(address) is None)
     if not addresses:
-        return FieldError(f"{PREFIX}network", "has no address of this container", network.name)
-    return Endpoint(addresses, wish.ports)
+        return FieldError(f"{PREFIX}network", "names a network on which the container has no address", network.name)
+    return Endpoint(addresses, spec.ports)
 
 
-def _select_network(container: Container, wish: ServiceSpec, options: Options) -> Network | FieldError:
+def _select_network(container: Container, spec: ServiceSpec, options: Options) -> Network | FieldError:
     by_name = {network.name: network for network in container.networks}
-    if wish.network is not None:
+    if spec.network is not None:
         project = container.labels.get(_COMPOSE_PROJECT, "")
-        found = by_name.get(wish.network) or by_name.get(f"{project}_{wish.network}")
-        there = ", ".join(by_name) or "none"
-        return found or FieldError(
-            f"{PREFIX}network", f"must be one of the container's networks ({there})", wish.network
+        match = by_name.get(spec.network) or by_name.get(f"{project}_{spec.network}")
+        available = ", ".join(by_name) or "none"
+        return match or FieldError(
+            f"{PREFIX}network", f"must be one of the container's networks ({available})", spec.network
         )
-    attached = {name: one for name, one in by_name.items() if one.ipv4 or one.ipv6}
+    attached = {name: network for name, network in by_name.items() if network.ipv4 or network.ipv6}
     if not attached:
         rule = (
-            f"is needed: the container has no address of its own (network mode {container.network_mode or 'unknown'})"
+            f"is required: the container has no address of its own (network mode {container.network_mode or 'unknown'})"
         )
         return FieldError(f"{PREFIX}address", rule)
     first = "bridge" if container.network_mode in _DEFAULT_MODES else container.network_mode

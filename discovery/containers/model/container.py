@@ -1,7 +1,7 @@
-"""What an engine says of a container: the answer of ``GET /containers/{id}/json`` as far as we look at it. Pure.
+"""Parse the engine's response to ``GET /containers/{id}/json``. No I/O.
 
-Docker and Podman speak the same API with different gaps (Podman has no ``Health`` where Docker has one and so on), and
-whoever owns the socket decides what comes: every field may be absent or of another type, and then counts as empty.
+Docker and Podman implement the same API but omit different fields (``Health``, for example), and the socket's owner
+controls the response. A field that is missing or has the wrong type is therefore treated as empty.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 SHORT_ID_CHARS: Final = 12
-SIGNAL_DIGITS_MAX: Final = 3  # a label may have the same name among the attributes of an event, and be of any length
+SIGNAL_DIGITS_MAX: Final = 3  # a label named "signal" also appears in event attributes and can have any length
 INFRA_SUFFIX: Final = "-infra"
 _RUNNING_STATES: Final = frozenset({"running", "paused", "stopping"})
 _ZERO_TIME: Final = "0001-01-01T00:00:00Z"
@@ -22,11 +22,11 @@ _HEALTHY_STATES: Final = ("", "none", "healthy")
 
 
 class MalformedInspection(ValueError):
-    """The engine's answer is no container."""
+    """The engine's response does not describe a container."""
 
 
 class Network(msgspec.Struct, frozen=True):
-    """A network that a container is attached to, with its addresses there (``""``: none)."""
+    """A network that a container is attached to, and its addresses on it (empty if it has none)."""
 
     name: str
     ipv4: str = ""
@@ -34,27 +34,27 @@ class Network(msgspec.Struct, frozen=True):
 
 
 class Binding(msgspec.Struct, frozen=True):
-    """Where a port of a container is published on its host."""
+    """The host address and port at which a container port is published."""
 
     host_ip: str
     host_port: int
 
 
 class Container(msgspec.Struct, frozen=True):
-    """One container as it was when it was inspected.
+    """The state of a container at the time of an inspection.
 
     Args:
-        engine: the socket it was read from.
-        status: ``running``, ``paused``, ``exited``, … as the engine says it.
-        pid: of its first process, in the engine's PID namespace; 0 when it does not run.
-        started_at: the engine's time stamp of the start; with the id it names one life of a container.
-        health: of its health check: ``starting``, ``healthy``, ``unhealthy``; ``""`` without one.
-        checked_at: when the last health check with a result ended, seconds of the wall clock; 0: none yet.
-        hostname: as the container sees it.
-        network_mode: ``bridge``, ``host``, ``none``, ``container:ID``, or the name of a network.
-        published: port and protocol (``80/tcp``) to where it is published.
-        stop_signal: what the engine sends to stop it.
-        stop_timeout_s: how long the engine waits then before it kills.
+        engine: the path of the engine's socket.
+        status: the engine's status, such as ``running``, ``paused`` or ``exited``.
+        pid: the pid of the main process in the engine's PID namespace; 0 if it is not running.
+        started_at: the engine's start timestamp. It changes on every restart.
+        health: ``starting``, ``healthy`` or ``unhealthy``; empty without a health check.
+        checked_at: the Unix timestamp of the last health check result; 0 if there is none yet.
+        hostname: the host name inside the container.
+        network_mode: ``bridge``, ``host``, ``none``, ``container:ID``, or a network name.
+        published: the host bindings by port and protocol (``80/tcp``).
+        stop_signal: the signal that the engine sends to stop the container.
+        stop_timeout_s: how long the engine waits after that signal before it sends SIGKILL.
     """
 
     engine: str
@@ -78,37 +78,37 @@ class Container(msgspec.Struct, frozen=True):
 
     @property
     def short_id(self) -> str:
-        """The id as people write it, and as it stands in registrations."""
+        """The abbreviated id that engines display and registrations use."""
         return self.id[:SHORT_ID_CHARS]
 
     @property
     def alive(self) -> bool:
-        """Whether the engine believes that it runs."""
+        """Whether the engine reports the container as running."""
         return self.pid > 0 and self.status in _RUNNING_STATES
 
     @property
     def incarnation(self) -> tuple[str, int]:
-        """What no other life of the same container has."""
+        """A value that identifies this run of the container. It changes on every restart."""
         return self.started_at, self.pid
 
     @property
     def network_owner(self) -> str:
-        """Id or name of the container whose network it shares, ``""`` for none."""
+        """The id or name of the container whose network this one shares, or an empty string."""
         mode, _, other = self.network_mode.partition(":")
         return other if mode == "container" else ""
 
     @property
     def healthy(self) -> bool:
-        """Whether its health check, if it has one, is passed."""
+        """Whether the container passes its health check or has none."""
         return self.health in _HEALTHY_STATES
 
     def describe_exit(self, exit_code: int | None, *, oom: bool = False) -> str:
-        """How it ended, for the event: ``exit 137, OOM killed``."""
+        """Return the event detail for an exit: ``exit 137, OOM killed; container web-1``."""
         return f"{format_exit(exit_code, oom=oom)}; container {self.name or self.short_id}"
 
 
 def format_exit(exit_code: int | None, *, oom: bool = False) -> str:
-    """``exit 137, OOM killed``, ``exit 143, SIGTERM``, ``exit 1``; ``None``: nobody knows the code."""
+    """Format an exit: ``exit 137, OOM killed``, ``exit 143, SIGTERM``, ``exit 1``. ``None`` is an unknown code."""
     if exit_code is None:
         return "exit code unknown" + (", OOM killed" if oom else "")
     if oom:
@@ -119,18 +119,22 @@ def format_exit(exit_code: int | None, *, oom: bool = False) -> str:
         return f"exit {exit_code}"
 
 
-def parse_inspection(engine: str, answer: Any) -> Container:
-    """The container in an answer of the engine.
+def parse_inspection(engine: str, response: Any) -> Container:
+    """Parse an inspection response.
 
     Raises:
-        Malformed: it has no id.
+        MalformedInspection: the response has no container id.
     """
-    tree = _as_dict(answer)
-    id = _as_str(tree.get("Id"))
+    payload = _as_dict(response)
+    id = _as_str(payload.get("Id"))
     if not id:
-        raise MalformedInspection("an inspection without an Id")
-    state, config, host = _as_dict(tree.get("State")), _as_dict(tree.get("Config")), _as_dict(tree.get("HostConfig"))
-    name = _as_str(tree.get("Name")).removeprefix("/")
+        raise MalformedInspection("inspection response has no Id")
+    state, config, host = (
+        _as_dict(payload.get("State")),
+        _as_dict(payload.get("Config")),
+        _as_dict(payload.get("HostConfig")),
+    )
+    name = _as_str(payload.get("Name")).removeprefix("/")
     running = _as_int(state.get("Pid")) > 0
     health = _as_dict(state.get("Health") or state.get("Healthcheck"))
     return Container(
@@ -147,25 +151,25 @@ def parse_inspection(engine: str, answer: Any) -> Container:
         checked_at=_checked_at(health.get("Log")),
         hostname=_as_str(config.get("Hostname")),
         network_mode=_as_str(host.get("NetworkMode")),
-        networks=_networks(_as_dict(tree.get("NetworkSettings"))),
-        published=_published(_as_dict(tree.get("NetworkSettings")).get("Ports")),
+        networks=_networks(_as_dict(payload.get("NetworkSettings"))),
+        published=_published(_as_dict(payload.get("NetworkSettings")).get("Ports")),
         stop_signal=signal_number(_as_str(config.get("StopSignal")) or config.get("StopSignal")) or signal.SIGTERM,
         stop_timeout_s=float(_as_int(config.get("StopTimeout")) or 10),
-        infra=tree.get("IsInfra") is True or name.endswith(INFRA_SUFFIX),
+        infra=payload.get("IsInfra") is True or name.endswith(INFRA_SUFFIX),
     )
 
 
 def parse_labels(value: Any) -> dict[str, str]:
-    """The labels in an answer or event: text to text."""
+    """Return the string-valued labels of a response or event."""
     return {key: text for key, text in _as_dict(value).items() if isinstance(text, str)}
 
 
 def signal_number(value: Any) -> int:
-    """The number of a signal as engines write it (``SIGTERM``, ``TERM``, ``"15"``, 15); 0 when it is none."""
+    """Parse a signal as engines write it (``SIGTERM``, ``TERM``, ``"15"``, 15). Return 0 if it is invalid."""
     text = str(value).strip().upper()
     if text.isdecimal():
         return int(text) if len(text) <= SIGNAL_DIGITS_MAX else 0
-    return next((int(one) for one in signal.Signals if one.name in (text, f"SIG{text}")), 0)
+    return next((int(candidate) for candidate in signal.Signals if candidate.name in (text, f"SIG{text}")), 0)
 
 
 def _as_dict(value: Any) -> dict[str, Any]:
@@ -177,36 +181,36 @@ def _as_str(value: Any) -> str:
 
 
 def _as_int(value: Any) -> int:
-    """A number that the kernel takes too: pids, codes and seconds have 31 bits."""
+    """Return an integer that fits in 31 bits, as pids and exit codes must, or 0 for any other value."""
     return value if isinstance(value, int) and not isinstance(value, bool) and abs(value) < 2**31 else 0
 
 
 def _checked_at(log: Any) -> float:
-    ends = [_as_str(_as_dict(one).get("End")) for one in log] if isinstance(log, list) else []
+    end_times = [_as_str(_as_dict(entry).get("End")) for entry in log] if isinstance(log, list) else []
     try:
-        return datetime.fromisoformat(ends[-1]).timestamp() if ends else 0.0
+        return datetime.fromisoformat(end_times[-1]).timestamp() if end_times else 0.0
     except (ValueError, OverflowError):
         return 0.0
 
 
 def _networks(settings: dict[str, Any]) -> tuple[Network, ...]:
-    """Networks by name. The addresses on top, of the default bridge alone, serve where no network is listed."""
-    found = [
-        Network(name, _as_str(one.get("IPAddress")), _as_str(one.get("GlobalIPv6Address")))
-        for name, one in sorted((name, _as_dict(one)) for name, one in _as_dict(settings.get("Networks")).items())
+    """Return the networks sorted by name. If none is listed, fall back to the top-level default bridge addresses."""
+    networks = [
+        Network(name, _as_str(entry.get("IPAddress")), _as_str(entry.get("GlobalIPv6Address")))
+        for name, entry in sorted((name, _as_dict(entry)) for name, entry in _as_dict(settings.get("Networks")).items())
     ]
-    top = Network("bridge", _as_str(settings.get("IPAddress")), _as_str(settings.get("GlobalIPv6Address")))
-    return tuple(found) if found or not (top.ipv4 or top.ipv6) else (top,)
+    fallback = Network("bridge", _as_str(settings.get("IPAddress")), _as_str(settings.get("GlobalIPv6Address")))
+    return tuple(networks) if networks or not (fallback.ipv4 or fallback.ipv6) else (fallback,)
 
 
 def _published(value: Any) -> dict[str, tuple[Binding, ...]]:
-    found = {}
+    published = {}
     for port, bindings in _as_dict(value).items():
-        places = [_binding(_as_dict(one)) for one in bindings or ()] if isinstance(bindings, list) else []
-        found[port] = tuple(place for place in places if place.host_port)
-    return found
+        parsed = [_binding(_as_dict(entry)) for entry in bindings or ()] if isinstance(bindings, list) else []
+        published[port] = tuple(binding for binding in parsed if binding.host_port)
+    return published
 
 
-def _binding(one: dict[str, Any]) -> Binding:
-    port = _as_str(one.get("HostPort")) or str(_as_int(one.get("HostPort")))
-    return Binding(_as_str(one.get("HostIp")), int(port) if port.isdecimal() and len(port) < 6 else 0)
+def _binding(entry: dict[str, Any]) -> Binding:
+    port = _as_str(entry.get("HostPort")) or str(_as_int(entry.get("HostPort")))
+    return Binding(_as_str(entry.get("HostIp")), int(port) if port.isdecimal() and len(port) < 6 else 0)

@@ -1,8 +1,8 @@
-"""What is to be registered for a container: one claim for each service it offers. Pure.
+"""Compute the desired registrations of a container: one claim per service. No I/O.
 
-An instance's id is the container's short id, which no other container has, unless a label gives one. Its host name is
-the label's, the one the container was started with, its name, or none, whichever is there and a DNS label. In ``meta``
-stand the container, its host and its engine, by which an agent finds again what it registered before it was started.
+The instance id is the container's short id, unless a label specifies one. The host name is the first valid DNS label
+among: the ``discovery.hostname`` label, the host name that the container was started with, and the container's name.
+``meta`` records the container, host and engine, so that a restarted agent can find its registrations.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ META_ID, META_NAME, META_HOST, META_ENGINE = "container.id", "container.name", "
 
 
 class Options(msgspec.Struct, frozen=True):
-    """What the agent is told.
+    """The agent's settings that affect registrations.
 
     Args:
-        host: names this host; no two agents of one engine may share it.
-        namespace: for containers that name none.
-        ttl_ms: for containers that name none; ``None``: the service's or the registry's default.
+        host: the name of this host. Two agents with the same engine socket path must not share it.
+        namespace: the default for containers without a namespace label.
+        ttl_ms: the default for containers without a TTL label; ``None`` uses the service's or the registry's default.
     """
 
     host: str
@@ -41,11 +41,12 @@ class Options(msgspec.Struct, frozen=True):
 
 
 class Claim(msgspec.Struct, frozen=True):
-    """One instance as it is to be registered.
+    """A registration that a running container should have.
 
     Args:
-        container: its id, whole.
-        body: of the registration, without the status.
+        container: the full container id.
+        name: the container's name, for messages.
+        body: the body of the registration request, without the status.
     """
 
     key: Key
@@ -57,67 +58,67 @@ class Claim(msgspec.Struct, frozen=True):
 
 
 class DesiredState(msgspec.Struct, frozen=True):
-    """What a living container claims, and what is wrong with it."""
+    """The claims of a running container, and the errors that prevent further claims."""
 
     claims: tuple[Claim, ...] = ()
     errors: tuple[FieldError, ...] = ()
 
 
 def desired_state(container: Container, options: Options, *, stopping: bool = False) -> DesiredState:
-    """The claims of a living container.
+    """Return the desired state of a running container.
 
     Args:
-        stopping: it was told to stop.
+        stopping: whether the container has received its stop signal.
     """
     if container.infra:
         return DesiredState()
     try:
-        wishes = parse_services(container.labels, options.namespace)
-    except InvalidLabels as bad:
-        return DesiredState(errors=bad.errors)
-    claims, faults = [], []
-    for wish in wishes:
-        place = address.resolve_endpoint(container, wish, options.address)
-        if isinstance(place, FieldError):
-            faults.append(place)
+        specs = parse_services(container.labels, options.namespace)
+    except InvalidLabels as invalid:
+        return DesiredState(errors=invalid.errors)
+    claims, errors = [], []
+    for spec in specs:
+        endpoint = address.resolve_endpoint(container, spec, options.address)
+        if isinstance(endpoint, FieldError):
+            errors.append(endpoint)
         else:
             claims.append(
-                _build_claim(container, wish, place, options, instance_status(container, wish, stopping=stopping))
+                _build_claim(container, spec, endpoint, options, instance_status(container, spec, stopping=stopping))
             )
-    return DesiredState(tuple(claims), tuple(faults))
+    return DesiredState(tuple(claims), tuple(errors))
 
 
-def instance_status(container: Container, wish: ServiceSpec, *, stopping: bool = False) -> Status:
-    """The registry's word for how a living container is."""
+def instance_status(container: Container, spec: ServiceSpec, *, stopping: bool = False) -> Status:
+    """Return the instance status for a running container."""
     if stopping or container.status == "stopping":
         return "draining"
     if container.status == "paused":
         return "maintenance"
-    return "not_ready" if wish.require_healthy and not container.healthy else "ready"
+    return "not_ready" if spec.require_healthy and not container.healthy else "ready"
 
 
 def _build_claim(
-    container: Container, wish: ServiceSpec, place: address.Endpoint, options: Options, status: Status
+    container: Container, spec: ServiceSpec, endpoint: address.Endpoint, options: Options, status: Status
 ) -> Claim:
-    own = {META_ID: container.short_id, META_HOST: options.host, META_ENGINE: container.engine}
-    own |= {META_NAME: container.name} if container.name else {}
-    settled = dataclasses.replace(
-        wish,
-        addresses=place.addresses,
-        ports=place.ports,
-        hostname=_hostname(container, wish),
-        meta=tuple(sorted({**dict(wish.meta), **own}.items())),
-        ttl_ms=wish.ttl_ms or options.ttl_ms,
+    agent_meta = {META_ID: container.short_id, META_HOST: options.host, META_ENGINE: container.engine}
+    agent_meta |= {META_NAME: container.name} if container.name else {}
+    resolved = dataclasses.replace(
+        spec,
+        addresses=endpoint.addresses,
+        ports=endpoint.ports,
+        hostname=_hostname(container, spec),
+        meta=tuple(sorted({**dict(spec.meta), **agent_meta}.items())),
+        ttl_ms=spec.ttl_ms or options.ttl_ms,
     )
-    key = (wish.namespace, wish.service, wish.id or container.short_id)
-    return Claim(key, container.id, container.name or container.short_id, container.started_at, settled.body(), status)
+    key = (spec.namespace, spec.service, spec.id or container.short_id)
+    return Claim(key, container.id, container.name or container.short_id, container.started_at, resolved.body(), status)
 
 
-def _hostname(container: Container, wish: ServiceSpec) -> str | None:
-    """The host's own name, which a container on the host's network shows, and the id are nobody's choice."""
-    if wish.hostname is not None:
-        return wish.hostname
-    chosen = (
+def _hostname(container: Container, spec: ServiceSpec) -> str | None:
+    """Return the host name to register. Names inherited from the host or generated from the id are skipped."""
+    if spec.hostname is not None:
+        return spec.hostname
+    configured = (
         "" if container.network_mode == "host" or container.id.startswith(container.hostname) else container.hostname
     )
-    return next((name for name in (chosen.lower(), container.name.lower()) if is_label(name)), None)
+    return next((name for name in (configured.lower(), container.name.lower()) if is_label(name)), None)

@@ -1,24 +1,26 @@
-"""The one grammar of what a container says about itself: engine labels, OCI annotations, the keys of a CNI network.
+"""Parse the ``discovery.`` labels. Engine labels, OCI annotations and CNI settings all use this syntax. No I/O.
 
-    discovery.service=web            which service it is an instance of; without this one the container is none of ours
+::
+
+    discovery.service=web            the service name; a container without it is ignored
     discovery.namespace=shop         [default]
-    discovery.id=web-0               [what the caller gives: the container's name or id]
-    discovery.port.http=8080         a port with a name; 53/udp for another protocol
-    discovery.port=8080,9000/udp     ports without names
-    discovery.ttl=10s                lease: seconds, 10s, 1500ms, 2m  [the service's, else the registry's default]
-    discovery.hostname=web-0         its own name below the service's
+    discovery.id=web-0               [chosen by the caller: the container's name or id]
+    discovery.port.http=8080         a named port; write 53/udp for another protocol
+    discovery.port=8080,9000/udp     unnamed ports
+    discovery.ttl=10s                lease TTL: seconds, 10s, 1500ms, 2m  [the service's or registry's default]
+    discovery.hostname=web-0         the instance's DNS label under the service name
     discovery.weight=10  discovery.priority=0  discovery.dns_ttl=5
     discovery.tags=v2,canary
     discovery.meta.version=2.1
-    discovery.network=front          which of its networks it is reached on
-    discovery.address=10.0.0.7       addresses to register instead of those found, by comma; or where it is reached:
-                                     host (its host's address), published (the same, under its published ports)
-    discovery.health=ignore          its health check does not decide when it is ready  [require]
+    discovery.network=front          the network whose addresses are registered
+    discovery.address=10.0.0.7       comma-separated addresses that replace the detected ones; or "host" (the
+                                     host's address); or "published" (the host's address and published ports)
+    discovery.health=ignore          the health check does not affect readiness  [require]
 
-A container of several services is read by :mod:`discovery.containers.model.services`, service by service.
+:mod:`discovery.containers.model.services` splits the labels of a container with several services.
 
-Pure. Every value is judged by :mod:`discovery.core.validation`, so that what passes here passes the registry; a label that
-begins with ``discovery.`` and is none of these is a mistake and named, like an unknown field of the API.
+Values are validated with :mod:`discovery.core.validation`, so the registry accepts whatever passes here. An unknown
+label with the ``discovery.`` prefix is an error, like an unknown field in the API.
 """
 
 from __future__ import annotations
@@ -36,21 +38,19 @@ PREFIX: Final = "discovery."
 SERVICE: Final = f"{PREFIX}service"
 DEFAULT_NAMESPACE: Final = "default"
 RESERVED_META_PREFIX: Final = "container."
-"""How names in ``meta`` begin that the agent writes, and nobody else."""
+"""The prefix of the ``meta`` keys that only the agent may set."""
 HOST, PUBLISHED = "host", "published"
-_PLACEHOLDER_ADDRESSES: Final = (
-    "192.0.2.1",
-)  # RFC 5737: stands for addresses that are not known yet while the rest is judged
+_PLACEHOLDER_ADDRESSES: Final = ("192.0.2.1",)  # RFC 5737; used for validation before the real addresses are known
 _UNITS_MS: Final = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, None: 1000}
 _DURATION: Final = re.compile(r"(\d{1,9}(?:\.\d{1,6})?)(ms|s|m|h)?")
 _PORT: Final = re.compile(rf"(\d{{1,5}})(?:/({'|'.join(PROTOCOLS)}))?")
 _DURATION_RULE: Final = "must be a duration: seconds, 10s, 1500ms or 2m"
 _PORT_RULE: Final = f"must be PORT or PORT/PROTOCOL, one of {', '.join(PROTOCOLS)}"
-_UNKNOWN_RULE: Final = "is no label of ours"
+_UNKNOWN_RULE: Final = "is not a known label"
 
 
 class InvalidLabels(ValueError):
-    """The labels make no sense; ``faults`` name each label with the rule that it breaks."""
+    """One or more labels are invalid. ``errors`` names each label and the rule that it violates."""
 
     def __init__(self, errors: tuple[FieldError, ...]) -> None:
         super().__init__(validation.summary(errors))
@@ -59,15 +59,15 @@ class InvalidLabels(ValueError):
 
 @dataclass(frozen=True)
 class ServiceSpec:
-    """What a container wants to be registered as.
+    """The registration that a container's labels describe, for one service.
 
     Args:
-        id: of the instance, or ``None``: the caller chooses one.
-        ttl_ms: of its lease, or ``None`` for the default.
-        network: the name of the network whose addresses are meant, or ``None``.
-        addresses: to be registered instead of those found, or empty.
-        place: ``host``, ``published``, or ``None``: where its addresses are looked for.
-        health: whether its health check decides when it is ready.
+        id: the instance id, or ``None`` to let the caller choose.
+        ttl_ms: the lease TTL, or ``None`` for the default.
+        network: the name of the network whose addresses are registered, or ``None``.
+        addresses: explicit addresses that replace the detected ones.
+        address_mode: ``host``, ``published``, or ``None`` for the container's own addresses.
+        require_healthy: whether the instance is ready only while the health check passes.
     """
 
     service: str
@@ -87,20 +87,20 @@ class ServiceSpec:
     require_healthy: bool = True
 
     def body(self, addresses: tuple[str, ...] = ()) -> dict[str, Any]:
-        """The body of its registration (CONTRACT section 2) under its own addresses, else under ``addresses``."""
-        found: dict[str, Any] = {"addresses": list(self.addresses or addresses)}
-        found["ports"] = [
+        """Return the body of the registration request. ``addresses`` is used if the labels specify none."""
+        body: dict[str, Any] = {"addresses": list(self.addresses or addresses)}
+        body["ports"] = [
             {"port": port.port, "protocol": port.protocol, **({"name": port.name} if port.name else {})}
             for port in self.ports
         ]
-        found |= {"tags": list(self.tags)} if self.tags else {}
-        found |= {"meta": dict(self.meta)} if self.meta else {}
-        found |= {} if self.ttl_ms is None else {"ttl": self.ttl_ms / 1000}
+        body |= {"tags": list(self.tags)} if self.tags else {}
+        body |= {"meta": dict(self.meta)} if self.meta else {}
+        body |= {} if self.ttl_ms is None else {"ttl": self.ttl_ms / 1000}
         names = ("hostname", "weight", "priority", "dns_ttl")
-        return found | {name: getattr(self, name) for name in names if getattr(self, name) is not None}
+        return body | {name: getattr(self, name) for name in names if getattr(self, name) is not None}
 
     def instance(self, id: str, addresses: tuple[str, ...]) -> Instance:
-        """The specification that the registry would hold."""
+        """Return the instance that the registry would store."""
         return Instance(
             namespace=self.namespace,
             service=self.service,
@@ -118,7 +118,7 @@ class ServiceSpec:
 
 @dataclass
 class _ParseState:
-    """What was read so far, and which label each part came from."""
+    """The values and errors collected so far, and the label that each port came from."""
 
     fields: dict[str, Any] = field(default_factory=dict)
     ports: list[Port] = field(default_factory=list)
@@ -137,12 +137,12 @@ class _ParseState:
 
 
 class _InvalidValue(ValueError):
-    """The rule that a value breaks."""
+    """A label value is invalid. The message is the violated rule."""
 
 
 def _number(text: str) -> int:
     if re.fullmatch(r"\d{1,9}", text) is None:
-        raise _InvalidValue("must be a whole number")
+        raise _InvalidValue("must be a non-negative integer")
     return int(text)
 
 
@@ -151,8 +151,8 @@ def _duration_ms(text: str) -> int:
     if match is None:
         raise _InvalidValue(_DURATION_RULE)
     milliseconds = round(float(match[1]) * _UNITS_MS[match[2]])
-    if faults := validation.ttl(milliseconds):
-        raise _InvalidValue(faults[0].rule)
+    if errors := validation.ttl(milliseconds):
+        raise _InvalidValue(errors[0].rule)
     return milliseconds
 
 
@@ -161,10 +161,10 @@ def _list(text: str) -> tuple[str, ...]:
 
 
 def _addresses(text: str) -> tuple[str, ...]:
-    found = tuple(map(validation.canonical_address, _list(text)))
-    if faults := validation.addresses(found):
-        raise _InvalidValue(faults[0].rule)
-    return found
+    addresses = tuple(map(validation.canonical_address, _list(text)))
+    if errors := validation.addresses(addresses):
+        raise _InvalidValue(errors[0].rule)
+    return addresses
 
 
 def _health(text: str) -> bool:
@@ -173,7 +173,7 @@ def _health(text: str) -> bool:
     return text == "require"
 
 
-_PARSERS: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {  # label → field of Wanted, and how it is read
+_PARSERS: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {  # label suffix -> ServiceSpec field and parser
     "service": ("service", str.lower),
     "namespace": ("namespace", str.lower),
     "id": ("id", str),
@@ -185,58 +185,56 @@ _PARSERS: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {  # label →
     "tags": ("tags", _list),
     "network": ("network", str),
     "address": ("addresses", _addresses),
-    "health": ("health", _health),
+    "health": ("require_healthy", _health),
 }
 
 
 def parse_service(labels: Mapping[str, str]) -> ServiceSpec | None:
-    """What a container with these labels wants, or ``None`` when it is none of ours.
+    """Parse the labels of one service. Return ``None`` if there is no service label.
 
     Raises:
-        BadLabels: naming every label at fault.
+        InvalidLabels: a label is invalid. The error lists all of them.
     """
     if SERVICE not in labels:
         return None
-    reading = _ParseState()
+    state = _ParseState()
     for label in sorted(label for label in labels if label.startswith(PREFIX)):
-        _parse_label(reading, label, labels[label])
-    if not reading.errors:
-        made = ServiceSpec(**reading.fields, ports=tuple(reading.ports), meta=tuple(sorted(reading.meta.items())))
-        reading.errors += _validate(made, reading.port_labels)
-        if not reading.errors:
-            return made
-    raise InvalidLabels(tuple(reading.errors))
+        _parse_label(state, label, labels[label])
+    if not state.errors:
+        spec = ServiceSpec(**state.fields, ports=tuple(state.ports), meta=tuple(sorted(state.meta.items())))
+        state.errors += _validate(spec, state.port_labels)
+        if not state.errors:
+            return spec
+    raise InvalidLabels(tuple(state.errors))
 
 
-def _parse_label(reading: _ParseState, label: str, text: str) -> None:
+def _parse_label(state: _ParseState, label: str, text: str) -> None:
     kind, _, rest = label.removeprefix(PREFIX).partition(".")
     if kind == "port" and rest:
-        reading.add_port(label, text, rest.lower())
+        state.add_port(label, text, rest.lower())
     elif kind == "port":
         for part in _list(text) or (text,):
-            reading.add_port(label, part, None)
+            state.add_port(label, part, None)
     elif kind == "meta" and rest.startswith(RESERVED_META_PREFIX):
-        reading.errors.append(
-            FieldError(label, f"must not begin with {RESERVED_META_PREFIX}, which is the agent's", text[:128])
-        )
+        state.errors.append(FieldError(label, f"must not use the reserved prefix {RESERVED_META_PREFIX!r}", text[:128]))
     elif kind == "meta" and rest:
-        reading.meta[rest] = text
+        state.meta[rest] = text
     elif kind == "address" and not rest and text in (HOST, PUBLISHED):
-        reading.fields["place"] = text
+        state.fields["address_mode"] = text
     elif rest or kind not in _PARSERS:
-        reading.errors.append(FieldError(label, _UNKNOWN_RULE, text[:128]))
+        state.errors.append(FieldError(label, _UNKNOWN_RULE, text[:128]))
     else:
-        name, read = _PARSERS[kind]
+        name, parse = _PARSERS[kind]
         try:
-            reading.fields[name] = read(text)
-        except _InvalidValue as problem:
-            reading.errors.append(FieldError(label, str(problem), text[:128]))
+            state.fields[name] = parse(text)
+        except _InvalidValue as error:
+            state.errors.append(FieldError(label, str(error), text[:128]))
 
 
-def _validate(made: ServiceSpec, port_labels: list[str]) -> list[FieldError]:
-    """The registry's own rules, each under the label that breaks it."""
-    faults = validation.instance(made.instance("any", _PLACEHOLDER_ADDRESSES))
-    return [FieldError(_label_for_field(one.field, port_labels), one.rule, one.value) for one in faults]
+def _validate(spec: ServiceSpec, port_labels: list[str]) -> list[FieldError]:
+    """Apply the registry's validation rules, and attribute each error to a label."""
+    errors = validation.instance(spec.instance("any", _PLACEHOLDER_ADDRESSES))
+    return [FieldError(_label_for_field(error.field, port_labels), error.rule, error.value) for error in errors]
 
 
 def _label_for_field(name: str, port_labels: list[str]) -> str:

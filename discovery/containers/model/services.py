@@ -1,11 +1,11 @@
-"""The services of a container that offers several: its labels parted, one set for each. Pure.
+"""Split the labels of a container with several services into one label set per service. No I/O.
 
-``discovery.service=web,admin`` offers two that differ in nothing else. ``discovery.service.2=admin`` begins a further
-one with settings of its own: ``discovery.2.port.http=9000`` counts for that one. Its ports replace what all have, other
-settings are put over it. What a single set means says :mod:`discovery.containers.model.labels`.
+``discovery.service=web,admin`` declares two services with identical settings. ``discovery.service.2=admin`` declares a
+numbered service, and labels such as ``discovery.2.port.http=9000`` apply only to it. Its ports replace the common
+ports, and its other settings override the common ones. :mod:`discovery.containers.model.labels` parses each set.
 
-A container with a fault in any of our labels is not registered at all: half of what somebody meant is worse than
-nothing. It runs on, and is told of.
+If any ``discovery.`` label is invalid, none of the container's services is registered, because a partial registration
+is worse than none. The container keeps running and the error is reported.
 """
 
 from __future__ import annotations
@@ -30,83 +30,83 @@ _NAMESPACE: Final = f"{PREFIX}namespace"
 _PORT: Final = f"{PREFIX}port"
 
 Labels = dict[str, tuple[str, str]]
-"""As for a single service: label to the label that was given, and its value."""
+"""A mapping from the single-service form of a label to its original name and its value."""
 
 
 def has_discovery_labels(labels: Iterable[str]) -> bool:
-    """Whether any label is meant for us."""
+    """Return whether any label has the ``discovery.`` prefix."""
     return any(label.startswith(PREFIX) for label in labels)
 
 
 def parse_services(labels: Mapping[str, str], namespace: str = DEFAULT_NAMESPACE) -> tuple[ServiceSpec, ...]:
-    """The services that a container offers, none when it is none of ours.
+    """Return the services that a container declares. The result is empty if it has no ``discovery.`` labels.
 
     Args:
-        labels: of the container, also foreign ones.
-        namespace: for who names none.
+        labels: all of the container's labels.
+        namespace: the default for services without a namespace label.
 
     Raises:
-        BadLabels: naming every label at fault, as it was given.
+        InvalidLabels: a label is invalid. The error lists all of them under their original names.
     """
-    common, further = _split_labels(labels)
-    found: list[ServiceSpec] = []
-    faults: list[FieldError] = []
-    for one in _label_sets(common, further, faults):
-        one.setdefault(_NAMESPACE, (_NAMESPACE, namespace))
+    common, numbered = _split_labels(labels)
+    specs: list[ServiceSpec] = []
+    errors: list[FieldError] = []
+    for label_set in _label_sets(common, numbered, errors):
+        label_set.setdefault(_NAMESPACE, (_NAMESPACE, namespace))
         try:
-            made = parse_service({label: value for label, (_, value) in one.items()})
-        except InvalidLabels as bad:
-            faults += [_with_original_label(fault, one) for fault in bad.errors]
+            spec = parse_service({label: value for label, (_, value) in label_set.items()})
+        except InvalidLabels as invalid:
+            errors += [_with_original_label(error, label_set) for error in invalid.errors]
             continue
-        assert made is not None
-        found.append(made)
-    if not found and not faults and has_discovery_labels(labels):
-        faults.append(FieldError(SERVICE, "is required beside other labels of ours"))
-    names = [(one.namespace, one.service) for one in found]
+        assert spec is not None
+        specs.append(spec)
+    if not specs and not errors and has_discovery_labels(labels):
+        errors.append(FieldError(SERVICE, "is required when other discovery.* labels are set"))
+    names = [(spec.namespace, spec.service) for spec in specs]
     if len(set(names)) < len(names):
-        faults.append(FieldError(SERVICE, "must not name a service twice", ", ".join(service for _, service in names)))
-    if faults:
-        raise InvalidLabels(tuple({(one.field, one.rule): one for one in faults}.values()))
-    return tuple(found)
+        errors.append(FieldError(SERVICE, "must not name a service twice", ", ".join(service for _, service in names)))
+    if errors:
+        raise InvalidLabels(tuple({(error.field, error.rule): error for error in errors}.values()))
+    return tuple(specs)
 
 
 def _split_labels(labels: Mapping[str, str]) -> tuple[Labels, dict[str, Labels]]:
-    """What all services have, and by number what only a further one has."""
+    """Return the labels common to all services, and the labels of each numbered service."""
     common: Labels = {}
-    further: dict[str, Labels] = {}
+    numbered: dict[str, Labels] = {}
     for label, value in sorted(labels.items()):
         if (match := _NUMBERED_SERVICE.fullmatch(label)) is not None:
-            further.setdefault(match[1], {})[SERVICE] = (label, value)
+            numbered.setdefault(match[1], {})[SERVICE] = (label, value)
         elif (match := _NUMBERED_SETTING.fullmatch(label)) is not None:
-            further.setdefault(match[1], {})[PREFIX + match[2]] = (label, value)
+            numbered.setdefault(match[1], {})[PREFIX + match[2]] = (label, value)
         elif label.startswith(PREFIX):
             common[label] = (label, value)
-    return common, further
+    return common, numbered
 
 
-def _label_sets(common: Labels, further: Mapping[str, Labels], faults: list[FieldError]) -> Iterable[Labels]:
-    """The labels of each service as if it were the only one."""
+def _label_sets(common: Labels, numbered: Mapping[str, Labels], errors: list[FieldError]) -> Iterable[Labels]:
+    """Yield each service's labels in single-service form. Errors are appended to ``errors``."""
     label, services = common.pop(SERVICE, ("", ""))
     if label:
         for service in services.split(","):
             yield {**common, SERVICE: (label, service.strip())}
-    for number, own in sorted(further.items(), key=lambda one: int(one[0])):
-        if SERVICE not in own:
-            given = min(label for label, _ in own.values())
-            faults.append(FieldError(given, f"needs {SERVICE}.{number}=NAME beside it"))
+    for number, overrides in sorted(numbered.items(), key=lambda item: int(item[0])):
+        if SERVICE not in overrides:
+            original = min(label for label, _ in overrides.values())
+            errors.append(FieldError(original, f"requires the label {SERVICE}.{number}=NAME"))
             continue
-        replaced = any(map(_is_port, own))
-        kept = {label: given for label, given in common.items() if not (replaced and _is_port(label))}
-        yield {**kept, **own}
+        replaces_ports = any(map(_is_port, overrides))
+        inherited = {label: original for label, original in common.items() if not (replaces_ports and _is_port(label))}
+        yield {**inherited, **overrides}
 
 
 def _is_port(label: str) -> bool:
     return label == _PORT or label.startswith(f"{_PORT}.")
 
 
-def _with_original_label(fault: FieldError, one: Labels) -> FieldError:
-    """The fault under the label that somebody wrote. A rule of a list or of meta data names its label first."""
-    for label in (fault.field, fault.field.split("[")[0]):
-        if label in one:
-            return FieldError(one[label][0], fault.rule, fault.value)
-    return fault
+def _with_original_label(error: FieldError, label_set: Labels) -> FieldError:
+    """Return the error under the label's original name. A list index in the field name is ignored when matching."""
+    for label in (error.field, error.field.split("[")[0]):
+        if label in label_set:
+            return FieldError(label_set[label][0], error.rule, error.value)
+    return error

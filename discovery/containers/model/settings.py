@@ -1,4 +1,4 @@
-"""What an agent is told, for whoever starts one: the command line, and the supervisor of a node. Pure."""
+"""The container agent's settings, shared by ``discovery agent`` and the node's supervisor. No I/O."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from discovery.core import validation
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """What an agent is told.
+    """The container agent's settings. They are passed as JSON across versions, so field names must not change.
 
     Args:
-        engines: URLs of sockets, ``unix:///var/run/docker.sock``.
-        servers: URLs of nodes.
-        host: names this host in registrations.
-        host_address: for containers on the host's network, and published ports.
-        network: to prefer.
-        namespace: for containers that name none.
-        ttl_s: for containers that name none; ``None``: the registry's default.
-        listen: ``HOST:PORT`` for ``/metrics``, ``/healthz`` and ``/events``; ``""``: none.
-        token: bearer token for the servers.
-        token_file: with one, read for every request: it may become another.
+        engines: the engine socket URLs, such as ``unix:///var/run/docker.sock``.
+        servers: the node URLs.
+        host: the name that identifies this host in registrations.
+        host_address: the address registered for host networking and published ports.
+        network: the preferred container network.
+        namespace: the default for containers without a namespace label.
+        ttl_s: the default for containers without a TTL label; ``None`` uses the registry's default.
+        listen: ``HOST:PORT`` for ``/metrics``, ``/healthz`` and ``/events``; empty disables the listener.
+        token: the bearer token for the servers.
+        token_file: a file with the token. It is read for every request, so the token can be rotated.
     """
 
     engines: tuple[str, ...]
@@ -42,21 +42,23 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 def validate_settings(settings: Settings) -> Sequence[str]:
-    """What is wrong with the settings, as sentences."""
-    found = [f"{url!r} is no engine: write unix:///path/to/socket" for url in settings.engines if not _is_socket(url)]
+    """Return an error message for each invalid setting."""
+    messages = [
+        f"invalid engine URL {url!r}: use unix:///path/to/socket" for url in settings.engines if not _is_socket(url)
+    ]
     if not settings.engines:
-        found.append("no engine is given: --engine unix:///var/run/docker.sock")
+        messages.append("no engine configured: pass --engine unix:///var/run/docker.sock")
     if settings.host_address and (rule := validation.address_rule(validation.canonical_address(settings.host_address))):
-        found.append(f"the host's address {rule} (got {settings.host_address!r})")
+        messages.append(f"the host address {rule} (got {settings.host_address!r})")
     if settings.listen and not _is_listen_address(settings.listen):
-        found.append(f"the address to listen on must be an IP address and a port (got {settings.listen!r})")
-    if settings.ttl_s is not None and (faults := validation.ttl(round(settings.ttl_s * 1000))):
-        found.append(validation.summary(faults))
-    if faults := validation.label(settings.namespace, "namespace"):
-        found.append(validation.summary(faults))
+        messages.append(f"the listen address must be an IP address and a port (got {settings.listen!r})")
+    if settings.ttl_s is not None and (errors := validation.ttl(round(settings.ttl_s * 1000))):
+        messages.append(validation.summary(errors))
+    if errors := validation.label(settings.namespace, "namespace"):
+        messages.append(validation.summary(errors))
     if not settings.host or len(settings.host) > limits.META_VALUE_CHARS_MAX:
-        found.append(f"the host's name must have 1..{limits.META_VALUE_CHARS_MAX} characters")
-    return found
+        messages.append(f"the host name must have 1..{limits.META_VALUE_CHARS_MAX} characters")
+    return messages
 
 
 def _is_socket(url: str) -> bool:

@@ -1,7 +1,7 @@
-"""From what the clients noted to measures with a verdict. Pure.
+"""Turn a scenario's observations into measures with pass/fail limits. No I/O.
 
-What must never happen has the limit 0. What takes time has the goal of the house, and as limit ten times the goal: a
-rehearsal on a busy or distant cluster is no benchmark. Flags of ``discovery drill`` tighten it.
+A safety violation has the limit 0. A duration has a goal, and its default limit is ten times the goal, because a drill
+on a busy or distant cluster is not a benchmark. The flags of ``discovery drill`` can change the limits.
 """
 
 from __future__ import annotations
@@ -35,38 +35,38 @@ WRITE_GAP_S_GOALS: Final[Mapping[str, float]] = {  # longest pause in writes, by
     "read-storm": 0.5,
     "rolling-restart": 0.1,
 }
-ELECTION_LATENESS_S_GOAL: Final = 1.5  # the leader dies 1 s after the last heartbeat of what is to be evicted
+ELECTION_LATENESS_S_GOAL: Final = 1.5  # the leader is killed 1 s after the instances' last heartbeat
 STORM_LATENESS_S_GOAL: Final = 1.0
-MASS_LATENESS_S_GOALS: Final = ((5_000, 0.3), (1_000_000, 1.0))  # up to so many at once: the last one late by
-SPAN_S_MIN: Final = 0.05  # a shorter stretch of time says nothing about a probe of 100 questions a second
+MASS_LATENESS_S_GOALS: Final = ((5_000, 0.3), (1_000_000, 1.0))  # (maximum instance count, lateness goal)
+SPAN_S_MIN: Final = 0.05  # a shorter span is too short to evaluate at 100 queries a second
 
 
 @dataclass(frozen=True)
 class Limits:
-    """What a measure may be. Seconds; ``None``: goal times ``tolerance``."""
+    """The limits of the duration measures, in seconds. ``None`` means the goal times ``tolerance``."""
 
     write_gap_s: float | None = None
     dns_gap_s: float | None = None
     lateness_s: float | None = None
     tolerance: float = TOLERANCE
 
-    def resolve(self, given: float | None, goal: float) -> float:
-        """The limit for a measure with that goal."""
-        return goal * self.tolerance if given is None else given
+    def resolve(self, configured: float | None, goal: float) -> float:
+        """Return the configured limit, or the default limit for ``goal``."""
+        return goal * self.tolerance if configured is None else configured
 
 
 @dataclass(frozen=True)
 class Measure:
-    """One figure of one scenario.
+    """One measured value of a scenario. The field names appear in the JSON report.
 
     Args:
-        key: for programs.
-        label: for people.
-        value: seconds or a count; ``None`` when it never came true (an instance that never left).
-        unit: ``s`` or empty.
-        goal: what we aim at.
-        limit: what it may be; ``None``: shown, not judged.
-        detail: how it came about.
+        key: a stable identifier.
+        label: the name shown in reports.
+        value: seconds or a count; ``None`` if the event never happened (an instance was never removed).
+        unit: ``s``, or empty for a count.
+        goal: the target value.
+        limit: the highest value that passes; ``None`` if the measure is only informational.
+        detail: additional context for the reader.
     """
 
     key: str
@@ -79,17 +79,17 @@ class Measure:
 
     @property
     def ok(self) -> bool:
-        """Whether it is within its limit."""
+        """Whether the value is within the limit."""
         return self.limit is None or (self.value is not None and self.value <= self.limit)
 
 
 @dataclass(frozen=True)
 class Removal:
-    """How one dead service left the answers of one node, in seconds after last acknowledged heartbeat + TTL.
+    """The removal of one expired service from one node's DNS, in seconds after the last heartbeat plus the TTL.
 
     Args:
-        first: the first answer that lacked an instance; negative: too early. ``None``: none ever did.
-        last: the first answer without any; ``None``: there still was one when the drill gave up.
+        first: the first response that lacked an instance; negative if too early, ``None`` if there was none.
+        last: the first response without instances; ``None`` if instances remained when the drill stopped waiting.
     """
 
     node: str
@@ -100,18 +100,18 @@ class Removal:
 
 @dataclass
 class Observations:
-    """All that is known of one scenario.
+    """Everything observed during one scenario.
 
     Args:
-        replies: node → name → answers.
-        expected: name → the addresses of instances that live.
-        outages: node → when the drill itself had it down.
-        evicted: living instances that were evicted.
-        lost: acknowledged keys that a node does not hold, ``NODE: KEY``.
-        risen: refused (503) keys that are there.
-        leavings: of instances that stopped heartbeating.
-        doomed: how many those were.
-        stall_s: longest time in which the drill's own process did not get to run.
+        replies: the DNS replies by node and name.
+        expected: the addresses of the live instances by name.
+        outages: by node, the intervals in which the drill had taken it down.
+        evicted: the live instances that were evicted.
+        lost: the acknowledged keys that a node lacks, as ``NODE: KEY``.
+        applied_rejections: the keys that exist although their write was rejected with 503.
+        removals: the removals of the instances that stopped sending heartbeats.
+        expiring: the number of those instances.
+        stall_s: the longest stall of the drill's own process.
         reads: the outcomes of a read storm, by URL.
         elections: how far the Raft term advanced.
     """
@@ -131,38 +131,38 @@ class Observations:
     elections: int = 0
 
 
-def evaluate(scenario: str, evidence: Observations, limits: Limits) -> list[Measure]:
-    """Every measure of a scenario, in the order to read them."""
-    measures = [_write_gap(scenario, evidence, limits)]
-    measures += [_dns_gap(node, evidence, limits) for node in sorted(evidence.replies)]
-    measures += [_wrong_answers(evidence)]
-    measures += [_must_be_zero("false_evictions", "Living instances evicted", evidence.evicted)]
-    measures += [_must_be_zero("lost_writes", "Acknowledged writes lost", evidence.lost)]
-    measures += [_must_be_zero("risen_writes", "Refused writes that took effect", evidence.applied_rejections)]
-    if evidence.removals:
-        measures += _lateness(scenario, evidence, limits)
-    if evidence.reads:
-        measures += _storm_measures(evidence)
-    stall = "gaps shorter than this may be the drill's own"
+def evaluate(scenario: str, observations: Observations, limits: Limits) -> list[Measure]:
+    """Return all measures of a scenario, in display order."""
+    measures = [_write_gap(scenario, observations, limits)]
+    measures += [_dns_gap(node, observations, limits) for node in sorted(observations.replies)]
+    measures += [_wrong_answers(observations)]
+    measures += [_must_be_zero("false_evictions", "Healthy instances evicted", observations.evicted)]
+    measures += [_must_be_zero("lost_writes", "Acknowledged writes lost", observations.lost)]
+    measures += [_must_be_zero("risen_writes", "Rejected writes that were applied", observations.applied_rejections)]
+    if observations.removals:
+        measures += _lateness(scenario, observations, limits)
+    if observations.reads:
+        measures += _storm_measures(observations)
+    stall = "shorter pauses may be caused by the drill itself"
     return [
         *measures,
-        Measure("client_stall", "Longest stall of the drill itself", evidence.stall_s, "s", detail=stall),
+        Measure("client_stall", "Longest stall of the drill process", observations.stall_s, "s", detail=stall),
     ]
 
 
 def is_answer(reply: Reply) -> bool:
-    """Whether a node answered the question; SERVFAIL says that it cannot yet."""
+    """Return whether a node answered the query. SERVFAIL means that the node is not ready."""
     return reply.rcode not in (NO_ANSWER, SERVFAIL)
 
 
 def is_wrong(name: str, reply: Reply, expected: Mapping[str, frozenset[str]]) -> bool:
-    """Whether an answer leaves out a living instance, or names one that is none."""
+    """Return whether an answer omits a live instance or contains an unexpected address."""
     return is_answer(reply) and reply.addresses != expected.get(name, reply.addresses)
 
 
-def _write_gap(scenario: str, evidence: Observations, limits: Limits) -> Measure:
-    span, goal = evidence.span, WRITE_GAP_S_GOALS[scenario]
-    inside = [attempt for attempt in evidence.attempts if span.contains(attempt.answered)]
+def _write_gap(scenario: str, observations: Observations, limits: Limits) -> Measure:
+    span, goal = observations.span, WRITE_GAP_S_GOALS[scenario]
+    inside = [attempt for attempt in observations.attempts if span.contains(attempt.answered)]
     acknowledged = [attempt.answered for attempt in inside if attempt.acknowledged]
     detail = f"{len(acknowledged):,} of {len(inside):,} writes acknowledged"
     gap = longest_gap(acknowledged, span.begin, span.end)
@@ -170,72 +170,76 @@ def _write_gap(scenario: str, evidence: Observations, limits: Limits) -> Measure
     return Measure("write_gap", "Longest pause in writes", gap, "s", goal, limit, detail)
 
 
-def _dns_gap(node: str, evidence: Observations, limits: Limits) -> Measure:
-    outages = evidence.outages.get(node, ())
-    spans = [span for span in subtract_spans(evidence.span, outages) if span.seconds >= SPAN_S_MIN]
-    answered = [r.answered for replies in evidence.replies[node].values() for r in replies if is_answer(r)]
+def _dns_gap(node: str, observations: Observations, limits: Limits) -> Measure:
+    outages = observations.outages.get(node, ())
+    spans = [span for span in subtract_spans(observations.span, outages) if span.seconds >= SPAN_S_MIN]
+    answered = [r.answered for replies in observations.replies[node].values() for r in replies if is_answer(r)]
     gap = max((longest_gap(answered, span.begin, span.end) for span in spans), default=None)
-    detail = f"{sum(evidence.span.contains(moment) for moment in answered):,} answers"
+    detail = f"{sum(observations.span.contains(moment) for moment in answered):,} answers"
     if outages:
-        detail += f"; {sum(outage.seconds for outage in outages):.1f} s in which it was down do not count"
+        detail += f"; {sum(outage.seconds for outage in outages):.1f} s of planned downtime excluded"
     limit = limits.resolve(limits.dns_gap_s, DNS_GAP_S_GOAL) if spans else None
     return Measure(f"dns_gap.{node}", f"Longest pause in DNS at {node}", gap, "s", DNS_GAP_S_GOAL, limit, detail)
 
 
-def _wrong_answers(evidence: Observations) -> Measure:
-    found = [
+def _wrong_answers(observations: Observations) -> Measure:
+    wrong = [
         f"{node}: {name}"
-        for node, names in evidence.replies.items()
+        for node, names in observations.replies.items()
         for name, replies in names.items()
         for reply in replies
-        if evidence.span.contains(reply.answered) and is_wrong(name, reply, evidence.expected)
+        if observations.span.contains(reply.answered) and is_wrong(name, reply, observations.expected)
     ]
-    return _must_be_zero("wrong_answers", "Wrong DNS answers", found)
+    return _must_be_zero("wrong_answers", "Wrong DNS answers", wrong)
 
 
-def _storm_measures(evidence: Observations) -> list[Measure]:
-    reads = evidence.reads.values()
+def _storm_measures(observations: Observations) -> list[Measure]:
+    reads = observations.reads.values()
     deferred = f"{sum(counts.deferred for counts in reads):,} more were told to retry"
-    errors = _summarize(f"{url}: {counts.error}" for url, counts in evidence.reads.items() if counts.failed)
+    errors = _summarize(f"{url}: {counts.error}" for url, counts in observations.reads.items() if counts.failed)
     return [
-        Measure("elections", "Leader elections", evidence.elections, "", 0, 0),
+        Measure("elections", "Leader elections", observations.elections, "", 0, 0),
         Measure("failed_reads", "Failed reads", sum(counts.failed for counts in reads), "", 0, 0, errors),
         Measure("answered_reads", "Answered reads", sum(counts.answered for counts in reads), detail=deferred),
     ]
 
 
-def _must_be_zero(key: str, label: str, found: Sequence[str]) -> Measure:
-    return Measure(key, label, len(found), "", 0, 0, _summarize(found))
+def _must_be_zero(key: str, label: str, violations: Sequence[str]) -> Measure:
+    return Measure(key, label, len(violations), "", 0, 0, _summarize(violations))
 
 
-def _summarize(found: Iterable[str], most: int = 3) -> str:
-    """The first few, for people."""
-    distinct = list(dict.fromkeys(found))
-    more = f" and {len(distinct) - most} more" if len(distinct) > most else ""
-    return ", ".join(distinct[:most]) + more
+def _summarize(items: Iterable[str], limit: int = 3) -> str:
+    """Join the first few distinct items, and count the rest."""
+    distinct = list(dict.fromkeys(items))
+    more = f" and {len(distinct) - limit} more" if len(distinct) > limit else ""
+    return ", ".join(distinct[:limit]) + more
 
 
-def _lateness(scenario: str, evidence: Observations, limits: Limits) -> list[Measure]:
-    early = [f"{one.service} at {one.node}" for one in evidence.removals if one.first is not None and one.first < 0]
-    stayed = [f"{one.service} at {one.node}" for one in evidence.removals if one.last is None]
-    late = [one.last for one in evidence.removals if one.last is not None]
-    goal = lateness_goal(scenario, evidence.expiring)
-    detail = f"{evidence.expiring:,} instances stopped; half of the services left after {median(late or [0]):.2f} s"
-    if stayed:
-        detail = f"still answered: {_summarize(stayed)}"
-    last, limit = None if stayed else max(late), limits.resolve(limits.lateness_s, goal)
+def _lateness(scenario: str, observations: Observations, limits: Limits) -> list[Measure]:
+    early = [
+        f"{removal.service} at {removal.node}"
+        for removal in observations.removals
+        if removal.first is not None and removal.first < 0
+    ]
+    remaining = [f"{removal.service} at {removal.node}" for removal in observations.removals if removal.last is None]
+    delays = [removal.last for removal in observations.removals if removal.last is not None]
+    goal = lateness_goal(scenario, observations.expiring)
+    detail = f"{observations.expiring:,} instances expired; median delay per service {median(delays or [0]):.2f} s"
+    if remaining:
+        detail = f"still in DNS: {_summarize(remaining)}"
+    last, limit = None if remaining else max(delays), limits.resolve(limits.lateness_s, goal)
     return [
-        _must_be_zero("early_evictions", "Evicted before their time", early),
-        Measure("lateness", "Last dead one gone, after its TTL", last, "s", goal, limit, detail),
+        _must_be_zero("early_evictions", "Services evicted before their TTL", early),
+        Measure("lateness", "Longest eviction delay after the TTL", last, "s", goal, limit, detail),
     ]
 
 
 def lateness_goal(scenario: str, expiring: int) -> float:
-    """By when what is dead shall be gone from every node, in seconds after its TTL."""
+    """Return the goal for removing expired instances from every node, in seconds after their TTL."""
     if scenario == "leader-kill":
         return ELECTION_LATENESS_S_GOAL
     if scenario == "read-storm":
         return STORM_LATENESS_S_GOAL
     if scenario == "mass-expiry":
-        return next(goal for most, goal in MASS_LATENESS_S_GOALS if expiring <= most)
+        return next(goal for count_max, goal in MASS_LATENESS_S_GOALS if expiring <= count_max)
     return LATENESS_S_GOAL

@@ -1,7 +1,7 @@
-"""A report as one self-contained HTML page: no scripts, nothing loaded, light and dark. Pure.
+"""Render a report as a self-contained HTML page with light and dark themes and no scripts. No I/O.
 
-Everything that comes from a cluster or an operator is escaped here, at the border; the policy in the head would keep
-even a forgotten script from running.
+All text from the cluster or the operator is escaped here. The Content-Security-Policy blocks scripts in case an escape
+is missed.
 """
 
 from __future__ import annotations
@@ -13,71 +13,130 @@ from typing import Final
 from discovery.drill.report.evaluation import Measure
 from discovery.drill.report.model import FAILED, PASSED, SKIPPED, Report, Result
 from discovery.drill.report.plot import to_svg
-from discovery.drill.report.style import STYLE
 from discovery.drill.report.text import format_limit, format_value
 
 NO_VALUE: Final = "\N{EN DASH}"
-VERDICT_LABELS: Final = {PASSED: "passed", FAILED: "FAILED", SKIPPED: "not rehearsed"}
+VERDICT_LABELS: Final = {PASSED: "passed", FAILED: "FAILED", SKIPPED: "skipped"}
 CONTENT_SECURITY_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
-TILES: Final = (  # key, what users would say, whether it counts
-    ("lost_writes", "confirmed writes lost", True),
+TILES: Final = (  # measure key, label, whether the value is a count
+    ("lost_writes", "acknowledged writes lost", True),
     ("wrong_answers", "wrong DNS answers", True),
-    ("false_evictions", "living services evicted", True),
+    ("false_evictions", "healthy instances evicted", True),
     ("write_gap", "longest pause in writes", False),
-    ("dns_gap", "longest pause in DNS, at a node that was up", False),
-    ("lateness", "longest a dead service stayed", False),
+    ("dns_gap", "longest pause in DNS at a running node", False),
+    ("lateness", "longest eviction delay after the TTL", False),
 )
 LEGEND: Final = (
-    ("kept", "write confirmed"),
-    ("failed", "write failed: its node was down, or refused it"),
-    ("right", "right DNS answers"),
-    ("refused", "“I do not know yet”"),
-    ("silent", "no answer"),
-    ("wrong", "wrong answer"),
-    ("down", "taken down by the rehearsal"),
-    ("nothing", "nothing asked: the rehearsal itself stood still"),
+    ("acknowledged", "write acknowledged"),
+    ("failed", "write failed or rejected"),
+    ("correct", "correct DNS answers"),
+    ("servfail", "SERVFAIL (node not ready)"),
+    ("timeout", "no DNS response"),
+    ("wrong", "wrong DNS answer"),
+    ("down", "taken down by the drill"),
+    ("no-query", "no queries sent (the drill stalled)"),
 )
+# The variables at the top define the light and dark color schemes.
+STYLE: Final = """\
+:root { --paper: #ffffff; --ink: #1d2430; --soft: #5b6675; --line: #d9dfe7; --wash: #f4f6f9;
+  --good: #1b7f5c; --bad: #c02b2b; --warn: #c98a10; --blue: #3569b8; --pale: #e4e9f0; --on: #ffffff;
+  --lead0: #56688a; --lead1: #7d6a94; --lead2: #4b7f88; }
+@media (prefers-color-scheme: dark) { :root { --paper: #14181f; --ink: #e4e9f0; --soft: #9aa6b5; --line: #323b48;
+  --wash: #1c222c; --good: #4cc096; --bad: #ff7b72; --warn: #e6b450; --blue: #6fa3ee; --pale: #2a323e;
+  --on: #10141a; --lead0: #93a6cc; --lead1: #b7a1d1; --lead2: #83bac4; } }
+* { box-sizing: border-box; }
+body { margin: 0; background: var(--paper); color: var(--ink); font: 16px/1.55 system-ui, sans-serif; }
+main { max-width: 1040px; margin: 0 auto; padding: 40px 28px 64px; }
+h1 { font-size: 30px; line-height: 1.2; margin: 4px 0 16px; }
+h2 { font-size: 21px; margin: 0 0 6px; }
+h2 small { font-size: 14px; font-weight: 600; margin-left: 8px; }
+.kicker { margin: 0; color: var(--soft); font-size: 14px; letter-spacing: .06em; text-transform: uppercase; }
+.passed { color: var(--good); } .failed { color: var(--bad); } .skipped { color: var(--soft); }
+.note { border-left: 3px solid currentColor; padding-left: 12px; }
+.tiles { display: grid; grid-template-columns: repeat(auto-fit, minmax(150px, 1fr)); gap: 12px; margin: 24px 0; }
+.tile { background: var(--wash); border-radius: 8px; padding: 14px 16px; border-top: 3px solid currentColor; }
+.tile b { display: block; font-size: 26px; line-height: 1.2; }
+.tile span, .tile small { display: block; color: var(--ink); line-height: 1.35; }
+.tile small { color: var(--soft); font-size: 13px; margin-top: 4px; }
+.wide { overflow-x: auto; }
+table { border-collapse: collapse; width: 100%; font-size: 14.5px; }
+th { text-align: left; color: var(--soft); font-weight: 600; }
+th, td { padding: 7px 12px 7px 0; border-bottom: 1px solid var(--line); vertical-align: top; }
+td.n { white-space: nowrap; font-variant-numeric: tabular-nums; }
+td.passed, td.failed { font-weight: 600; }
+a { color: inherit; }
+section { margin-top: 44px; padding-top: 28px; border-top: 1px solid var(--line); }
+figure { margin: 18px 0; }
+figure .wide svg { display: block; min-width: 720px; width: 100%; height: auto; }
+figcaption { font-size: 14px; color: var(--soft); }
+.marks { columns: 280px 3; margin: 8px 0 12px; padding-left: 26px; }
+.marks li { break-inside: avoid; } .marks .action { color: var(--ink); } .marks b { font-weight: 600; }
+.legend { display: flex; flex-wrap: wrap; gap: 4px 18px; list-style: none; margin: 0; padding: 0; }
+.legend svg { width: 13px; height: 13px; margin-right: 6px; vertical-align: -1px; }
+svg text { font: 12px system-ui, sans-serif; fill: var(--ink); }
+svg .lane { text-anchor: end; font-weight: 600; } svg .small { text-anchor: end; fill: var(--soft); font-size: 11px; }
+svg .tick { text-anchor: middle; fill: var(--soft); font-size: 11px; }
+svg .on { text-anchor: middle; fill: var(--on); font-size: 11.5px; font-weight: 600; }
+svg .grid { stroke: var(--line); } svg .base { stroke: var(--soft); }
+svg .leader0 { fill: var(--lead0); } svg .leader1 { fill: var(--lead1); } svg .leader2 { fill: var(--lead2); }
+svg .no-leader { fill: var(--bad); }
+svg .acknowledged { fill: var(--blue); } svg .failed { fill: var(--warn); }
+svg .correct { fill: var(--good); } svg .servfail { fill: var(--warn); } svg .wrong { fill: var(--bad); }
+svg .timeout { fill: var(--pale); stroke: var(--soft); stroke-dasharray: 2 2; }
+svg .no-query { fill: none; stroke: var(--line); }
+svg .down { fill: var(--soft); fill-opacity: .78; stroke: var(--ink); }
+svg .action line { stroke: var(--ink); stroke-width: 1.5; }
+svg .event line { stroke: var(--soft); stroke-dasharray: 3 3; }
+svg .action circle { fill: var(--ink); } svg .event circle { fill: var(--paper); stroke: var(--soft); }
+svg .action text { fill: var(--paper); text-anchor: middle; font-size: 10.5px; font-weight: 600; }
+svg .event text { fill: var(--ink); text-anchor: middle; font-size: 10.5px; }
+footer { margin-top: 52px; padding-top: 24px; border-top: 1px solid var(--line); }
+footer { color: var(--soft); font-size: 14.5px; }
+footer h2 { font-size: 17px; color: var(--ink); }
+dt { color: var(--ink); font-weight: 600; margin-top: 8px; } dd { margin: 0; }
+@media print { section { break-inside: avoid; } main { max-width: none; padding: 0; } }
+"""
 
 
 def to_html(report: Report) -> str:
-    """The whole page."""
-    verdict = "called off" if report.called_off else PASSED if report.ok else FAILED
+    """Return the report as an HTML document."""
+    verdict = "interrupted" if report.called_off else PASSED if report.ok else FAILED
     body = "\n".join([*_header(report), *_overview(report), *(part for r in report.results for part in _section(r))])
     return (
         '<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
         f'<meta http-equiv="Content-Security-Policy" content="{CONTENT_SECURITY_POLICY}">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
         '<meta name="color-scheme" content="light dark">\n'
-        f"<title>Rehearsal of failures: {verdict}</title>\n<style>\n{STYLE}</style>\n</head>\n"
+        f"<title>Failure drill: {verdict}</title>\n<style>\n{STYLE}</style>\n</head>\n"
         f"<body>\n<main>\n{body}\n{_footer(report)}\n</main>\n</body>\n</html>\n"
     )
 
 
 def _header(report: Report) -> Iterator[str]:
     total, passed = len(report.executed), sum(result.verdict == PASSED for result in report.executed)
-    yield '<p class="kicker">Rehearsal of failures</p>'
-    all_of_them = f"all {total} rehearsals" if total > 1 else "its rehearsal"
+    yield '<p class="kicker">Failure drill</p>'
+    scenarios = f"all {total} scenarios" if total > 1 else "the scenario"
     if report.called_off:
-        yield f'<h1 class="{FAILED}"><span>✗</span> Called off: {passed} of {total} rehearsals passed until then</h1>'
+        yield f'<h1 class="{FAILED}"><span>✗</span> Interrupted: {passed} of {total} scenarios passed</h1>'
     elif report.ok:
-        yield f'<h1 class="{PASSED}"><span>✓</span> The cluster passed {all_of_them}</h1>'
+        yield f'<h1 class="{PASSED}"><span>✓</span> The cluster passed {scenarios}</h1>'
     else:
-        yield f'<h1 class="{FAILED}"><span>✗</span> The cluster passed {passed} of {total} rehearsals</h1>'
+        yield f'<h1 class="{FAILED}"><span>✗</span> The cluster passed {passed} of {total} scenarios</h1>'
     nodes = ", ".join(f"<b>{escape(node)}</b> ({escape(url)})" for node, url in report.nodes.items())
     yield (
-        f"<p>On {escape(_date(report.started))}, for {_duration(report.seconds)}, a drill ran against a live "
-        "cluster, while independent clients wrote to it and asked every node for names "
-        f"the whole time: {report.writes:,} writes were confirmed and {report.answers:,} DNS questions answered. "
-        f"The nodes: {nodes}.</p>"
+        f"<p>This drill started on {escape(_date(report.started))} and ran for {_duration(report.seconds)} against a "
+        "live cluster. Throughout, clients wrote to the cluster and sent DNS queries to every node: "
+        f"{report.writes:,} writes were acknowledged and {report.answers:,} DNS queries were answered. "
+        f"Nodes: {nodes}.</p>"
     )
     yield '<div class="tiles">'
-    for key, words, counts in TILES:
-        yield from _tile(report, key, words, counts)
+    for key, label, is_count in TILES:
+        yield from _tile(report, key, label, is_count)
     yield "</div>"
 
 
 def _date(started: str) -> str:
-    """``2026-11-24T13:22:41+00:00`` for people."""
+    """Format ``2026-11-24T13:22:41+00:00`` as ``2026-11-24 at 13:22 UTC``."""
     return started[:16].replace("T", " at ") + " UTC"
 
 
@@ -85,20 +144,20 @@ def _duration(seconds: float) -> str:
     return f"{seconds:.0f} seconds" if seconds < 120 else f"{seconds / 60:.0f} minutes"
 
 
-def _tile(report: Report, key: str, words: str, counts: bool) -> Iterator[str]:
+def _tile(report: Report, key: str, label: str, is_count: bool) -> Iterator[str]:
     worst = report.worst(key)
     if worst is None:
         return
-    value = f"{report.total(key):,}" if counts else format_value(worst)
-    allowed = "none allowed" if counts else f"at most {format_limit(worst)} allowed in that rehearsal"
+    value = f"{report.total(key):,}" if is_count else format_value(worst)
+    allowed = "none allowed" if is_count else f"limit in that scenario: {format_limit(worst)}"
     kind = PASSED if worst.ok else FAILED
-    yield f'<div class="tile {kind}"><b>{escape(value)}</b><span>{escape(words)}</span>'
+    yield f'<div class="tile {kind}"><b>{escape(value)}</b><span>{escape(label)}</span>'
     yield f"<small>{escape(allowed)}</small></div>"
 
 
 def _overview(report: Report) -> Iterator[str]:
-    yield '<div class="wide"><table><thead><tr><th>rehearsal</th><th>outcome</th>'
-    yield "<th>writes paused</th><th>DNS paused</th><th>dead ones gone</th><th>wrong or lost</th></tr></thead><tbody>"
+    yield '<div class="wide"><table><thead><tr><th>scenario</th><th>result</th>'
+    yield "<th>write pause</th><th>DNS pause</th><th>eviction delay</th><th>violations</th></tr></thead><tbody>"
     for result in report.results:
         anchor = f'<a href="#{escape(result.name)}">{escape(result.title)}</a>'
         yield f'<tr><td>{anchor}</td><td class="{result.verdict}">{VERDICT_LABELS[result.verdict]}</td>'
@@ -110,13 +169,13 @@ def _overview(report: Report) -> Iterator[str]:
 
 
 def _worst(result: Result, key: str) -> str:
-    found = [m for m in result.measures if m.key.partition(".")[0] == key and m.limit is not None]
-    worst = max(found, key=lambda m: float("inf") if m.value is None else m.value, default=None)
+    measures = [m for m in result.measures if m.key.partition(".")[0] == key and m.limit is not None]
+    worst = max(measures, key=lambda m: float("inf") if m.value is None else m.value, default=None)
     return NO_VALUE if worst is None else format_value(worst)
 
 
 def _violations(result: Result) -> str:
-    """How often something happened that must never."""
+    """Return the formatted total of the measures whose limit is 0."""
     counts = [int(measure.value or 0) for measure in result.measures if measure.limit == 0]
     return f"{sum(counts):,}" if counts else NO_VALUE
 
@@ -127,9 +186,9 @@ def _section(result: Result) -> Iterator[str]:
     if result.story:
         yield f"<p>{escape(result.story)}</p>"
     if result.skipped:
-        yield f'<p class="note">Not rehearsed: {escape(result.skipped)}</p>'
+        yield f'<p class="note">Skipped: {escape(result.skipped)}</p>'
     if result.failure:
-        yield f'<p class="note {FAILED}">It did not come to its end: {escape(result.failure)}</p>'
+        yield f'<p class="note {FAILED}">The scenario did not complete: {escape(result.failure)}</p>'
     if result.timeline is not None:
         yield '<figure><div class="wide">'
         yield to_svg(result.timeline, f"Timeline of {result.title}: {VERDICT_LABELS[result.verdict]}")
@@ -145,18 +204,18 @@ def _caption(result: Result) -> Iterator[str]:
     assert result.timeline is not None
     yield '<figcaption><ol class="marks">'
     for mark in result.timeline.marks:
-        kind = "act" if mark.act else "seen"
+        kind = "action" if mark.act else "event"
         yield f'<li class="{kind}"><b>{mark.at:.1f} s</b> {escape(mark.text)}</li>'
     yield '</ol><ul class="legend">'
-    for kind, words in LEGEND:
+    for kind, label in LEGEND:
         yield '<li><svg viewBox="0 0 14 14" aria-hidden="true">'
-        yield f'<rect class="{kind}" width="14" height="14"/></svg>{words}</li>'
+        yield f'<rect class="{kind}" width="14" height="14"/></svg>{label}</li>'
     yield "</ul></figcaption>"
 
 
 def _table(result: Result) -> Iterator[str]:
-    yield '<div class="wide"><table><thead><tr><th>measured</th><th>value</th><th>allowed</th><th>goal</th>'
-    yield "<th>remarks</th></tr></thead><tbody>"
+    yield '<div class="wide"><table><thead><tr><th>measure</th><th>value</th><th>limit</th><th>goal</th>'
+    yield "<th>details</th></tr></thead><tbody>"
     for measure in result.measures:
         kind = "" if measure.limit is None else PASSED if measure.ok else FAILED
         goal = NO_VALUE if measure.goal is None else f"{measure.goal:g} {measure.unit}".strip()
@@ -168,24 +227,26 @@ def _table(result: Result) -> Iterator[str]:
 
 
 def _failure_marker(measure: Measure) -> str:
-    """Not by colour alone."""
+    """Return a marker for a failed measure, so that color is not the only indication."""
     return "" if measure.limit is None or measure.ok else "✗ "
 
 
 def _footer(report: Report) -> str:
     return (
-        "<footer><h2>How to read this</h2><dl>"
-        "<dt>write</dt><dd>A change that a client sends to the cluster. Confirmed means that the cluster promised to "
-        "keep it; after each rehearsal every node was asked for every confirmed write.</dd>"
-        "<dt>pause in writes</dt><dd>The longest time in which no write at all was confirmed, whichever node it was "
-        "sent to. A client whose node is down turns to another one; if it tries again until then, it notices a delay "
-        "of that length, and no error.</dd>"
-        "<dt>pause in DNS</dt><dd>The longest time in which a node that was up answered no question. Names are asked "
-        "for at every node; the time in which the rehearsal itself had a node down is hatched and does not count.</dd>"
-        "<dt>wrong answer</dt><dd>One that leaves out a living service or names one that is none.</dd>"
-        "<dt>leader</dt><dd>The node that puts writes in order. When it fails the others elect another.</dd>"
-        "<dt>allowed and goal</dt><dd>The goal is what the software aims at on a quiet machine; allowed is ten times "
-        "that unless the operator set it.</dd></dl>"
-        f"<p>discovery {escape(report.version)}, zone {escape(report.zone)}; nodes were acted on by "
+        "<footer><h2>How to read this report</h2><dl>"
+        "<dt>acknowledged write</dt><dd>A change that the cluster confirmed as stored. After each scenario, the drill "
+        "checked that every node had every acknowledged write.</dd>"
+        "<dt>pause in writes</dt><dd>The longest interval in which no node acknowledged a write. A client that "
+        "retries on another node sees a delay of that length instead of an error.</dd>"
+        "<dt>pause in DNS</dt><dd>The longest interval in which a running node answered no query. Every node is "
+        "queried. Time in which the drill had taken a node down is shaded and does not count.</dd>"
+        "<dt>eviction delay</dt><dd>How long an instance stayed in DNS after its TTL had expired.</dd>"
+        "<dt>wrong answer</dt><dd>A DNS answer that omits a healthy instance or contains an unexpected address.</dd>"
+        "<dt>violations</dt><dd>The number of events that must never happen, such as lost writes, wrong answers and "
+        "evictions of healthy instances.</dd>"
+        "<dt>leader</dt><dd>The node that orders all writes. If it fails, the other nodes elect a new one.</dd>"
+        "<dt>goal and limit</dt><dd>The goal is the target on an idle machine. A scenario fails if a value exceeds "
+        "its limit, which is ten times the goal unless the operator set another.</dd></dl>"
+        f"<p>discovery {escape(report.version)}; zone {escape(report.zone)}; fault injection: "
         f"{escape(report.acting)}.</p></footer>"
     )

@@ -1,4 +1,7 @@
-"""What a drill found, as data: scenarios with measures and a timeline. Pure."""
+"""The drill report as data: scenarios with their measures and timelines. No I/O.
+
+The field names of these classes are the keys of the JSON report and must not change.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +15,10 @@ from discovery.drill.report.observations import SERVFAIL, LeaderTerm, Mark, Repl
 
 BUCKETS_MAX: Final = 300
 BUCKET_S_MIN: Final = 0.1
-DNS_NO_QUERY: Final = " "  # no question was asked
+# The letters of Timeline.dns.
+DNS_NO_QUERY: Final = " "
 DNS_CORRECT: Final = "r"
-DNS_SERVFAIL: Final = "s"  # SERVFAIL: "I do not know yet"
+DNS_SERVFAIL: Final = "s"
 DNS_TIMEOUT: Final = "-"
 DNS_WRONG: Final = "w"
 
@@ -25,17 +29,17 @@ SKIPPED: Final = "skipped"
 
 @dataclass(frozen=True)
 class Timeline:
-    """One scenario in equal steps of time; moments are seconds since its beginning.
+    """One scenario divided into equal time buckets. Times are seconds since the scenario started.
 
     Args:
-        seconds: its length.
-        step_s: width of a bucket.
-        acknowledged: writes acknowledged in each bucket.
-        failed: writes that failed or were refused.
-        dns: node → a letter a bucket, see the constants above.
-        down: node → when the drill itself had it down.
-        marks: what happened.
-        reigns: who led since when.
+        seconds: the duration of the scenario.
+        step_s: the width of a bucket.
+        acknowledged: the number of acknowledged writes per bucket.
+        failed: the number of failed or rejected writes per bucket.
+        dns: by node, one of the ``DNS_*`` letters per bucket.
+        down: by node, the intervals in which the drill had taken it down.
+        marks: the actions and events.
+        reigns: the sequence of leaders.
     """
 
     seconds: float
@@ -50,12 +54,12 @@ class Timeline:
 
 @dataclass(frozen=True)
 class Result:
-    """One scenario: what was done and what came of it.
+    """The result of one scenario.
 
     Args:
-        story: what happened; empty unless the scenario ran to its end.
-        skipped: why it was not rehearsed; empty when it was.
-        failure: what kept it from its end; empty when nothing did.
+        story: the scenario's description; empty unless the scenario completed.
+        skipped: the reason why it was skipped; empty if it ran.
+        failure: the error that prevented it from completing; empty if it completed.
     """
 
     name: str
@@ -76,15 +80,15 @@ class Result:
 
 @dataclass(frozen=True)
 class Report:
-    """A whole drill.
+    """The report of a drill.
 
     Args:
-        started: UTC, RFC 3339.
-        nodes: id → URL.
-        acting: how nodes were killed, for people.
-        writes: acknowledged in all.
-        answers: DNS answers in all.
-        called_off: somebody ended the drill before it was done.
+        started: the start time in UTC (RFC 3339).
+        nodes: the HTTP URL of each node.
+        acting: a description of the fault injector.
+        writes: the total number of acknowledged writes.
+        answers: the total number of DNS answers.
+        called_off: whether the drill was interrupted.
     """
 
     version: str
@@ -100,26 +104,26 @@ class Report:
 
     @property
     def executed(self) -> list[Result]:
-        """Those that were not skipped."""
+        """The results of the scenarios that were not skipped."""
         return [result for result in self.results if result.verdict != SKIPPED]
 
     @property
     def ok(self) -> bool:
-        """Whether something was rehearsed, all of it passed, and nobody called it off."""
+        """Whether at least one scenario ran, all that ran passed, and the drill was not interrupted."""
         return bool(self.executed) and not self.called_off and all(result.verdict == PASSED for result in self.executed)
 
     def worst(self, key: str) -> Measure | None:
-        """The worst measure named ``key``, or below it as ``dns_gap.n1``: first what failed, then the greatest."""
-        found = [
+        """Return the worst measure with the key ``key`` or ``key.NODE``: failures first, then the highest value."""
+        measures = [
             measure
             for result in self.executed
             for measure in result.measures
             if measure.key.partition(".")[0] == key and measure.limit is not None
         ]
-        return max(found, key=_severity, default=None)
+        return max(measures, key=_severity, default=None)
 
     def total(self, key: str) -> int:
-        """The sum of a count over all scenarios."""
+        """Return the sum of a count over all scenarios."""
         return sum(
             int(measure.value or 0) for result in self.results for measure in result.measures if measure.key == key
         )
@@ -130,27 +134,27 @@ def _severity(measure: Measure) -> tuple[bool, float]:
 
 
 def to_json(report: Report) -> str:
-    """One JSON document: everything, verdicts included."""
-    shown = asdict(report)
-    shown["verdict"] = PASSED if report.ok else FAILED
-    for text, result in zip(shown["results"], report.results, strict=True):
-        text["verdict"] = result.verdict
-        for one, measure in zip(text["measures"], result.measures, strict=True):
-            one["ok"] = measure.ok
-    return json.dumps(shown, ensure_ascii=False, indent=1, default=_reject_unknown_type) + "\n"
+    """Return the report as JSON, including the computed verdicts."""
+    document = asdict(report)
+    document["verdict"] = PASSED if report.ok else FAILED
+    for result_json, result in zip(document["results"], report.results, strict=True):
+        result_json["verdict"] = result.verdict
+        for measure_json, measure in zip(result_json["measures"], result.measures, strict=True):
+            measure_json["ok"] = measure.ok
+    return json.dumps(document, ensure_ascii=False, indent=1, default=_reject_unknown_type) + "\n"
 
 
 def _reject_unknown_type(value: Any) -> Any:
-    raise TypeError(f"{type(value).__name__} has no place in a report")
+    raise TypeError(f"{type(value).__name__} cannot be serialized in a report")
 
 
-def build_timeline(evidence: Observations, marks: Sequence[Mark], reigns: Sequence[LeaderTerm]) -> Timeline:
-    """Everything that a picture of a scenario needs."""
-    span = evidence.span
+def build_timeline(observations: Observations, marks: Sequence[Mark], terms: Sequence[LeaderTerm]) -> Timeline:
+    """Return the timeline of a scenario."""
+    span = observations.span
     step = max(BUCKET_S_MIN, span.seconds / BUCKETS_MAX)
     count = max(1, int(span.seconds / step) + 1)
     acknowledged, failed = [0] * count, [0] * count
-    for attempt in evidence.attempts:
+    for attempt in observations.attempts:
         if span.contains(attempt.answered):
             row = acknowledged if attempt.acknowledged else failed
             row[int((attempt.answered - span.begin) / step)] += 1
@@ -159,14 +163,17 @@ def build_timeline(evidence: Observations, marks: Sequence[Mark], reigns: Sequen
         step,
         acknowledged,
         failed,
-        {node: _dns_buckets(span, step, count, names, evidence.expected) for node, names in evidence.replies.items()},
-        {node: _relative_spans(outages, span) for node, outages in evidence.outages.items()},
+        {
+            node: _dns_buckets(span, step, count, names, observations.expected)
+            for node, names in observations.replies.items()
+        },
+        {node: _relative_spans(outages, span) for node, outages in observations.outages.items()},
         [
             Mark(mark.at - span.begin, mark.text, mark.act)
             for mark in sorted(marks, key=_time)
             if span.contains(mark.at)
         ],
-        _relative_terms(reigns, span),
+        _relative_terms(terms, span),
     )
 
 
@@ -181,16 +188,19 @@ def _dns_buckets(
     names: Mapping[str, Sequence[Reply]],
     expected: Mapping[str, frozenset[str]],
 ) -> str:
-    """A letter a bucket: the worst that must not be, else the best that was seen."""
-    found: list[set[str]] = [set() for _ in range(count)]
+    """Return one letter per bucket: ``DNS_WRONG`` if any answer was wrong, otherwise the best outcome."""
+    buckets: list[set[str]] = [set() for _ in range(count)]
     for name, replies in names.items():
         for reply in replies:
             moment = reply.answered if is_answer(reply) or reply.rcode == SERVFAIL else reply.sent
             if span.contains(moment):
-                found[int((moment - span.begin) / step)].add(_classify(name, reply, expected))
+                buckets[int((moment - span.begin) / step)].add(_classify(name, reply, expected))
     return "".join(
-        next((letter for letter in (DNS_WRONG, DNS_CORRECT, DNS_SERVFAIL, DNS_TIMEOUT) if letter in seen), DNS_NO_QUERY)
-        for seen in found
+        next(
+            (letter for letter in (DNS_WRONG, DNS_CORRECT, DNS_SERVFAIL, DNS_TIMEOUT) if letter in letters),
+            DNS_NO_QUERY,
+        )
+        for letters in buckets
     )
 
 
@@ -210,8 +220,8 @@ def _relative_spans(outages: Sequence[Span], span: Span) -> list[Span]:
     ]
 
 
-def _relative_terms(reigns: Sequence[LeaderTerm], span: Span) -> list[LeaderTerm]:
-    """Those of a span; the one that it began under begins with it."""
-    before = [reign for reign in reigns if reign.since <= span.begin][-1:]
-    inside = [reign for reign in reigns if span.begin < reign.since <= span.end]
-    return [LeaderTerm(max(0.0, reign.since - span.begin), reign.leader, reign.term) for reign in [*before, *inside]]
+def _relative_terms(terms: Sequence[LeaderTerm], span: Span) -> list[LeaderTerm]:
+    """Return the leader terms in a span, with relative times. The term in effect at its start begins at 0."""
+    before = [term for term in terms if term.since <= span.begin][-1:]
+    inside = [term for term in terms if span.begin < term.since <= span.end]
+    return [LeaderTerm(max(0.0, term.since - span.begin), term.leader, term.term) for term in [*before, *inside]]

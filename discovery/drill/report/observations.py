@@ -1,6 +1,6 @@
-"""What clients of a drill note down: each request's fate, and what happened meanwhile. Pure.
+"""The raw observations of a drill: the outcome of each request, and timeline events. No I/O.
 
-All moments are seconds of one monotonic clock, the drill's own; no clock of a node is ever compared with it.
+All times come from the drill's own monotonic clock. They are never compared with a node's clock.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ NO_ANSWER: Final = -1
 
 @dataclass(frozen=True, slots=True)
 class WriteAttempt:
-    """One write: when it was sent and answered, and what the answer was (0: the connection failed)."""
+    """One write, with its send time, response time and HTTP status (0 if the connection failed)."""
 
     key: str
     value: bytes
@@ -27,18 +27,18 @@ class WriteAttempt:
 
     @property
     def acknowledged(self) -> bool:
-        """Whether the cluster promised to keep it."""
+        """Whether the cluster confirmed the write as durable."""
         return 200 <= self.status < 300
 
     @property
     def rejected(self) -> bool:
-        """Whether the cluster promised that it was not applied (DESIGN guarantee 7)."""
+        """Whether the cluster guaranteed that the write was not applied (guarantee 7 in docs/guarantees.md)."""
         return self.status == 503
 
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatAttempt:
-    """One heartbeat's fate."""
+    """One heartbeat, with its send time, response time and HTTP status."""
 
     sent: float
     answered: float
@@ -47,7 +47,7 @@ class HeartbeatAttempt:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """One DNS question's fate; ``rcode`` -1: no answer in time."""
+    """The outcome of one DNS query. ``rcode`` is -1 after a timeout."""
 
     sent: float
     answered: float
@@ -75,24 +75,24 @@ class ReadCounts:
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """A stretch of time."""
+    """A time interval."""
 
     begin: float
     end: float
 
     @property
     def seconds(self) -> float:
-        """Its length."""
+        """The duration."""
         return self.end - self.begin
 
     def contains(self, moment: float) -> bool:
-        """Whether ``moment`` lies in it, the ends included."""
+        """Return whether ``moment`` is in the interval, including its ends."""
         return self.begin <= moment <= self.end
 
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """Something that happened once, for the timeline: what the drill did (``act``), or what the cluster did."""
+    """A timeline event. ``act`` is true for the drill's own actions and false for events in the cluster."""
 
     at: float
     text: str
@@ -101,40 +101,41 @@ class Mark:
 
 @dataclass(frozen=True, slots=True)
 class LeaderTerm:
-    """Who led, as far as the nodes said; ``None``: none of them knew a leader."""
+    """The leader from ``since`` on, as the nodes reported it. ``None`` means that no node knew a leader."""
 
     since: float
     leader: str | None
     term: int
 
 
-def subtract_spans(whole: Span, holes: Iterable[Span]) -> list[Span]:
-    """What is left of ``whole`` outside ``holes``."""
-    left, begin = [], whole.begin
+def subtract_spans(span: Span, holes: Iterable[Span]) -> list[Span]:
+    """Return the parts of ``span`` that are outside ``holes``."""
+    parts, begin = [], span.begin
     for hole in sorted(holes, key=lambda hole: hole.begin):
-        if hole.end <= begin or hole.begin >= whole.end:
+        if hole.end <= begin or hole.begin >= span.end:
             continue
         if hole.begin > begin:
-            left.append(Span(begin, hole.begin))
+            parts.append(Span(begin, hole.begin))
         begin = hole.end
-    if begin < whole.end:
-        left.append(Span(begin, whole.end))
-    return left
+    if begin < span.end:
+        parts.append(Span(begin, span.end))
+    return parts
 
 
 def longest_gap(moments: Iterable[float], begin: float, end: float) -> float:
-    """The longest time between two neighbours among ``moments`` and the ends of the span, seconds."""
+    """Return the longest interval between consecutive ``moments``, counting ``begin`` and ``end``, in seconds."""
     marks = [begin, *sorted(moment for moment in moments if begin <= moment <= end), end]
     return max(later - earlier for earlier, later in pairwise(marks))
 
 
 def distribution(values: Sequence[float], unit: str = "s") -> str:
-    """Minimum, median, 90th percentile and maximum, for people: ``min 0.012 p50 0.034 … s (n=50)``."""
+    """Format the minimum, median, 90th percentile and maximum: ``min 0.012 p50 0.034 … s (n=50)``."""
     if not values:
         return "no values"
     ordered = sorted(values)
 
-    def at(share: float) -> float:
-        return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
+    def quantile(fraction: float) -> float:
+        return ordered[min(len(ordered) - 1, int(fraction * len(ordered)))]
 
-    return f"min {ordered[0]:.3f} p50 {at(0.5):.3f} p90 {at(0.9):.3f} max {ordered[-1]:.3f} {unit} (n={len(ordered)})"
+    quantiles = f"p50 {quantile(0.5):.3f} p90 {quantile(0.9):.3f}"
+    return f"min {ordered[0]:.3f} {quantiles} max {ordered[-1]:.3f} {unit} (n={len(ordered)})"

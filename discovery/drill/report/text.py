@@ -1,4 +1,4 @@
-"""A report as text for a terminal. Pure."""
+"""Render a report as plain text for a terminal. No I/O."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ VERDICT_LABELS = {PASSED: "PASSED ", FAILED: "FAILED ", SKIPPED: "skipped"}
 
 
 def summary(report: Report) -> str:
-    """A line a scenario with its most telling figures, each failure in full, and the verdict."""
+    """Return one line per scenario with its main figures, every failure in full, and the overall verdict."""
     return "\n".join([*_lines(report), "", verdict(report)])
 
 
 def verdict(report: Report) -> str:
-    """One sentence."""
+    """Return the overall verdict as one sentence."""
     total, passed = len(report.executed), sum(result.verdict == PASSED for result in report.executed)
     if not total:
-        return "Called off before anything was rehearsed." if report.called_off else "Nothing was rehearsed."
-    counted = f"{passed} of {total} scenarios passed"
-    word = "CALLED OFF" if report.called_off else "PASSED" if report.ok else "FAILED"
+        return "Interrupted before any scenario ran." if report.called_off else "No scenario ran."
+    tally = f"{passed} of {total} scenarios passed"
+    outcome = "INTERRUPTED" if report.called_off else "PASSED" if report.ok else "FAILED"
     lost, wrong, evicted = (report.total(key) for key in ("lost_writes", "wrong_answers", "false_evictions"))
     return (
-        f"{word}: {counted}; {lost} of {report.writes:,} acknowledged writes lost, "
-        f"{wrong} of {report.answers:,} DNS answers wrong, {evicted} living instances evicted."
+        f"{outcome}: {tally}; {lost} of {report.writes:,} acknowledged writes lost, "
+        f"{wrong} of {report.answers:,} DNS answers wrong, {evicted} healthy instances evicted."
     )
 
 
@@ -40,23 +40,23 @@ def _lines(report: Report) -> Iterator[str]:
 
 def _format_violation(measure: Measure) -> str:
     detail = f" ({printable(measure.detail)})" if measure.detail else ""
-    return f"{measure.label}: {format_value(measure)}, allowed {format_limit(measure)}{detail}"
+    return f"{measure.label}: {format_value(measure)}, limit {format_limit(measure)}{detail}"
 
 
 def _figures(result: Result) -> str:
     if result.skipped:
         return printable(result.skipped)
-    shown = []
-    for key, words in (("write_gap", "writes paused"), ("dns_gap", "DNS paused"), ("lateness", "dead ones gone")):
-        found = [m for m in result.measures if m.key.partition(".")[0] == key and m.limit is not None]
-        if found:
-            worst = max(found, key=lambda m: float("inf") if m.value is None else m.value)
-            shown.append(f"{words} {format_value(worst)}{' late' if key == 'lateness' else ''}")
-    return ", ".join(shown)
+    parts = []
+    for key, label in (("write_gap", "write pause"), ("dns_gap", "DNS pause"), ("lateness", "eviction delay")):
+        measures = [m for m in result.measures if m.key.partition(".")[0] == key and m.limit is not None]
+        if measures:
+            worst = max(measures, key=lambda m: float("inf") if m.value is None else m.value)
+            parts.append(f"{label} {format_value(worst)}")
+    return ", ".join(parts)
 
 
 def format_value(measure: Measure) -> str:
-    """Its value for people."""
+    """Format a measure's value."""
     if measure.value is None:
         return "never" if measure.limit is not None else "-"
     if not measure.unit:
@@ -65,12 +65,12 @@ def format_value(measure: Measure) -> str:
 
 
 def format_limit(measure: Measure) -> str:
-    """Its limit for people."""
+    """Format a measure's limit."""
     if measure.limit is None:
         return "-"
     return f"{measure.limit:g} {measure.unit}".strip()
 
 
 def printable(text: str) -> str:
-    """Without control characters: what a server says must not steer the reader's terminal."""
+    """Replace control characters with spaces, so that text from a server cannot control the terminal."""
     return "".join(char if char.isprintable() else " " for char in text)

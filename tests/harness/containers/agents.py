@@ -1,7 +1,7 @@
-"""Cluster, engine and agent together: what DNS of every node says of real containers, and since when.
+"""A cluster, a container engine and the agent, for tests of how real containers appear in DNS.
 
-A :class:`ContainerEnv` starts ``discovery agent`` beside an engine of :mod:`harness.containers.engines` and compares what the
-nodes answer with what the engine says that lives. Moments are seconds of :func:`time.time`, as engines write them.
+A :class:`ContainerEnv` runs ``discovery agent`` against an engine from :mod:`harness.containers.engines` and compares
+each node's DNS answers with the engine's running containers. Times use :func:`time.time`, as engines do.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,21 +23,21 @@ from harness.containers.engine_api import EngineError
 from harness.containers.engine_base import Container, Engine
 
 TIMEOUT_S: Final = 60.0
-DNS_TIMEOUT_S: Final = 30.0  # shorter than the minute in which a list of all containers mends what events missed
+DNS_TIMEOUT_S: Final = 30.0  # less than the 60 s resync interval, which would hide a missed event
 POLL_S: Final = 0.001
 READY: Final = "ready host="
 Addresses = frozenset[str]
 
 
 class Agent:
-    """A ``discovery agent`` as a process.
+    """A ``discovery agent`` process.
 
     Args:
-        folder: for its log.
-        engine: that it watches.
-        servers: URLs of the registry.
-        options: further ones of its command line.
-        prefix: stands before the command (another network namespace).
+        folder: the directory for its log files.
+        engine: the engine to watch.
+        servers: the registry's URLs.
+        options: additional command-line options.
+        prefix: a wrapper command, for example to enter another network namespace.
     """
 
     def __init__(
@@ -55,13 +56,13 @@ class Agent:
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> Agent:
-        """Start it and wait until it says that it watches the engine."""
-        assert self.process is None, "it runs already"
+        """Start the agent and wait for its ready line."""
+        assert self.process is None, "the agent is already running"
         self._starts += 1
         self._folder.mkdir(parents=True, exist_ok=True)
         with self._log_file().open("wb") as out:
             self.process = subprocess.Popen(self._command, stdin=subprocess.DEVNULL, stdout=out, stderr=out)  # noqa: S603
-        eventually(self._ready, TIMEOUT_S, "an agent that watches its engine")
+        eventually(self._ready, TIMEOUT_S, "the agent's ready line")
         return self
 
     def _log_file(self) -> Path:
@@ -70,27 +71,27 @@ class Agent:
     def _ready(self) -> bool:
         assert self.process is not None
         if self.process.poll() is not None:
-            raise RuntimeError(f"the agent ended with exit code {self.process.returncode}:\n{self.log()}")
+            raise RuntimeError(f"the agent exited with code {self.process.returncode}:\n{self.log()}")
         return READY in self.log()
 
     def log(self) -> str:
-        """What it said since its last start."""
+        """Return the agent's output since its last start."""
         return self._log_file().read_text()
 
     def has_logged(self, *words: str) -> bool:
-        """Whether one line of its log has all these words."""
+        """Return whether a single log line contains all of the words."""
         return any(all(word in line for word in words) for line in self.log().splitlines())
 
     def kill(self) -> None:
-        """Kill -9."""
-        assert self.process is not None, "it does not run"
+        """Kill the agent with SIGKILL."""
+        assert self.process is not None, "the agent is not running"
         self.process.kill()
         self.process.wait()
         self.process = None
 
     def terminate(self) -> int:
-        """SIGTERM; its exit code."""
-        assert self.process is not None, "it does not run"
+        """Stop the agent with SIGTERM and return its exit code."""
+        assert self.process is not None, "the agent is not running"
         self.process.terminate()
         code = self.process.wait(TIMEOUT_S)
         self.process = None
@@ -98,8 +99,8 @@ class Agent:
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
-        """Let it hang for the length of a block."""
-        assert self.process is not None, "it does not run"
+        """Freeze the agent for the duration of the block."""
+        assert self.process is not None, "the agent is not running"
         freeze(self.process.pid)
         try:
             yield
@@ -107,13 +108,13 @@ class Agent:
             os.kill(self.process.pid, signal.SIGCONT)
 
     def close(self) -> None:
-        """Leave no process behind."""
+        """Kill the agent if it is running."""
         if self.process is not None:
             self.kill()
 
 
 class ContainerEnv:
-    """A cluster, an engine and the agent between them."""
+    """A cluster, an engine and the agent that connects them."""
 
     def __init__(self, cluster: Cluster, engine: Engine, agent: Agent) -> None:
         self.cluster = cluster
@@ -122,103 +123,107 @@ class ContainerEnv:
         self.start_revision = 0
 
     def start_test(self) -> None:
-        """A test begins: events from before are none of its."""
+        """Ignore all registry events before the current revision."""
         self.start_revision = int(self.cluster.running[0].request("GET", "cluster").json()["revision"])
 
     def run(
-        self, name: str, *line: str, service: str = "", labels: Mapping[str, str] | None = None, **more: Any
+        self, name: str, *command: str, service: str = "", labels: Mapping[str, str] | None = None, **settings: Any
     ) -> Container:
-        """Run a container with a service label: of its own name, unless another is given.
+        """Run a container with a service label, which defaults to the container's name.
 
-        Its lease is longer than anybody waits here: who is gone was deregistered.
+        Its TTL exceeds every timeout here, so a container that leaves DNS was deregistered and did not expire.
         """
-        every = {"discovery.service": service or name, "discovery.port.http": "8080", "discovery.ttl": "60s"}
-        every.update(labels or {})
-        return self.engine.run(name, *line, labels=every, **more)
+        all_labels = {"discovery.service": service or name, "discovery.port.http": "8080", "discovery.ttl": "60s"}
+        all_labels.update(labels or {})
+        return self.engine.run(name, *command, labels=all_labels, **settings)
 
     def resolve(self, node: Node, service: str) -> Addresses | None:
-        """The addresses that a node answers; None: no answer."""
+        """Return the addresses that a node's DNS answers with, or ``None`` if it does not answer."""
         with contextlib.suppress(OSError):
-            answer = node.query(f"{service}.default")
-            if answer.rcode in ("NOERROR", "NXDOMAIN"):
-                return frozenset(answer.addresses)
+            response = node.query(f"{service}.default")
+            if response.rcode in ("NOERROR", "NXDOMAIN"):
+                return frozenset(response.addresses)
         return None
 
     def wait_for_addresses(self, service: str, addresses: Sequence[str] | Addresses) -> float:
-        """Wait until every running node answers exactly these addresses; when the last of them did.
+        """Wait until every running node answers with exactly these addresses, and return the time.
 
         Raises:
-            TimeoutError: one did not in time; with what it said, and the agent's log.
+            TimeoutError: with the last answer and the agent's log.
         """
-        wanted, said = frozenset(addresses), None
+        expected, actual = frozenset(addresses), None
         deadline = time.monotonic() + DNS_TIMEOUT_S
         for node in self.cluster.running:
-            while (said := self.resolve(node, service)) != wanted:
+            while (actual := self.resolve(node, service)) != expected:
                 if time.monotonic() > deadline:
-                    raise TimeoutError(f"{node.id} says {said}, not {wanted}, of {service}\n{self.agent.log()[-4000:]}")
+                    raise TimeoutError(
+                        f"{node.id} resolves {service} to {actual}, not {expected}\n{self.agent.log()[-4000:]}"
+                    )
                 time.sleep(POLL_S)
         return time.time()
 
     def wait_resolvable(self, *containers: Container) -> None:
-        """Wait until each container, of a service of its own name, is in the answers of every node."""
-        for one in containers:
+        """Wait until every node resolves each container's name to its address."""
+        for container in containers:
             try:
-                eventually(lambda one=one: self._is_resolvable(one), DNS_TIMEOUT_S, f"{one.name} in all answers")  # type: ignore[misc]
+                eventually(partial(self._is_resolvable, container), DNS_TIMEOUT_S, f"{container.name} in all answers")
             except TimeoutError as error:
                 raise TimeoutError(f"{error}\n{self.agent.log()[-4000:]}") from error
 
-    def _is_resolvable(self, one: Container) -> bool:
-        """The engine may be about to start it again: its address is asked each time."""
-        wanted = frozenset([one.address()])
-        return "" not in wanted and all(self.resolve(node, one.name) == wanted for node in self.cluster.running)
+    def _is_resolvable(self, container: Container) -> bool:
+        """Read the container's address on every call, because the engine may restart it."""
+        expected = frozenset([container.address()])
+        return "" not in expected and all(
+            self.resolve(node, container.name) == expected for node in self.cluster.running
+        )
 
     def wait_gone(self, *services: str) -> float:
-        """Wait until no node answers any address for these services; when that was."""
+        """Wait until no node has an address for these services, and return the time."""
         return max(self.wait_for_addresses(service, []) for service in services)
 
     def events(self, service: str, kind: str) -> list[dict[str, Any]]:
-        """The registry's events of one kind for a service, since :meth:`start_test`."""
-        found = self.cluster.running[0].request("GET", f"events?namespace=default&service={service}").json()
-        return [event for event in found["events"] if event["kind"] == kind and event["revision"] > self.start_revision]
+        """Return the registry's events of one kind for a service since :meth:`start_test`."""
+        body = self.cluster.running[0].request("GET", f"events?namespace=default&service={service}").json()
+        return [event for event in body["events"] if event["kind"] == kind and event["revision"] > self.start_revision]
 
     def wait_for_event(self, service: str, kind: str) -> dict[str, Any]:
-        """The last of them, waited for: the node that is asked may be a moment behind."""
+        """Wait for a matching event and return the last one. The queried node may lag briefly."""
         return eventually(lambda: self.events(service, kind), DNS_TIMEOUT_S, f"event {kind} of {service}")[-1]
 
     def expected_addresses(self) -> dict[str, Addresses]:
-        """What ought to be answered, by what engine and kernel say: addresses by service."""
-        found: dict[str, set[str]] = {}
+        """Return the addresses by service that DNS should have, according to the engine and the kernel."""
+        expected: dict[str, set[str]] = {}
         for container in self.engine.containers():
-            with contextlib.suppress(EngineError):  # it went meanwhile
-                seen = container.inspect()
-                state, service = seen["State"], (seen["Config"]["Labels"] or {}).get("discovery.service")
+            with contextlib.suppress(EngineError):  # removed in the meantime
+                inspection = container.inspect()
+                state, service = inspection["State"], (inspection["Config"]["Labels"] or {}).get("discovery.service")
                 if service and state["Running"] and not state["Paused"] and alive(state["Pid"]):
-                    networks = seen["NetworkSettings"]["Networks"].values()
-                    found.setdefault(service, set()).update(one["IPAddress"] for one in networks)
-        return {service: frozenset(addresses) for service, addresses in found.items()}
+                    networks = inspection["NetworkSettings"]["Networks"].values()
+                    expected.setdefault(service, set()).update(network["IPAddress"] for network in networks)
+        return {service: frozenset(addresses) for service, addresses in expected.items()}
 
     def wait_converged(self, *services: str) -> None:
-        """Wait until every running node answers the truth about these services; it may move until then.
+        """Wait until every running node matches :meth:`expected_addresses`, which may change while waiting.
 
         Raises:
-            TimeoutError: one does not in time; with truth and answers, and the agent's log.
+            TimeoutError: with the expected and actual answers, and the agent's log.
         """
-        told: dict[str, dict[str, Addresses | None]] = {}
+        views: dict[str, dict[str, Addresses | None]] = {}
 
-        def agreed() -> bool:
-            truth = self.expected_addresses()
-            told["truth"] = {service: truth.get(service, frozenset()) for service in services}
+        def converged() -> bool:
+            expected = self.expected_addresses()
+            views["expected"] = {service: expected.get(service, frozenset()) for service in services}
             for node in self.cluster.running:
-                told[node.id] = {service: self.resolve(node, service) for service in services}
-            return all(said == told["truth"] for said in told.values())
+                views[node.id] = {service: self.resolve(node, service) for service in services}
+            return all(view == views["expected"] for view in views.values())
 
         try:
-            eventually(agreed, DNS_TIMEOUT_S, "the truth in all answers")
+            eventually(converged, DNS_TIMEOUT_S, "DNS to match the running containers")
         except TimeoutError as error:
-            raise TimeoutError(f"{error}\n{told}\n{self.agent.log()[-4000:]}") from error
+            raise TimeoutError(f"{error}\n{views}\n{self.agent.log()[-4000:]}") from error
 
     def clear(self) -> None:
-        """Whatever the test did: start what it killed, remove all containers, wait until no node answers anything."""
+        """Restart whatever the test killed, remove all containers, and wait until they are gone from DNS."""
         self.engine.restore()
         if self.agent.process is None:
             self.agent.start()
@@ -227,7 +232,7 @@ class ContainerEnv:
             self.wait_gone(service["name"])
 
     def _remove_containers(self) -> bool:
-        """Podman may refuse at first what a killed conmon left behind."""
+        """Remove all containers. Podman may fail at first for a container whose conmon was killed."""
         self.engine.remove_all()
         return True
 
@@ -236,7 +241,7 @@ class ContainerEnv:
 def running_agent(
     cluster: Cluster, engine: Engine, folder: Path, options: Sequence[str] = (), prefix: Sequence[str] = ()
 ) -> Iterator[ContainerEnv]:
-    """A scene with a started agent that is killed at the end. Cluster and engine belong to the caller."""
+    """Yield an environment with a running agent, and kill the agent on exit. The caller owns cluster and engine."""
     agent = Agent(folder, engine, cluster.urls, options, prefix)
     try:
         agent.start()

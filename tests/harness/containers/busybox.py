@@ -1,4 +1,4 @@
-"""The smallest image there is: busybox from Debian's package, as a folder and as a tar; nothing is downloaded."""
+"""A minimal image built from Debian's busybox package, as a directory or a tar archive. Nothing is downloaded."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ _ETC: Final = {"passwd": "root:x:0:0:root:/:/bin/sh\n", "group": "root:x:0:\n", 
 
 
 def httpd_command(port: int, folder: str = "/etc") -> tuple[str, ...]:
-    """The command of a small web server that, as the first process of a container, also ends on SIGTERM."""
+    """Return the command of a small web server that exits on SIGTERM even as PID 1."""
     return "sh", "-c", f"trap exit TERM; httpd -f -p {port} -h {folder} & wait"
 
 
 def make_rootfs(folder: Path) -> Path:
-    """Make the root file system of a container in a folder, if it is not there, and return that."""
+    """Create a container root file system in ``folder`` unless it exists, and return the folder."""
     if (folder / "bin/busybox").exists():
         return folder
     program = require_tool("busybox", "busybox-static")
@@ -41,7 +41,7 @@ def make_rootfs(folder: Path) -> Path:
 
 @cache
 def archive() -> bytes:
-    """The same as a tar, made once a process."""
+    """Return the root file system as a tar archive."""
     program = Path(require_tool("busybox", "busybox-static")).read_bytes()
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as tar:

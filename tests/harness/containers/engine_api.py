@@ -1,7 +1,7 @@
-"""The API of a container engine over its Unix socket: requests, and a listener that notes when events came.
+"""A synchronous client for a container engine's API, and a listener that timestamps its events.
 
-Synchronous and plain on purpose: it is the test's own view of the engine, independent of the client that is tested.
-Docker and Podman speak the same version here (1.41); what only Podman knows lies under ``/libpod``.
+It is deliberately independent of the client under test. Docker and Podman both serve API version 1.41. Podman-only
+endpoints are under ``/libpod``.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ TIMEOUT_S: Final = 60.0
 
 
 class EngineError(OSError):
-    """The engine refused: the status of its answer and what it said."""
+    """The engine returned an error status."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(f"{status}: {text.strip()}")
@@ -45,29 +45,29 @@ class _Connection(http.client.HTTPConnection):
 
 @dataclass(frozen=True)
 class Event:
-    """One event: when it came here, seconds of :func:`time.time`, and the object that the engine sent."""
+    """An engine event, with the :func:`time.time` at which it was received."""
 
     received_at: float
     body: dict[str, Any]
 
     @property
     def action(self) -> str:
-        """``start``, ``die``, …; ``health_status: unhealthy`` in one word with Docker."""
+        """The action, such as ``start`` or ``die``. Docker appends details: ``health_status: unhealthy``."""
         return str(self.body.get("Action", ""))
 
     @property
     def name(self) -> str:
-        """Of the container."""
+        """The container's name."""
         return str(self.body.get("Actor", {}).get("Attributes", {}).get("name", ""))
 
     @property
     def emitted_at(self) -> float:
-        """By the engine's own account, seconds of the wall clock."""
+        """The event's Unix timestamp according to the engine."""
         return int(self.body["timeNano"]) / 1e9
 
 
 class EventListener:
-    """Notes the events of containers from when it is made until :meth:`close`; the engine may die meanwhile."""
+    """A recorder of container events, from its creation until :meth:`close`. It tolerates the engine exiting."""
 
     def __init__(self, path: Path) -> None:
         self.events: list[Event] = []
@@ -75,7 +75,7 @@ class EventListener:
         self._connection = _Connection(path, None)
         self._connection.request("GET", f"{VERSION}/events?{filters}")
         self._socket = self._connection.sock
-        self._response = self._connection.getresponse()  # from now on the engine listens for us
+        self._response = self._connection.getresponse()  # the subscription is now active
         self._thread = threading.Thread(target=self._listen, daemon=True)
         self._thread.start()
 
@@ -85,12 +85,12 @@ class EventListener:
                 self.events.append(Event(time.time(), json.loads(line)))
 
     def wait(self, action: str, name: str, after: float = 0.0) -> Event:
-        """The first event ``action`` of a container that came after a moment, waited for."""
+        """Wait for the first ``action`` event of a container received at or after ``after``, and return it."""
 
-        def found() -> list[Event]:
+        def matches() -> list[Event]:
             return [e for e in list(self.events) if e.action == action and e.name == name and e.received_at >= after]
 
-        return eventually(found, TIMEOUT_S, f"event {action} of {name}")[0]
+        return eventually(matches, TIMEOUT_S, f"event {action} of {name}")[0]
 
     def close(self) -> None:
         """Stop listening."""
@@ -101,24 +101,24 @@ class EventListener:
 
 
 class EngineApi:
-    """Requests to one engine."""
+    """A client for one engine's API."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     def call(self, method: str, path: str, body: object = None, timeout_s: float = TIMEOUT_S, **query: object) -> Any:
-        """One request; the answer's JSON, or None where it has none.
+        """Send a request and return the JSON response, or None if the body is not JSON.
 
         Args:
-            method: of HTTP.
-            path: without the version.
-            body: bytes, or something to send as JSON.
-            timeout_s: for each step of the exchange, seconds.
-            query: parameters; None is left out, lists and objects become JSON.
+            method: the HTTP method.
+            path: the path without the version prefix.
+            body: bytes, or a value to send as JSON.
+            timeout_s: the timeout of each socket operation.
+            query: the query parameters. None is omitted; lists and dicts are encoded as JSON.
 
         Raises:
-            EngineError: the engine refused.
-            OSError: there is no engine, or it does not answer in time.
+            EngineError: the engine returned an error status.
+            OSError: the engine is not running or timed out.
         """
         text = self.text(method, path, body, timeout_s, **query)
         with contextlib.suppress(ValueError):
@@ -126,25 +126,25 @@ class EngineApi:
         return None
 
     def text(self, method: str, path: str, body: object = None, timeout_s: float = TIMEOUT_S, **query: object) -> str:
-        """The same for an answer that is no JSON."""
-        words = {name: _query_value(value) for name, value in query.items() if value is not None}
+        """Like :meth:`call`, but return the body as text."""
+        parameters = {name: _query_value(value) for name, value in query.items() if value is not None}
         connection = _Connection(self.path, timeout_s)
         data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
-        kind = "application/x-tar" if isinstance(body, bytes) else "application/json"
+        content_type = "application/x-tar" if isinstance(body, bytes) else "application/json"
         try:
-            connection.request(method, f"{VERSION}{path}?{urlencode(words)}", data, {"Content-Type": kind})
-            answer = connection.getresponse()
-            said = answer.read().decode(errors="replace")
+            connection.request(method, f"{VERSION}{path}?{urlencode(parameters)}", data, {"Content-Type": content_type})
+            response = connection.getresponse()
+            response_text = response.read().decode(errors="replace")
         except http.client.HTTPException as error:
-            raise OSError(f"the engine did not answer: {error!r}") from error
+            raise OSError(f"no valid response from the engine: {error!r}") from error
         finally:
             connection.close()
-        if answer.status >= 400:
-            raise EngineError(answer.status, said)
-        return said
+        if response.status >= 400:
+            raise EngineError(response.status, response_text)
+        return response_text
 
     def ping(self) -> bool:
-        """Whether the engine answers a ping."""
+        """Return whether the engine responds to a ping."""
         with contextlib.suppress(OSError):
             self.call("GET", "/_ping", timeout_s=5)
             return True
@@ -152,7 +152,7 @@ class EngineApi:
 
     @contextlib.contextmanager
     def listening(self) -> Iterator[EventListener]:
-        """Note the events of containers for the length of a block."""
+        """Record container events for the duration of the block."""
         listener = EventListener(self.path)
         try:
             yield listener

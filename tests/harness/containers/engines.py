@@ -1,16 +1,17 @@
-"""Real container engines for tests: a dockerd, a Podman with its API service, each in a room of its own.
+"""Real container engines for tests: dockerd and Podman's API service, each in its own sandbox.
 
 ::
 
-    with docker() as engine:                      # or podman(); skips with the reason where that cannot be
-        web = engine.run("web", *busybox.serving(8080), labels={"discovery.service": "web"})
-        os.kill(web.pid, signal.SIGKILL)          # pids are those that everybody sees
+    with docker() as engine:                      # or podman(); skips the test if the engine cannot run
+        web = engine.run("web", *busybox.httpd_command(8080), labels={"discovery.service": "web"})
+        os.kill(web.pid, signal.SIGKILL)          # containers are visible in the test's PID namespace
 
-The engine is up and has the image ``bb:1`` (busybox, made here) when the block begins; when it ends, also by an
-exception, no process, mount, network or control group of it is left. ``engine.socket`` is the API's socket,
-``engine.room.prefix`` what stands before a command that is to run beside the engine (its network, its mounts).
-Faults: :meth:`Engine.kill`, :meth:`Engine.start`, :meth:`Engine.pause`, :meth:`Engine.pids_of` (pids of shims, conmons).
-``docker`` has a containerd of its own beside it, which may be killed alone. For a bare runtime see
+On entry the engine is running and has the busybox image ``bb:1``. On exit, even after an exception, all of its
+processes, mounts, networks and cgroups are removed. ``engine.socket`` is the API socket. ``engine.sandbox.prefix`` is a
+wrapper command that runs a program in the engine's network and mount namespaces.
+
+To inject faults, use :meth:`Engine.kill`, :meth:`Engine.start`, :meth:`Engine.paused` and :meth:`Engine.pids_of`.
+Docker has its own containerd, which can be killed separately. For a bare runtime, see
 :mod:`harness.containers.runtimes`.
 
 Debian packages: docker.io containerd runc podman conmon netavark aardvark-dns catatonit busybox-static iptables.
@@ -31,12 +32,12 @@ from harness.containers.sandbox import TIMEOUT_S, Sandbox, open_sandbox, require
 
 
 class Docker(Engine):
-    """dockerd with a containerd of its own beside it."""
+    """A dockerd with its own containerd."""
 
     kind = "docker"
 
-    def __init__(self, place: Sandbox, options: Sequence[str] = (), bridge: str = "172.30.9.1/24") -> None:
-        super().__init__(place, options)
+    def __init__(self, sandbox: Sandbox, options: Sequence[str] = (), bridge: str = "172.30.9.1/24") -> None:
+        super().__init__(sandbox, options)
         self.bridge = bridge
         self.containerd: subprocess.Popen[bytes] | None = None
 
@@ -45,27 +46,27 @@ class Docker(Engine):
         if self.containerd is None:
             self.start_containerd()
         (folder / "daemon.json").write_text("{}")
-        line = ["dockerd", "--config-file", f"{folder}/daemon.json", "--containerd", f"{folder}/containerd.sock"]
-        line += ["--data-root", f"{folder}/data", "--exec-root", f"{folder}/exec", "--pidfile", f"{folder}/pid"]
-        line += ["--host", self.url, "--bip", self.bridge, "--shutdown-timeout", "1", *self.options]
-        self.service = self.sandbox.start(line, "dockerd.log")
+        command = ["dockerd", "--config-file", f"{folder}/daemon.json", "--containerd", f"{folder}/containerd.sock"]
+        command += ["--data-root", f"{folder}/data", "--exec-root", f"{folder}/exec", "--pidfile", f"{folder}/pid"]
+        command += ["--host", self.url, "--bip", self.bridge, "--shutdown-timeout", "1", *self.options]
+        self.service = self.sandbox.start(command, "dockerd.log")
 
     def kill_containerd(self) -> None:
-        """Kill -9 of containerd alone."""
-        assert self.containerd is not None, "it does not run"
+        """Kill only containerd, with SIGKILL."""
+        assert self.containerd is not None, "containerd is not running"
         self.containerd.kill()
         self.containerd.wait()
         self.containerd = None
         (self.sandbox.folder / "containerd.sock").unlink(missing_ok=True)
 
     def restore(self) -> None:
-        """Start what was killed, and only that."""
+        """Restart containerd and dockerd if they were killed."""
         if self.containerd is None:
             self.start_containerd()
         super().restore()
 
     def start_containerd(self) -> None:
-        """Start containerd, again; a dockerd that runs finds it by itself."""
+        """Start containerd. A running dockerd reconnects to it automatically."""
         folder = self.sandbox.folder
         (folder / "containerd.toml").write_text(_CONTAINERD.format(folder=folder))
         self.containerd = self.sandbox.start(["containerd", "-c", f"{folder}/containerd.toml"], "containerd.log")
@@ -73,58 +74,58 @@ class Docker(Engine):
 
 
 class Podman(Engine):
-    """The API service of Podman, rootful, with runc; ``podman`` of the command line by :meth:`command`."""
+    """Podman's API service, running as root with runc. :meth:`command` runs the ``podman`` CLI."""
 
     kind = "podman"
 
-    def __init__(self, place: Sandbox, options: Sequence[str] = (), config: str = "") -> None:
-        super().__init__(place, options)
+    def __init__(self, sandbox: Sandbox, options: Sequence[str] = (), config: str = "") -> None:
+        super().__init__(sandbox, options)
         self.config = config
 
     @property
     def environment(self) -> dict[str, str]:
-        """For every podman of this engine."""
+        """The environment variables for every podman process of this engine."""
         return {"CONTAINERS_CONF": str(self.sandbox.folder / "containers.conf")}
 
     def command_line(self, *arguments: str) -> list[str]:
-        """The command line of a podman of this engine, for within the room."""
+        """Return a ``podman`` command line for this engine, to be run inside the sandbox."""
         folder = self.sandbox.folder
         roots = ["--root", f"{folder}/root", "--runroot", f"{folder}/run", "--tmpdir", f"{folder}/temporary"]
         return ["podman", *roots, *self.options, *arguments]
 
     def command(self, *arguments: str) -> str:
-        """Run ``podman ARGUMENTS`` and return what it printed. Raises :class:`OSError` when it fails."""
+        """Run ``podman ARGUMENTS`` and return its output. Raises :class:`OSError` if it fails."""
         assign = [f"{name}={value}" for name, value in self.environment.items()]
         return self.sandbox.run("env", *assign, *self.command_line(*arguments))
 
     def make_pod(self, name: str) -> None:
-        """Make an empty pod. Its control group is the room's: one of the pod's own needs every controller there is."""
+        """Create an empty pod in the sandbox's cgroup. A separate pod cgroup would need every controller."""
         self.command(
             "pod", "create", "--name", name, "--share-parent=false", "--cgroup-parent", f"/{self.sandbox.name}"
         )
 
     def run_in_pod(self, pod: str, name: str, labels: Mapping[str, str]) -> Container:
-        """Run a container that sleeps in a pod."""
-        words = [word for label, value in labels.items() for word in ("--label", f"{label}={value}")]
-        place = ["--pod", pod, "--cgroup-parent", f"/{self.sandbox.name}"]
-        self.command("run", "--detach", *place, "--name", name, *words, IMAGE, *busybox.SLEEP_COMMAND)
+        """Run a sleeping container in a pod."""
+        label_options = [word for label, value in labels.items() for word in ("--label", f"{label}={value}")]
+        placement = ["--pod", pod, "--cgroup-parent", f"/{self.sandbox.name}"]
+        self.command("run", "--detach", *placement, "--name", name, *label_options, IMAGE, *busybox.SLEEP_COMMAND)
         return Container(self, name)
 
     def check_health(self, container: Container) -> str:
-        """Run the health check of a container now: Podman's timers need systemd. ``healthy`` or ``unhealthy``."""
-        answer = self.api.call("GET", f"/libpod/containers/{container.name}/healthcheck")
-        return str(answer["Status"])
+        """Run a health check now and return ``healthy`` or ``unhealthy``. Podman's own timers need systemd."""
+        response = self.api.call("GET", f"/libpod/containers/{container.name}/healthcheck")
+        return str(response["Status"])
 
     def import_image(self, name: str = IMAGE, tar: bytes | None = None) -> None:
-        """As the base does it, on Podman's own path: the other one forgets the name."""
+        """Import an image through the libpod API, because Podman's Docker-compatible endpoint drops the name."""
         body = busybox.archive() if tar is None else tar
         self.api.call("POST", "/libpod/images/import", body, reference=f"docker.io/library/{name}")
 
     def _start(self) -> None:
         folder = self.sandbox.folder
         (folder / "containers.conf").write_text(self.config or _CONTAINERS_CONF.format(folder=folder))
-        line = self.command_line("system", "service", "--time=0", self.url)
-        self.service = self.sandbox.start(line, "podman.log", self.environment)
+        command = self.command_line("system", "service", "--time=0", self.url)
+        self.service = self.sandbox.start(command, "podman.log", self.environment)
 
 
 _CONTAINERD: Final = """version = 2
@@ -151,7 +152,7 @@ network_config_dir = "{folder}/networks"
 
 
 def require_docker() -> None:
-    """Skip the test where no Docker can run."""
+    """Skip the test if Docker cannot run."""
     require_sandbox()
     for program, package in (("dockerd", "docker.io"), ("containerd", "containerd"), ("runc", "runc")):
         require_tool(program, package)
@@ -159,7 +160,7 @@ def require_docker() -> None:
 
 
 def require_podman() -> None:
-    """Skip the test where no Podman can run."""
+    """Skip the test if Podman cannot run."""
     require_sandbox()
     for name in ("podman", "conmon", "catatonit", "runc"):
         require_tool(name, name)
@@ -169,16 +170,16 @@ def require_podman() -> None:
 
 @contextlib.contextmanager
 def docker(network: str | None = None, options: Sequence[str] = (), bridge: str = "172.30.9.1/24") -> Iterator[Docker]:
-    """A started Docker that leaves nothing behind.
+    """Yield a running Docker engine, and remove all of its state on exit.
 
     Args:
-        network: name of the network namespace it lies in (a host of :mod:`harness.cluster.hosts`); None: a new one.
-        options: further ones of dockerd: ``--live-restore``.
-        bridge: address of ``docker0`` and its network: containers of several hosts should differ.
+        network: the network namespace to run in (a host of :mod:`harness.cluster.hosts`); None creates one.
+        options: additional dockerd options, such as ``--live-restore``.
+        bridge: the address and subnet of ``docker0``. Engines on different hosts should use different subnets.
     """
     require_docker()
-    with open_sandbox(network) as place:
-        engine = Docker(place, options, bridge)
+    with open_sandbox(network) as sandbox:
+        engine = Docker(sandbox, options, bridge)
         engine.start()
         engine.import_image()
         yield engine
@@ -186,16 +187,16 @@ def docker(network: str | None = None, options: Sequence[str] = (), bridge: str 
 
 @contextlib.contextmanager
 def podman(network: str | None = None, options: Sequence[str] = (), config: str = "") -> Iterator[Podman]:
-    """A started Podman that leaves nothing behind.
+    """Yield a running Podman engine, and remove all of its state on exit.
 
     Args:
         network: as for :func:`docker`.
-        options: further ones of podman, before its subcommand: ``--hooks-dir``.
-        config: text of ``containers.conf``, for another network backend; empty: netavark and runc.
+        options: additional global podman options, such as ``--hooks-dir``.
+        config: the contents of ``containers.conf``. The default uses netavark and runc.
     """
     require_podman()
-    with open_sandbox(network) as place:
-        engine = Podman(place, options, config)
+    with open_sandbox(network) as sandbox:
+        engine = Podman(sandbox, options, config)
         engine.start()
         engine.import_image()
         yield engine

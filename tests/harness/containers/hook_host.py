@@ -1,7 +1,7 @@
-"""A host with a node and an attendant of containers, for tests of the OCI hooks and the CNI plugin.
+"""A host with a node and a hook agent, for tests of the OCI hook and the CNI plugin.
 
-The host is a network namespace of :mod:`harness.cluster.hosts`, with the node on its address; runtimes are
-rooms on it.
+The host is a network namespace from :mod:`harness.cluster.hosts`. The node listens on its address, and runtimes run in
+sandboxes inside it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ TIMEOUT_S = 30.0
 
 
 class HookHost:
-    """A host: its network namespace, its node, and the folder of its attendant."""
+    """A test host: its network namespace, its node, and the hook agent's record directory."""
 
     def __init__(self, network: str, node: Node, folder: Path) -> None:
         self.network = network
@@ -34,67 +34,67 @@ class HookHost:
         self.records = RecordDirectory(str(folder))
 
     def module(self, name: str, *arguments: str) -> list[str]:
-        """The command line of a module of ours."""
+        """Return the command line that runs a Python module."""
         return [sys.executable, "-P", "-m", name, *arguments]
 
     def hooks(self) -> dict[str, Any]:
-        """What stands under ``hooks`` in a container's ``config.json``."""
-        line = self.module("discovery", "oci-hook", "--server", self.node.url, "--dir", self.records.path)
-        hook = {"path": sys.executable, "args": line, "env": environment(), "timeout": 10}
+        """Return the ``hooks`` section of a container's ``config.json``."""
+        command = self.module("discovery", "oci-hook", "--server", self.node.url, "--dir", self.records.path)
+        hook = {"path": sys.executable, "args": command, "env": environment(), "timeout": 10}
         return {"poststart": [hook], "poststop": [hook]}
 
     def agent_pid(self) -> int:
-        """Process id of the attendant, 0 when there is none."""
+        """Return the pid of the hook agent, or 0 if it is not running."""
         with contextlib.suppress(OSError, ValueError):
             pid = int(Path(self.records.file("attend.lock")).read_text())
             return pid if alive(pid) else 0
         return 0
 
     def kill_agent(self) -> None:
-        """Kill -9; returns when it is dead."""
+        """Kill the hook agent with SIGKILL and wait until it has exited."""
         if pid := self.agent_pid():
             os.kill(pid, signal.SIGKILL)
-            eventually(lambda: not alive(pid), TIMEOUT_S, "the attendant's death")
+            eventually(lambda: not alive(pid), TIMEOUT_S, "the hook agent to exit")
 
     def addresses(self, service: str) -> list[str]:
-        """What DNS says."""
+        """Return the service's A and AAAA records."""
         return sorted(
             self.node.query(f"{service}.default").addresses + self.node.query(f"{service}.default", "AAAA").addresses
         )
 
     def wait_for_addresses(self, service: str, *addresses: str) -> None:
-        """Wait until DNS says that."""
+        """Wait until the service resolves to exactly these addresses."""
         eventually(lambda: self.addresses(service) == sorted(addresses), TIMEOUT_S, f"{service}: {addresses}")
 
     def events(self, service: str) -> list[str]:
-        """Kinds of the events of a service."""
-        found = self.node.request("GET", f"events?service={service}").json()["events"]
-        return [event["kind"] for event in found]
+        """Return the kinds of the service's events."""
+        events = self.node.request("GET", f"events?service={service}").json()["events"]
+        return [event["kind"] for event in events]
 
     def last_message(self, key: str) -> str:
-        """What the attendant said about a container last."""
+        """Return the hook agent's last message about a container."""
         return self.records.read_message(key)
 
 
 def environment() -> list[str]:
-    """What a program of ours needs in an environment that is empty otherwise."""
+    """Return the variables that the hook needs in an otherwise empty environment."""
     return [f"{name}={os.environ[name]}" for name in ("PATH", "PYTHONPATH") if name in os.environ]
 
 
 @contextlib.contextmanager
 def host(folder: Path) -> Iterator[HookHost]:
-    """A host with a running node; the caller stands where he reaches it."""
+    """Yield a host with a running node. The calling thread is moved to a network that can reach it."""
     require_root()
     require_tool("ip", "iproute2")
     require_tool("nft", "nftables")
-    records = Path(tempfile.mkdtemp(prefix="attend-"))  # short: a socket is bound in it
+    records = Path(tempfile.mkdtemp(prefix="attend-"))  # short, because a Unix socket is bound in it
     with hosts(1) as network, network.inside():
         cluster = cluster_on(network, folder)
-        made = HookHost(network.names[0], cluster.nodes[0], records)
+        hook_host = HookHost(network.names[0], cluster.nodes[0], records)
         try:
             cluster.start()
-            yield made
+            yield hook_host
         finally:
-            made.kill_agent()
+            hook_host.kill_agent()
             cluster.close()
             shutil.rmtree(records, ignore_errors=True)

@@ -1,8 +1,8 @@
-"""The image of a node, built by the real engine without any network: its base is this machine's own Python.
+"""An offline base image for building the node's Dockerfile with a real engine.
 
-The base holds the interpreter that runs the tests, its standard library, the shared libraries of both, pip, a busybox
-for a shell, and in ``/wheels`` what ``make wheels`` fetched, which ``/etc/pip.conf`` makes the only place that pip
-looks in. So the Dockerfile is built as it stands, in some ten seconds.
+The base image contains the interpreter that runs the tests, its standard library and shared libraries, pip, and a
+busybox shell. ``/wheels`` holds the output of ``make wheels``, and ``/etc/pip.conf`` restricts pip to it. The
+Dockerfile can therefore be built unmodified, in about ten seconds.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _LIBRARY: Final = re.compile(r"(?:=> )?(/\S+) \(0x")
 
 
 def require_wheels() -> Path:
-    """The folder of ``make wheels``; skip the test when it is not there, or of another lock."""
+    """Return the directory of ``make wheels``. Skip the test if it is missing or does not match the lock files."""
     locks = b"".join((ROOT / "requirements" / name).read_bytes() for name in ("run.txt", "image.txt"))
     if not (WHEELS / f".fetched-{hashlib.sha256(locks).hexdigest()[:16]}").exists():
         raise unittest.SkipTest("needs make wheels")
@@ -43,7 +43,7 @@ def require_wheels() -> Path:
 
 
 def base_image() -> bytes:
-    """The root file system of the base, as a tar."""
+    """Return the root file system of the base image as a tar archive."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as tar:
         for name, mode in (("tmp", 0o1777), ("root", 0o700), ("proc", 0o555), ("sys", 0o555), ("dev", 0o755)):
@@ -60,32 +60,36 @@ def base_image() -> bytes:
 
 
 def _add_python(tar: tarfile.TarFile) -> None:
-    """Interpreter, standard library (compiled) and pip, below ``/usr/local``; shared libraries where ld looks."""
+    """Add the interpreter, standard library and pip under ``/usr/local``, and the shared libraries they need."""
     program, library = Path(sys.executable).resolve(), Path(sysconfig.get_path("stdlib"))
     home = f"usr/local/lib/{VERSION}"
     tar.add(program, f"usr/local/bin/{VERSION}")
     for name in ("python3", "python"):
         _add_entry(tar, f"usr/local/bin/{name}", tarfile.SYMTYPE, link=VERSION)
-    for place in _stdlib_entries(library):
-        tar.add(place, f"{home}/{place.name}", filter=_without_tests)
+    for entry in _stdlib_entries(library):
+        tar.add(entry, f"{home}/{entry.name}", filter=_without_tests)
     tar.add(Path(sysconfig.get_path("purelib")) / "pip", f"{home}/site-packages/pip")
-    ours = [path for name in NATIVE for path in (Path(sysconfig.get_path("platlib")) / name).rglob("*.so")]
-    modules = [program, *ours, *(path for path in (library / "lib-dynload").glob("*.so") if "tkinter" not in path.name)]
+    extensions = [path for name in NATIVE for path in (Path(sysconfig.get_path("platlib")) / name).rglob("*.so")]
+    modules = [
+        program,
+        *extensions,
+        *(path for path in (library / "lib-dynload").glob("*.so") if "tkinter" not in path.name),
+    ]
     for path in sorted(_libraries(modules)):
         loader = path.name.startswith("ld-linux")
         tar.add(path.resolve(), str(path).lstrip("/") if loader else f"lib/{_triplet()}/{path.name}")
 
 
 def _stdlib_entries(library: Path) -> Iterator[Path]:
-    for place in sorted(library.iterdir()):
-        if place.name not in EXCLUDED and not place.name.startswith("config-"):
-            yield place
+    for entry in sorted(library.iterdir()):
+        if entry.name not in EXCLUDED and not entry.name.startswith("config-"):
+            yield entry
 
 
 def _without_tests(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
     entry.uid = entry.gid = 0
-    left_out = {"test", "tests"} & set(entry.name.split("/")) or ".opt-" in entry.name
-    return None if left_out else entry
+    excluded = {"test", "tests"} & set(entry.name.split("/")) or ".opt-" in entry.name
+    return None if excluded else entry
 
 
 def _triplet() -> str:
@@ -93,10 +97,10 @@ def _triplet() -> str:
 
 
 def _libraries(programs: Iterable[Path]) -> set[Path]:
-    """What the dynamic linker finds for them here."""
-    line = ["ldd", *map(str, programs)]
-    done = subprocess.run(line, capture_output=True, text=True, check=False)  # noqa: S603 -- says 1 for what is static
-    return {Path(found) for found in _LIBRARY.findall(done.stdout) if not found.startswith(str(ROOT))}
+    """Return the shared libraries that the programs load on this machine."""
+    command = ["ldd", *map(str, programs)]
+    process = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 -- ldd exits with 1 for static programs
+    return {Path(library) for library in _LIBRARY.findall(process.stdout) if not library.startswith(str(ROOT))}
 
 
 def _add_entry(

@@ -1,7 +1,7 @@
-"""What a container sees: a network namespace whose resolv.conf has one nameserver line, and a node in it behind that.
+"""A network namespace that resolves names as a container does: one nameserver, which is a node in the namespace.
 
-Short names go by the search list of Kubernetes with ``ndots:4``. The node listens where a container's nameserver would
-(127.0.0.53:53) and, as on any host, on 127.0.0.1:8600 and 8500. Needs root and ``ip`` (iproute2).
+Short names use the Kubernetes search list with ``ndots:4``. The node listens on 127.0.0.53:53 and also on its usual
+127.0.0.1:8600 and 127.0.0.1:8500. Needs root and ``ip`` (iproute2).
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ _numbers: Final = itertools.count()
 
 
 class Container:
-    """The namespace and its node; :func:`container` makes and removes them."""
+    """The namespace and its node. :func:`container` creates and removes them."""
 
     def __init__(self, folder: Path, *options: str) -> None:
         self.name = f"discovery-{os.getpid()}-c{next(_numbers)}"
-        self.prefix = ("ip", "netns", "exec", self.name)  # it also lays the namespace's resolv.conf over the machine's
+        self.prefix = ("ip", "netns", "exec", self.name)  # also mounts the namespace's resolv.conf
         self.etc = Path("/etc/netns") / self.name
         self.folder = folder
-        everywhere = ("--http", "127.0.0.1:8500", "--dns", "127.0.0.1:8600")
+        listeners = ("--http", "127.0.0.1:8500", "--dns", "127.0.0.1:8600")
         self.node = Node(
-            "n1", folder / "node", 8500, 53, 8300, options=(*everywhere, *options), prefix=self.prefix, host=NAMESERVER
+            "n1", folder / "node", 8500, 53, 8300, options=(*listeners, *options), prefix=self.prefix, host=NAMESERVER
         )
 
     def create(self) -> None:
-        """Make the namespace and start the node."""
+        """Create the namespace and start the node."""
         self.etc.mkdir(parents=True)
         (self.etc / "resolv.conf").write_text(f"nameserver {NAMESERVER}\nsearch {SEARCH}\noptions {OPTIONS}\n")
         run("ip", "netns", "add", self.name)
@@ -56,26 +56,26 @@ class Container:
         self.node.start().wait_ready(60)
 
     def remove(self) -> None:
-        """Remove what :meth:`create` made, as far as it came."""
+        """Remove everything that :meth:`create` created, even if it failed partway."""
         self.node.close()
         if (Path("/run/netns") / self.name).exists():
             run("ip", "netns", "del", self.name)
         shutil.rmtree(self.etc, ignore_errors=True)
 
     def inside(self) -> contextlib.AbstractContextManager[None]:
-        """Let this thread, and threads and sockets that it makes, stand in the namespace meanwhile."""
+        """Move this thread into the namespace for the block. Threads and sockets that it creates inherit it."""
         return in_namespace(self.name)
 
-    def run(self, *command: str, **more: Any) -> subprocess.CompletedProcess[str]:
-        """Run a program in it to its end, which comes within a minute."""
-        line = [*self.prefix, *command]
-        return subprocess.run(line, capture_output=True, text=True, timeout=60, check=False, **more)  # noqa: S603
+    def run(self, *command: str, **options: Any) -> subprocess.CompletedProcess[str]:
+        """Run a program in the namespace to completion, with a timeout of one minute."""
+        arguments = [*self.prefix, *command]
+        return subprocess.run(arguments, capture_output=True, text=True, timeout=60, check=False, **options)  # noqa: S603
 
     @contextlib.contextmanager
     def running(
         self, *command: str, out: Path, environment: Mapping[str, str] | None = None
     ) -> Iterator[subprocess.Popen[bytes]]:
-        """Run a program in it meanwhile; it and all that it started are killed afterwards. ``out`` holds its words."""
+        """Run a program in the namespace during the block, then kill its process group. Its output goes to ``out``."""
         with out.open("wb") as file:
             process = subprocess.Popen(  # noqa: S603
                 [*self.prefix, *command],
@@ -95,11 +95,11 @@ class Container:
     # The node's API
 
     def request(self, method: str, path: str, body: object = None) -> HttpResponse:
-        """One request to the API of the node; ``path`` without ``/api/v1``. A refusal is an error of the test."""
+        """Send a request to the node's API and assert that it succeeds. ``path`` omits ``/api/v1``."""
         with self.inside():
-            answer = self.node.request(method, path, body)
-        assert answer.status < 300, answer
-        return answer
+            response = self.node.request(method, path, body)
+        assert response.status < 300, response
+        return response
 
     def register(self, service: str, instance: str, **body: object) -> None:
         """Register an instance without a lease unless ``ttl`` is given."""
@@ -107,46 +107,46 @@ class Container:
         self.request("PUT", path, {"ttl": None, **body})
 
     def configure_service(self, namespace: str, service: str, **body: object) -> None:
-        """Set a service up."""
+        """Set a service's settings."""
         self.request("PUT", f"namespaces/{namespace}/services/{service}", body)
 
     def addresses(self, name: str) -> list[str]:
-        """What the node's DNS answers for a name."""
+        """Return the addresses that the node's DNS resolves a name to."""
         with self.inside():
             return self.node.query(name).addresses
 
 
 @contextlib.contextmanager
 def container(folder: Path, *options: str) -> Iterator[Container]:
-    """A :class:`Container` whose node got these ``options`` of ``discovery serve``; it leaves nothing behind."""
+    """Yield a :class:`Container` whose node runs with these ``discovery serve`` options, and remove it on exit."""
     require_root()
     require_tool("ip", "iproute2")
-    made = Container(folder, *options)
+    namespace = Container(folder, *options)
     try:
-        made.create()
-        yield made
+        namespace.create()
+        yield namespace
     finally:
-        made.remove()
+        namespace.remove()
 
 
 @contextlib.contextmanager
 def forwarding_container(folder: Path, *options: str) -> Iterator[Container]:
-    """The same; names outside the zone go to a server that knows one: ``OUTSIDE_NAME``, ``OUTSIDE_ADDRESSES``."""
-    with container(folder, "--dns-forward", f"{NAMESERVER}:{OUTSIDE_PORT}", *options) as made:
-        with made.inside():
+    """Like :func:`container`, with a DNS upstream that resolves ``OUTSIDE_NAME`` to ``OUTSIDE_ADDRESSES``."""
+    with container(folder, "--dns-forward", f"{NAMESERVER}:{OUTSIDE_PORT}", *options) as namespace:
+        with namespace.inside():
             server = Upstream(_external_dns, NAMESERVER, OUTSIDE_PORT)
         try:
-            yield made
+            yield namespace
         finally:
-            with made.inside():
+            with namespace.inside():
                 server.close()
 
 
 def _external_dns(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
-    """One name with an address of each family, and no other."""
-    asked = dnslib.DNSRecord.parse(packet).q
-    qtype = str(dnslib.QTYPE.get(asked.qtype))
-    if str(asked.qname).lower() != f"{OUTSIDE_NAME}.":
+    """Answer A and AAAA queries for ``OUTSIDE_NAME``, and return NXDOMAIN for other names."""
+    question = dnslib.DNSRecord.parse(packet).q
+    qtype = str(dnslib.QTYPE.get(question.qtype))
+    if str(question.qname).lower() != f"{OUTSIDE_NAME}.":
         return [bytes(reply_to(packet, rcode="NXDOMAIN", authority=_SOA).pack())]
     records = [f"{OUTSIDE_NAME}. 60 IN {qtype} {_OUTSIDE[qtype]}"] if qtype in _OUTSIDE else []
     return [bytes(reply_to(packet, *records, authority=_SOA).pack())]

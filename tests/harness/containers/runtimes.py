@@ -1,10 +1,10 @@
-"""A bare OCI runtime, runc or crun, without an engine above it: bundles, hooks, and the container's own network.
+"""A bare OCI runtime (runc or crun) without an engine: bundles, hooks and network namespaces.
 
 ::
 
     with runtime() as runc:                                    # or runtime("crun")
-        runc.room.run("ip", "netns", "add", "c1")              # names of the room's own
-        web = runc.run("web", *busybox.serving(80), network="c1", hooks={"poststart": [{"path": …, "args": […]}]})
+        runc.sandbox.run("ip", "netns", "add", "c1")           # the name is private to the sandbox
+        web = runc.run("web", network="c1", hooks={"poststart": [{"path": …, "args": […]}]})
         web.kill(); web.delete()
 
 Debian packages: runc (crun) busybox-static iptables.
@@ -29,84 +29,84 @@ Hooks = Mapping[str, Sequence[Mapping[str, Any]]]
 
 
 class Bundle:
-    """One container of a runtime, by its id."""
+    """A container of a bare runtime, identified by its id."""
 
-    def __init__(self, owner: Runtime, id: str, folder: Path) -> None:
-        self.runtime = owner
+    def __init__(self, runtime: Runtime, id: str, folder: Path) -> None:
+        self.runtime = runtime
         self.id = id
         self.folder = folder
 
     def state(self) -> dict[str, Any]:
-        """What the runtime says: ``status``, ``pid``, ``bundle`` … Raises :class:`OSError` when it is gone."""
-        found = json.loads(self.runtime.command("state", self.id))
-        assert isinstance(found, dict)
-        return found
+        """Return the runtime's state of the container. Raises :class:`OSError` if it does not exist."""
+        state = json.loads(self.runtime.command("state", self.id))
+        assert isinstance(state, dict)
+        return state
 
     @property
     def pid(self) -> int:
-        """Of its main process; 0 when it does not run."""
+        """The pid of the main process, or 0 if it is not running."""
         return int(self.state()["pid"])
 
     def kill(self) -> int:
-        """Kill -9 of its main process from outside, past the runtime; its pid. Returns when it is ``stopped``."""
+        """Kill the main process directly, wait until the container is ``stopped``, and return the pid."""
         pid = self.pid
         os.kill(pid, signal.SIGKILL)
         eventually(lambda: self.state()["status"] == "stopped", TIMEOUT_S, f"{self.id} to be stopped")
         return pid
 
     def delete(self, force: bool = False) -> None:
-        """Let the runtime forget it; ``force`` kills it first."""
+        """Delete the container. ``force`` kills it first."""
         self.runtime.command("delete", *(["--force"] if force else []), self.id)
 
 
 class Runtime:
-    """A runtime in its room. ``program`` is ``runc`` or ``crun``."""
+    """A runtime in a sandbox. ``program`` is ``runc`` or ``crun``."""
 
-    def __init__(self, place: Sandbox, program: str) -> None:
-        self.sandbox = place
+    def __init__(self, sandbox: Sandbox, program: str) -> None:
+        self.sandbox = sandbox
         self.program = program
 
     def command(self, *arguments: str) -> str:
-        """Run ``runc ARGUMENTS``; what it printed. Raises :class:`OSError` when it fails."""
+        """Run the runtime with these arguments and return its output. Raises :class:`OSError` if it fails."""
         return self.sandbox.run(self.program, "--root", f"{self.sandbox.folder}/state", *arguments)
 
     def bundle(
         self,
         id: str,
-        *line: str,
+        *command: str,
         network: str | None = None,
         hooks: Hooks | None = None,
         annotations: Mapping[str, str] | None = None,
     ) -> Bundle:
-        """Write a bundle, not yet run.
+        """Write a bundle without running it.
 
         Args:
-            id: of the container.
-            line: its command; by default it sleeps.
-            network: name of a network namespace of the room; None: a new one without any link.
+            id: the container id.
+            command: the container's command. By default it sleeps.
+            network: the name of a network namespace in the sandbox; None creates one without links.
             hooks: as in ``config.json``: ``{"poststart": [{"path", "args", "env", "timeout"}]}``.
-            annotations: of the container, handed to the hooks.
+            annotations: the container's annotations, which the hooks receive.
         """
         folder = self.sandbox.folder / "bundles" / id
         busybox.make_rootfs(folder / "rootfs")
         if not (folder / "config.json").exists():
             self.command("spec", "--bundle", str(folder))
         config = json.loads((folder / "config.json").read_text())
-        config["process"].update(terminal=False, args=list(line or busybox.SLEEP_COMMAND))
-        config["process"].pop("rlimits", None)  # raising them is not allowed everywhere
+        config["process"].update(terminal=False, args=list(command or busybox.SLEEP_COMMAND))
+        config["process"].pop("rlimits", None)  # some environments do not allow raising them
         config["root"]["readonly"] = False
         config["linux"]["cgroupsPath"] = f"/{self.sandbox.name}/{id}"
         config.update(hooks=dict(hooks or {}), annotations=dict(annotations or {}))
         if network is not None:
-            spaces = config["linux"]["namespaces"]
-            next(one for one in spaces if one["type"] == "network")["path"] = f"/run/netns/{network}"
+            namespaces = config["linux"]["namespaces"]
+            next(entry for entry in namespaces if entry["type"] == "network")["path"] = f"/run/netns/{network}"
         (folder / "config.json").write_text(json.dumps(config))
         return Bundle(self, id, folder)
 
-    def run(self, id: str, *line: str, **settings: Any) -> Bundle:
-        """:meth:`bundle` and ``run --detach``. Raises :class:`OSError` when the runtime refuses."""
-        made = self.bundle(id, *line, **settings)
-        log = made.folder / "output"  # a pipe would keep the runtime's caller waiting for the container's end
+    def run(self, id: str, *command: str, **settings: Any) -> Bundle:
+        """Write a bundle and run it detached. Raises :class:`OSError` if the runtime fails."""
+        bundle = self.bundle(id, *command, **settings)
+        log = bundle.folder / "output"  # with a pipe, the caller would block until the container exits
         script = 'exec "$@" >"$0" 2>&1 </dev/null'
         start = [
             "sh",
@@ -120,23 +120,23 @@ class Runtime:
             "--detach",
         ]
         try:
-            self.sandbox.run(*start, "--bundle", str(made.folder), id)
+            self.sandbox.run(*start, "--bundle", str(bundle.folder), id)
         except OSError as error:
             raise OSError(f"{self.program}: {log.read_text()}") from error
-        return made
+        return bundle
 
 
 @contextlib.contextmanager
 def runtime(program: str = "runc", network: str | None = None) -> Iterator[Runtime]:
-    """A runtime in a room that leaves nothing behind; ``network`` as for :func:`harness.containers.engines.docker`."""
+    """Yield a sandboxed runtime and clean up on exit. ``network``: see :func:`harness.containers.engines.docker`."""
     require_sandbox()
     require_tool(program, program)
     require_tool("busybox", "busybox-static")
-    with open_sandbox(network) as place:
-        if program == "crun":  # it gives up where both versions of control groups are mounted
+    with open_sandbox(network) as sandbox:
+        if program == "crun":  # crun fails if both cgroup versions are mounted
             with contextlib.suppress(OSError):
-                place.run("umount", "/sys/fs/cgroup/unified")
-                place.run(
+                sandbox.run("umount", "/sys/fs/cgroup/unified")
+                sandbox.run(
                     "mount", "-t", "tmpfs", "tmpfs", "/sys/fs/cgroup/unified"
                 )  # it makes folders there all the same
-        yield Runtime(place, program)
+        yield Runtime(sandbox, program)

@@ -1,4 +1,4 @@
-"""Containers for tests, as engines describe them."""
+"""Sample container inspections for tests."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ ID = "0123456789abcdef" * 4
 
 
 def inspection(**changes: Any) -> dict[str, Any]:
-    """The answer of an engine for a running container of the service ``web``; ``changes`` replace whole parts."""
+    """Return the inspection of a running container of the service ``web``. ``changes`` replace top-level keys."""
     return {
         "Id": ID,
         "Name": "/web-1",
@@ -23,7 +23,7 @@ def inspection(**changes: Any) -> dict[str, Any]:
 
 
 def container(labels: dict[str, str] | None = None, **changes: Any) -> Container:
-    """The same as it is read, of an engine at ``/run/d.sock``."""
+    """Return :func:`inspection` parsed, as if it came from an engine at ``/run/d.sock``."""
     if labels is not None:
         changes["Config"] = {"Labels": {"discovery.service": "web", **labels}, "Hostname": ID[:12]}
     return parse_inspection("/run/d.sock", inspection(**changes))

@@ -1,12 +1,13 @@
-"""A room for a container engine: mounts and a network of its own, and the certainty that nothing of it stays behind.
+"""A sandbox for a container engine, with private mounts and network and a complete cleanup.
 
-A :class:`Sandbox` is a mount namespace (with an empty ``/run``: sockets, locks and address books of the machine's own
-engines are out of reach) in a network namespace, new or given (:mod:`harness.cluster.hosts`). Processes stay in the
-PID namespace of the test, so that a pid that an engine tells is the pid that everybody sees. Who belongs to the room
-is known by his mount namespace, and containers by their control group, which bears the room's name: :meth:`Sandbox.close`
-kills them all, by pid; mounts and network go with the last of them.
+A :class:`Sandbox` is a mount namespace inside a new or existing network namespace (:mod:`harness.cluster.hosts`). Its
+``/run`` is empty, which hides the sockets, locks and address allocations of the machine's own engines. Processes stay
+in the test's PID namespace, so the pids that an engine reports are valid in the test.
 
-Needs root, iproute2 and iptables; :func:`require_sandbox` skips the test, with the reason, where the kernel refuses.
+A process belongs to the sandbox if it is in its mount namespace or in a cgroup named after it. :meth:`Sandbox.close`
+kills these processes by pid, and the namespaces disappear with the last one.
+
+Needs root, iproute2 and iptables. :func:`require_sandbox` skips the test if the kernel does not allow a sandbox.
 """
 
 from __future__ import annotations
@@ -37,83 +38,83 @@ set -e
 mount -t tmpfs tmpfs /run
 mkdir -p /var/lib/cni && mount -t tmpfs tmpfs /var/lib/cni
 ip link set lo up
-echo furnished
+echo ready
 exec sleep infinity
 """
 
 
 def require_sandbox() -> None:
-    """Skip the test where no room can be made: without root, the tools, or what the kernel must allow."""
+    """Skip the test if root, a tool or a kernel feature that a sandbox needs is missing."""
     require_root()
     require_tool("ip", "iproute2")
     require_tool("iptables", "iptables")
-    if refusal := _unsupported_reason():
-        raise unittest.SkipTest(f"needs namespaces, bridges, NAT and control groups: {refusal}")
+    if reason := _unsupported_reason():
+        raise unittest.SkipTest(f"needs namespaces, bridges, NAT and control groups: {reason}")
 
 
 @cache
 def _unsupported_reason() -> str:
-    """Why this kernel does not let us make a room; empty when it does."""
+    """Return the reason why this kernel does not allow a sandbox, or an empty string if it does."""
     if not cgroup_roots():
         return "no control groups for processes are mounted"
-    line = ["unshare", "--mount", "--net", "sh", "-c", _PROBE_SCRIPT]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)  # noqa: S603
-    return done.stderr.strip() or f"exit code {done.returncode}" if done.returncode else ""
+    command = ["unshare", "--mount", "--net", "sh", "-c", _PROBE_SCRIPT]
+    process = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)  # noqa: S603
+    return process.stderr.strip() or f"exit code {process.returncode}" if process.returncode else ""
 
 
 def cgroup_roots() -> list[Path]:
-    """The roots of the control groups that processes can be put into: one of version 2, or some of version 1."""
+    """Return the cgroup roots that accept processes: one for cgroup v2, or several for v1."""
     return [path.parent for path in (*CGROUP_ROOT.glob("cgroup.procs"), *CGROUP_ROOT.glob("*/cgroup.procs"))]
 
 
 class Sandbox:
-    """One room; :func:`open_sandbox` makes and removes it.
+    """A sandbox. :func:`open_sandbox` creates and removes it.
 
     Attributes:
-        name: unique on this machine; the control group of its containers is called so.
-        folder: for its files; removed at the end. Short, so that sockets in it can be bound.
+        name: unique on this machine; also the name of its containers' parent cgroup.
+        folder: a temporary directory, with a path short enough for Unix sockets.
     """
 
     def __init__(self, network: str | None = None) -> None:
-        self.name = f"discovery-{os.getpid()}-room{next(_numbers)}"
-        self.folder = Path(tempfile.mkdtemp(prefix="room-"))
+        self.name = f"discovery-{os.getpid()}-sandbox{next(_numbers)}"
+        self.folder = Path(tempfile.mkdtemp(prefix="sbox-"))
         self._network = network
         self._holder: subprocess.Popen[str] | None = None
         self._started: list[subprocess.Popen[bytes]] = []
 
     def create(self) -> None:
-        """Make the namespaces. Raises :class:`OSError` when that fails."""
+        """Create the namespaces. Raises :class:`OSError` on failure."""
         enter = [] if self._network is None else ["nsenter", f"--net=/run/netns/{self._network}"]
-        fresh = [] if self._network is not None else ["--net"]
-        line = [*enter, "unshare", *fresh, "--mount", "--propagation", "private", "sh", "-c", _SETUP_SCRIPT]
-        self._holder = subprocess.Popen(line, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)  # noqa: S603
+        new_network = [] if self._network is not None else ["--net"]
+        command = [*enter, "unshare", *new_network, "--mount", "--propagation", "private", "sh", "-c", _SETUP_SCRIPT]
+        self._holder = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)  # noqa: S603
         assert self._holder.stdout is not None
-        said = self._holder.stdout.readline()
-        if said != "furnished\n":
-            raise OSError(f"no room can be made: {said}")
+        output = self._holder.stdout.readline()
+        if output != "ready\n":
+            raise OSError(f"cannot create the sandbox: {output}")
 
     @property
     def holder_pid(self) -> int:
-        """Process id of who keeps the namespaces: ``ip link set … netns PID`` takes it."""
-        assert self._holder is not None, "not made"
+        """The pid of the process that keeps the namespaces alive, for ``ip link set … netns PID``."""
+        assert self._holder is not None, "the sandbox has not been created"
         return self._holder.pid
 
     @property
     def prefix(self) -> tuple[str, ...]:
-        """What stands before a command to run it in the room."""
+        """The wrapper command that runs a program in the sandbox."""
         return "nsenter", f"--target={self.holder_pid}", "--mount", "--net", "--"
 
-    def run(self, *line: str, text: str | None = None) -> str:
-        """Run a command in the room; what it printed. Raises :class:`OSError` with what it said when it fails."""
-        return run_command(*self.prefix, *line, text=text)
+    def run(self, *command: str, text: str | None = None) -> str:
+        """Run a command in the sandbox and return its output. Raises :class:`OSError` with the output if it fails."""
+        return run_command(*self.prefix, *command, text=text)
 
     def start(
-        self, line: Sequence[str], log: str, environment: Mapping[str, str] | None = None
+        self, command: Sequence[str], log: str, environment: Mapping[str, str] | None = None
     ) -> subprocess.Popen[bytes]:
-        """Start a process in the room; what it says goes, appended, to the file ``log`` of :attr:`folder`."""
+        """Start a process in the sandbox. Its output is appended to the file ``log`` in :attr:`folder`."""
         with (self.folder / log).open("ab") as out:
             process = subprocess.Popen(  # noqa: S603
-                [*self.prefix, *line],
+                [*self.prefix, *command],
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=out,
@@ -124,28 +125,28 @@ class Sandbox:
         return process
 
     def processes(self) -> list[int]:
-        """Everybody alive in the room and its containers, the holder excepted."""
-        home = os.stat(f"/proc/{self.holder_pid}/ns/mnt").st_ino
+        """Return the pids of all processes in the sandbox and its containers, except the holder."""
+        mount_namespace = os.stat(f"/proc/{self.holder_pid}/ns/mnt").st_ino
         pids = (int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdecimal())
-        return [pid for pid in pids if pid != self.holder_pid and self._belongs(pid, home) and alive(pid)]
+        return [pid for pid in pids if pid != self.holder_pid and self._belongs(pid, mount_namespace) and alive(pid)]
 
-    def _belongs(self, pid: int, home: int) -> bool:
+    def _belongs(self, pid: int, mount_namespace: int) -> bool:
         with contextlib.suppress(OSError):
-            if os.stat(f"/proc/{pid}/ns/mnt").st_ino == home:
+            if os.stat(f"/proc/{pid}/ns/mnt").st_ino == mount_namespace:
                 return True
             return self.name in Path(f"/proc/{pid}/cgroup").read_text()
         return False
 
     def cgroups(self) -> list[Path]:
-        """The control groups of the room's containers, innermost first."""
-        found = [path for root in cgroup_roots() for path in (root / self.name).glob("**/")]
-        return sorted(found, key=lambda path: -len(path.parts))
+        """Return the cgroups of the sandbox's containers, innermost first."""
+        paths = [path for root in cgroup_roots() for path in (root / self.name).glob("**/")]
+        return sorted(paths, key=lambda path: -len(path.parts))
 
     def close(self) -> None:
-        """Kill everybody and remove everything, as far as :meth:`create` came and whatever happened since."""
+        """Kill all processes and remove everything, even if :meth:`create` failed partway."""
         if self._holder is not None:
             self._thaw()
-            eventually(self._kill_all, TIMEOUT_S, f"the death of everybody in {self.name}")
+            eventually(self._kill_all, TIMEOUT_S, f"all processes in {self.name} to exit")
             self._holder.kill()
             self._holder.communicate()
         for process in self._started:
@@ -154,47 +155,49 @@ class Sandbox:
         shutil.rmtree(self.folder, ignore_errors=True)
 
     def _thaw(self) -> None:
-        """Who is frozen by version 1 of control groups does not even die."""
-        for place in self.cgroups():
+        """Thaw all cgroups. A process frozen by cgroup v1 does not die on SIGKILL."""
+        for cgroup in self.cgroups():
             with contextlib.suppress(OSError):
-                (place / "freezer.state").write_text("THAWED")
+                (cgroup / "freezer.state").write_text("THAWED")
 
     def _kill_all(self) -> bool:
-        """Engines first: they would start again what dies under them."""
-        living = self.processes()
-        for pid in living:
+        """Kill all processes, and return whether none was left. Engines go first, or they would restart containers."""
+        pids = self.processes()
+        for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        return not living
+        return not pids
 
     def _remove_cgroups(self) -> bool:
-        for place in self.cgroups():
+        for cgroup in self.cgroups():
             with contextlib.suppress(OSError):
-                place.rmdir()
+                cgroup.rmdir()
         return not self.cgroups()
 
 
-def run_command(*line: str, text: str | None = None) -> str:
-    """Run a command; what it printed. Raises :class:`OSError` with what it said when it fails."""
-    done = subprocess.run(  # noqa: S603
-        line, input=text, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+def run_command(*command: str, text: str | None = None) -> str:
+    """Run a command and return its output. Raises :class:`OSError` with the output if it fails."""
+    process = subprocess.run(  # noqa: S603
+        command, input=text, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
     )
-    if done.returncode:
-        raise OSError(f"{' '.join(line)}: exit code {done.returncode}: {done.stderr.strip()} {done.stdout.strip()}")
-    return done.stdout
+    if process.returncode:
+        raise OSError(
+            f"{' '.join(command)}: exit code {process.returncode}: {process.stderr.strip()} {process.stdout.strip()}"
+        )
+    return process.stdout
 
 
 @contextlib.contextmanager
 def open_sandbox(network: str | None = None) -> Iterator[Sandbox]:
-    """A room that leaves nothing behind.
+    """Yield a sandbox, and remove all of its state on exit.
 
     Args:
-        network: name of a network namespace (``ip netns``) that it lies in; None: a new one of its own.
+        network: the name of an existing network namespace (``ip netns``); None creates a private one.
     """
     require_sandbox()
-    made = Sandbox(network)
+    sandbox = Sandbox(network)
     try:
-        made.create()
-        yield made
+        sandbox.create()
+        yield sandbox
     finally:
-        made.close()
+        sandbox.close()

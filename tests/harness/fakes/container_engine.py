@@ -1,6 +1,6 @@
-"""An engine that does what no real one can be made to do on demand: fall silent, forget events, tell two stories.
+"""A fake container engine that can hang, drop events and return inconsistent state on demand.
 
-It serves the few paths of the API that an agent uses, at a Unix socket, from a dictionary of inspections.
+It serves the API paths that the agent uses on a Unix socket, from a dictionary of inspections.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from aiohttp import web
 
 
 class FakeEngine:
-    """One engine. Use it as an asynchronous context.
+    """A fake engine. Use it as an async context manager.
 
     Attributes:
-        containers: inspections by id; change them as the engine would.
-        asked: paths of all requests so far.
-        silent: while it is cleared no request is answered.
-        prompt: while it is cleared inspections are made, but their answers held back.
-        refused: paths that are answered with an error.
-        odd: paths that are answered with something else.
+        containers: the inspections by container id. Tests modify them directly.
+        requests: the paths of all requests so far.
+        responsive: while it is cleared, all requests hang.
+        inspections_released: while it is cleared, inspections read the state but delay their response.
+        error_statuses: the error status to return, by path.
+        overrides: the JSON body to return instead of the normal one, by path.
     """
 
     def __init__(self, path: Path) -> None:
@@ -71,27 +71,27 @@ class FakeEngine:
             return web.json_response({"message": "refused"}, status=status)
         if self.requests[-1] in self.overrides:
             return web.json_response(self.overrides[self.requests[-1]])
-        answer: web.StreamResponse = await handler(request)
-        return answer
+        response: web.StreamResponse = await handler(request)
+        return response
 
     async def _ping(self, request: web.Request) -> web.Response:
         return web.Response(text="OK")
 
     async def _version(self, request: web.Request) -> web.Response:
-        return web.json_response({"Version": "1", "ApiVersion": "1.41", "Components": [{"Name": "Stand-in"}]})
+        return web.json_response({"Version": "1", "ApiVersion": "1.41", "Components": [{"Name": "Fake"}]})
 
     async def _list(self, request: web.Request) -> web.Response:
-        listed = [
-            {"Id": id, "Labels": tree["Config"]["Labels"], "State": tree["State"]["Status"]}
-            for id, tree in self.containers.items()
+        entries = [
+            {"Id": id, "Labels": inspection["Config"]["Labels"], "State": inspection["State"]["Status"]}
+            for id, inspection in self.containers.items()
         ]
-        return web.json_response(listed)
+        return web.json_response(entries)
 
     async def _inspect(self, request: web.Request) -> web.Response:
-        found = self.containers.get(request.match_info["id"])
-        text = json.dumps(found or {"message": "no such container"})
+        inspection = self.containers.get(request.match_info["id"])
+        text = json.dumps(inspection or {"message": "no such container"})
         await self.inspections_released.wait()
-        return web.Response(text=text, status=200 if found else 404, content_type="application/json")
+        return web.Response(text=text, status=200 if inspection else 404, content_type="application/json")
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
         stream = web.StreamResponse()
@@ -104,27 +104,27 @@ class FakeEngine:
             del self._streams[stream]
         return stream
 
-    # What happens
+    # Events
 
     async def emit(self, action: str, id: str, kind: str = "container", **attributes: str) -> None:
-        """An event about a container that has our labels."""
+        """Send an event. Container events carry a ``discovery.service`` label."""
         labels = {"discovery.service": "web"} if kind == "container" else {}
         actor = {"ID": id, "Attributes": {**labels, **attributes}}
         event = {"Type": kind, "Action": action, "Actor": actor, "timeNano": time.time_ns()}
         await self.write(json.dumps(event).encode())
 
     async def write(self, line: bytes) -> None:
-        """A line to all who listen to events."""
+        """Send a raw line to all event subscribers."""
         for stream in tuple(self._streams):
             await stream.write(line + b"\n")
 
     @property
     def listeners(self) -> int:
-        """How many listen to events."""
+        """The number of event subscribers."""
         return len(self._streams)
 
     async def end_streams(self) -> None:
-        """End all streams of events, as an engine does that is stopped."""
-        for ended in self._streams.values():
-            ended.set()
+        """Close all event streams, as an engine does when it stops."""
+        for closed in self._streams.values():
+            closed.set()
         await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""The attendant reads a container's files while another thread deletes them."""
+"""The hook agent reads a container's files while another thread deletes them."""
 
 import contextlib
 import os
@@ -15,41 +15,41 @@ NETNS = "/proc/self/ns/net"
 
 
 @pytest.fixture
-def folder():
+def records():
     with tempfile.TemporaryDirectory() as path:  # short enough for a socket address
         yield RecordDirectory(path)
 
 
 @pytest.mark.parametrize("removed", [False, True])
-def test_container_forgotten_during_a_scan_is_not_registered_again(folder, monkeypatch, removed):
-    crew, read = Mock(), folder.read
-    monkeypatch.setattr(attend, "Workers", lambda: crew)
-    folder.write("c", Record("c", {"discovery.service": "web"}, [], netns=NETNS, space=liveness.netns_id(NETNS)))
+def test_container_removed_during_scan_is_not_registered_again(records, monkeypatch, removed):
+    workers, read = Mock(), records.read
+    monkeypatch.setattr(attend, "Workers", lambda: workers)
+    records.write("c", Record("c", {"discovery.service": "web"}, [], netns=NETNS, space=liveness.netns_id(NETNS)))
 
-    def read_then_forget(key):
+    def read_then_remove(key):
         record = read(key)
-        folder.forget(key)
+        records.remove(key)
         return record
 
     if removed:
-        folder.part("c")
-        monkeypatch.setattr(folder, "read", read_then_forget)
-    attendant = attend.HookAgent(folder, print)
-    with attendant._selector, contextlib.closing(attendant._notifications):
-        attendant._load_all_records()
-    assert crew.heartbeats.add.call_count == (0 if removed else 1)
+        records.mark_gone("c")
+        monkeypatch.setattr(records, "read", read_then_remove)
+    agent = attend.HookAgent(records, print)
+    with agent._selector, contextlib.closing(agent._notifications):
+        agent._load_all_records()
+    assert workers.heartbeats.add.call_count == (0 if removed else 1)
 
 
-def test_removed_container_never_looks_alive_while_it_is_forgotten(folder, monkeypatch):
-    folder.write("c", Record("c", {}, []))
-    folder.part("c")
-    unlink, alive = os.unlink, []
+def test_gone_container_never_appears_active_while_its_files_are_removed(records, monkeypatch):
+    records.write("c", Record("c", {}, []))
+    records.mark_gone("c")
+    unlink, active = os.unlink, []
 
-    def unlink_and_look(path):
+    def unlink_and_check(path):
         unlink(path)
-        alive.append(folder.read("c") is not None and not folder.is_gone("c"))
+        active.append(records.read("c") is not None and not records.is_gone("c"))
 
     with monkeypatch.context() as patch:
-        patch.setattr(os, "unlink", unlink_and_look)
-        folder.forget("c")
-    assert alive == [False, False]
+        patch.setattr(os, "unlink", unlink_and_check)
+        records.remove("c")
+    assert active == [False, False]

@@ -1,4 +1,4 @@
-"""The hook of a container runtime: what it tells, and that whatever happens it ends in time, with 0."""
+"""The OCI hook: the records that it writes, and that it always exits with 0 in time."""
 
 from __future__ import annotations
 
@@ -28,22 +28,22 @@ STATE: dict[str, Any] = {
 
 
 @pytest.fixture
-def folder() -> Iterator[RecordDirectory]:
-    """Somebody attends to it, so that none is started."""
+def records() -> Iterator[RecordDirectory]:
+    """A record directory with a bound socket, so that the hook starts no hook agent."""
     with tempfile.TemporaryDirectory() as path:
-        folder = RecordDirectory(path)
-        with folder.listen():
-            yield folder
+        records = RecordDirectory(path)
+        with records.listen():
+            yield records
 
 
-def told(folder: RecordDirectory, **state: Any) -> str:
-    return handle(STATE | state, Options(["--server", "http://n1,http://n2", "--dir", folder.path]))
+def run_handle(records: RecordDirectory, **state: Any) -> str:
+    return handle(STATE | state, Options(["--server", "http://n1,http://n2", "--dir", records.path]))
 
 
-@pytest.mark.parametrize("status", ["created", "running"])  # at poststart: runc says the one, crun the other
-def test_a_container_that_runs_is_told_with_its_annotations(folder: RecordDirectory, status: str) -> None:
-    assert told(folder, status=status) == "c1 is told"
-    record = folder.read("oci-c1")
+@pytest.mark.parametrize("status", ["created", "running"])  # at poststart, runc reports one status and crun the other
+def test_running_container_is_recorded_with_its_annotations(records: RecordDirectory, status: str) -> None:
+    assert run_handle(records, status=status) == "c1 reported as started"
+    record = records.read("oci-c1")
     assert record is not None
     assert (record.id, record.pid, record.began) == ("c1", os.getpid(), liveness.start_time(os.getpid()))
     assert record.labels == {"discovery.service": "web", "discovery.port.http": "80"}
@@ -51,53 +51,53 @@ def test_a_container_that_runs_is_told_with_its_annotations(folder: RecordDirect
 
 
 @pytest.mark.parametrize(
-    ("state", "said"),
+    ("state", "expected"),
     [
         ({"annotations": {}}, "no annotation discovery.service"),
         ({"annotations": None}, "no annotation discovery.service"),
-        ({"status": "creating"}, "nothing to do before it runs"),
-        ({"pid": 0}, "nothing to do before it runs"),
-        ({"status": "stopped", "pid": 0}, "is not known"),
+        ({"status": "creating"}, "nothing to do until it is running"),
+        ({"pid": 0}, "nothing to do until it is running"),
+        ({"status": "stopped", "pid": 0}, "is not tracked"),
     ],
 )
-def test_of_others_nothing_is_told(folder: RecordDirectory, state: dict[str, Any], said: str) -> None:
-    assert said in told(folder, **state)
-    assert list(folder.keys()) == []
+def test_other_states_write_no_record(records: RecordDirectory, state: dict[str, Any], expected: str) -> None:
+    assert expected in run_handle(records, **state)
+    assert list(records.keys()) == []
 
 
-def test_one_that_is_stopped_is_gone(folder: RecordDirectory) -> None:
-    told(folder)
-    assert told(folder, status="stopped", pid=0, annotations={}) == "c1 is gone"
-    assert folder.is_gone("oci-c1")
+def test_stopped_container_is_marked_gone(records: RecordDirectory) -> None:
+    run_handle(records)
+    assert run_handle(records, status="stopped", pid=0, annotations={}) == "c1 reported as stopped"
+    assert records.is_gone("oci-c1")
 
 
-def test_the_long_id_of_an_engine_is_shown_as_engines_do(folder: RecordDirectory) -> None:
-    told(folder, id="0123456789ab" + "0" * 52)
-    assert folder.read(next(iter(folder.keys()))).id == "0123456789ab"  # type: ignore[union-attr]
+def test_long_engine_id_is_shortened(records: RecordDirectory) -> None:
+    run_handle(records, id="0123456789ab" + "0" * 52)
+    assert records.read(next(iter(records.keys()))).id == "0123456789ab"  # type: ignore[union-attr]
 
 
-def test_without_a_server_on_the_line_the_variable_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_servers_default_to_environment_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DISCOVERY_SERVER", "http://a, http://b")
     assert Options([]).servers == ["http://a", "http://b"]
     assert Options(["--server=http://c"]).servers == ["http://c"]
 
 
-def hook(*options: str, stdin: bytes | None) -> tuple[int, str, float]:
-    """Exit code, stderr and seconds of a real one; ``None``: its stdin stays open and silent."""
-    began = time.monotonic()
-    silent, holding = os.pipe()
+def run_hook(*options: str, stdin: bytes | None) -> tuple[int, str, float]:
+    """Run the hook and return its exit code, stderr and duration. With ``stdin=None``, stdin stays open and idle."""
+    started = time.monotonic()
+    read_end, write_end = os.pipe()
     process = subprocess.Popen(
         [sys.executable, "-P", "-m", "discovery", "oci-hook", *options],
-        stdin=silent if stdin is None else subprocess.PIPE, stderr=subprocess.PIPE, stdout=subprocess.DEVNULL,
+        stdin=read_end if stdin is None else subprocess.PIPE, stderr=subprocess.PIPE, stdout=subprocess.DEVNULL,
     )  # fmt: skip
-    _, said = process.communicate(stdin, timeout=60)
-    os.close(silent)
-    os.close(holding)
-    return process.returncode, said.decode(), time.monotonic() - began
+    _, stderr = process.communicate(stdin, timeout=60)
+    os.close(read_end)
+    os.close(write_end)
+    return process.returncode, stderr.decode(), time.monotonic() - started
 
 
 @pytest.mark.parametrize(
-    ("state", "said"),
+    ("state", "expected"),
     [
         (b"", "JSONDecodeError"),
         (b"[1]", "TypeError"),
@@ -106,28 +106,28 @@ def hook(*options: str, stdin: bytes | None) -> tuple[int, str, float]:
         (json.dumps(STATE).encode(), "PermissionError"),
     ],
 )
-def test_whatever_is_wrong_it_says_so_and_ends_with_0(state: bytes, said: str) -> None:
-    code, stderr, _ = hook("--dir", "/proc/1", "--odd", stdin=state)
+def test_errors_are_logged_and_exit_code_is_0(state: bytes, expected: str) -> None:
+    code, stderr, _ = run_hook("--dir", "/proc/1", "--odd", stdin=state)
     assert code == 0
-    assert said in stderr or "Error" in stderr
-    assert "'--odd' is no option" in stderr
+    assert expected in stderr or "Error" in stderr
+    assert "ignoring invalid argument '--odd'" in stderr
 
 
-def test_a_stdin_that_never_ends_costs_a_second_and_no_more() -> None:
-    code, stderr, seconds = hook(stdin=None)
+def test_hook_times_out_when_stdin_blocks() -> None:
+    code, stderr, seconds = run_hook(stdin=None)
     assert code == 0
-    assert "took too long" in stderr
+    assert "timed out" in stderr
     assert seconds < 10
 
 
-def test_it_loads_little(folder: RecordDirectory) -> None:
-    """A container waits for it; what the attendant needs is not needed here."""
-    code = f"import sys; from discovery.cli import oci_hook; sys.argv = ['x', 'oci-hook', '--dir', {folder.path!r}]\n"
+def test_hook_imports_no_heavy_modules(records: RecordDirectory) -> None:
+    """The container waits for the hook, so it must not import what only the hook agent needs."""
+    code = f"import sys; from discovery.cli import oci_hook; sys.argv = ['x', 'oci-hook', '--dir', {records.path!r}]\n"
     code += "from discovery.cli import main\ntry: main()\nexcept SystemExit: print(*sys.modules)"
-    line = [sys.executable, "-P", "-c", code]
-    done = subprocess.run(line, input=json.dumps(STATE), capture_output=True, text=True, timeout=60, check=True)
-    loaded = set(done.stdout.split())
-    assert "c1 is told" in done.stderr
+    command = [sys.executable, "-P", "-c", code]
+    process = subprocess.run(command, input=json.dumps(STATE), capture_output=True, text=True, timeout=60, check=True)
+    loaded = set(process.stdout.split())
+    assert "c1 reported as started" in process.stderr
     assert not loaded & {
         "click",
         "msgspec",
@@ -140,6 +140,6 @@ def test_it_loads_little(folder: RecordDirectory) -> None:
     }
 
 
-def test_it_has_a_page_of_help(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert oci_hook.main(["--help"]) == 0
     assert "poststart" in capsys.readouterr().out

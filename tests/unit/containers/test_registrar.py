@@ -1,4 +1,4 @@
-"""Servers of the registry in turn: refused, silent, unable, and back again."""
+"""The async API client's failover between servers that refuse connections, hang or return errors."""
 
 from __future__ import annotations
 
@@ -10,39 +10,39 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from discovery.client import async_http as room
+from discovery.client import async_http
 from discovery.client.async_http import AsyncClient, Response, Unreachable, instance_path
 
-NOWHERE = "http://127.0.0.1:1"
+CLOSED_PORT = "http://127.0.0.1:1"
 
 
 class Server:
-    """One server that answers as it is told."""
+    """A scripted HTTP server."""
 
     def __init__(self) -> None:
-        self.asked: list[str] = []
-        self.shown: list[str | None] = []
+        self.requests: list[str] = []
+        self.authorizations: list[str | None] = []
         self.status = 200
-        self.answer: Any = {}
-        self.silent = False
-        self.elsewhere = ""
+        self.body: Any = {}
+        self.hangs = False
+        self.redirect_to = ""
         self.url = ""
 
     async def handle(self, request: web.Request) -> web.Response:
-        self.asked.append(f"{request.method} {request.raw_path}")
-        self.shown.append(request.headers.get("Authorization"))
-        if self.silent:
+        self.requests.append(f"{request.method} {request.raw_path}")
+        self.authorizations.append(request.headers.get("Authorization"))
+        if self.hangs:
             await asyncio.Event().wait()
-        if self.elsewhere:
-            raise web.HTTPTemporaryRedirect(self.elsewhere + request.raw_path)
-        answer = self.answer.pop(0) if isinstance(self.answer, list) else self.answer
-        return web.json_response(answer, status=self.status)
+        if self.redirect_to:
+            raise web.HTTPTemporaryRedirect(self.redirect_to + request.raw_path)
+        body = self.body.pop(0) if isinstance(self.body, list) else self.body
+        return web.json_response(body, status=self.status)
 
 
 @pytest.fixture
 async def servers() -> AsyncIterator[list[Server]]:
-    made, runners = [Server(), Server()], []
-    for server in made:
+    instances, runners = [Server(), Server()], []
+    for server in instances:
         app = web.Application()
         app.router.add_route("*", "/{path:.*}", server.handle)
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
@@ -51,101 +51,101 @@ async def servers() -> AsyncIterator[list[Server]]:
         await site.start()
         server.url = f"http://127.0.0.1:{runner.addresses[0][1]}"
         runners.append(runner)
-    yield made
+    yield instances
     for runner in runners:
         await runner.cleanup()
 
 
-async def test_the_next_server_is_asked_when_one_is_not_there_and_stays_the_first(servers: list[Server]) -> None:
-    async with AsyncClient([NOWHERE, servers[0].url, servers[1].url]) as registrar:
+async def test_client_fails_over_and_sticks_to_working_server(servers: list[Server]) -> None:
+    async with AsyncClient([CLOSED_PORT, servers[0].url, servers[1].url]) as client:
         for _ in range(3):
-            assert (await registrar.send("GET", "/x", {"a": "1 b", "none": None})).ok
-    assert servers[0].asked == ["GET /x?a=1+b"] * 3
-    assert servers[1].asked == []
+            assert (await client.send("GET", "/x", {"a": "1 b", "none": None})).ok
+    assert servers[0].requests == ["GET /x?a=1+b"] * 3
+    assert servers[1].requests == []
 
 
 @pytest.mark.parametrize("status", [429, 502, 503, 504])
-async def test_who_cannot_is_passed_over_and_who_will_not_is_not(servers: list[Server], status: int) -> None:
+async def test_retryable_status_fails_over_and_conflict_does_not(servers: list[Server], status: int) -> None:
     servers[0].status = status
-    async with AsyncClient([server.url for server in servers]) as registrar:
-        assert (await registrar.send("PUT", "/x", None, {})).server == servers[1].url
+    async with AsyncClient([server.url for server in servers]) as client:
+        assert (await client.send("PUT", "/x", None, {})).server == servers[1].url
         servers[1].status = 409
-        assert (await registrar.send("PUT", "/x", None, {})).status == 409
+        assert (await client.send("PUT", "/x", None, {})).status == 409
 
 
-async def test_a_silent_server_costs_one_wait_not_one_each(
+async def test_hung_server_delays_only_the_first_request(
     servers: list[Server], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(room, "FAILOVER_TIMEOUT_S", 0.2)
-    servers[0].silent = True
-    async with AsyncClient([server.url for server in servers]) as registrar:
+    monkeypatch.setattr(async_http, "FAILOVER_TIMEOUT_S", 0.2)
+    servers[0].hangs = True
+    async with AsyncClient([server.url for server in servers]) as client:
         for _ in range(5):
-            assert (await registrar.send("GET", "/x")).server == servers[1].url
-    assert len(servers[0].asked) == 1
+            assert (await client.send("GET", "/x")).server == servers[1].url
+    assert len(servers[0].requests) == 1
 
 
-async def test_who_answers_something_else_is_no_server_of_the_registry(servers: list[Server]) -> None:
-    servers[0].answer = "welcome"
-    async with AsyncClient([server.url for server in servers]) as registrar:
-        assert (await registrar.send("GET", "/x")).server == servers[1].url
+async def test_non_object_response_fails_over(servers: list[Server]) -> None:
+    servers[0].body = "welcome"
+    async with AsyncClient([server.url for server in servers]) as client:
+        assert (await client.send("GET", "/x")).server == servers[1].url
 
 
-async def test_the_node_that_an_edge_names_is_shown_the_token_as_well(servers: list[Server]) -> None:
+async def test_redirect_from_edge_forwards_the_token(servers: list[Server]) -> None:
     edge, node = servers
-    edge.elsewhere = node.url
-    async with AsyncClient([edge.url], "secret") as registrar:
-        assert (await registrar.send("PUT", "/x", {"a": 1}, {})).ok
-    assert (node.asked, node.shown) == (["PUT /x?a=1"], ["Bearer secret"])
+    edge.redirect_to = node.url
+    async with AsyncClient([edge.url], "secret") as client:
+        assert (await client.send("PUT", "/x", {"a": 1}, {})).ok
+    assert (node.requests, node.authorizations) == (["PUT /x?a=1"], ["Bearer secret"])
 
 
-@pytest.mark.parametrize("elsewhere", [NOWHERE, "/somewhere", "mailto:"])
-async def test_an_edge_that_names_nobody_is_passed_over(servers: list[Server], elsewhere: str) -> None:
-    servers[0].elsewhere = elsewhere
-    async with AsyncClient([server.url for server in servers]) as registrar:
-        assert (await registrar.send("PUT", "/x")).server == servers[1].url
+@pytest.mark.parametrize("location", [CLOSED_PORT, "/somewhere", "mailto:"])
+async def test_unusable_redirect_fails_over(servers: list[Server], location: str) -> None:
+    servers[0].redirect_to = location
+    async with AsyncClient([server.url for server in servers]) as client:
+        assert (await client.send("PUT", "/x")).server == servers[1].url
 
 
-async def test_when_none_answers_each_is_named(servers: list[Server]) -> None:
-    servers[0].status, servers[0].answer = 503, {"detail": "no leader"}
-    async with AsyncClient([NOWHERE, servers[0].url]) as registrar:
+async def test_unreachable_error_names_every_server(servers: list[Server]) -> None:
+    servers[0].status, servers[0].body = 503, {"detail": "no leader"}
+    async with AsyncClient([CLOSED_PORT, servers[0].url]) as client:
         with pytest.raises(Unreachable) as caught:
-            await registrar.send("GET", "/x")
-        assert not registrar.reachable
-    assert NOWHERE in str(caught.value)
+            await client.send("GET", "/x")
+        assert not client.reachable
+    assert CLOSED_PORT in str(caught.value)
     assert f"{servers[0].url}: 503 no leader" in str(caught.value)
 
 
-async def test_lists_are_read_page_by_page(servers: list[Server]) -> None:
+async def test_list_follows_pagination(servers: list[Server]) -> None:
     first, second = {"instances": [{"id": "a"}], "next": "default/web/a"}, {"instances": [{"id": "b"}]}
-    servers[0].answer = [first, second]
-    async with AsyncClient([servers[0].url]) as registrar:
-        assert [one["id"] for one in await registrar.list_instances("container.host=h1")] == ["a", "b"]
-    assert servers[0].asked[0] == "GET /api/v1/instances?meta=container.host%3Dh1&limit=1000"
-    assert servers[0].asked[1].endswith("&after=default%2Fweb%2Fa")
+    servers[0].body = [first, second]
+    async with AsyncClient([servers[0].url]) as client:
+        assert [instance["id"] for instance in await client.list_instances("container.host=h1")] == ["a", "b"]
+    assert servers[0].requests[0] == "GET /api/v1/instances?meta=container.host%3Dh1&limit=1000"
+    assert servers[0].requests[1].endswith("&after=default%2Fweb%2Fa")
 
 
-async def test_a_list_that_is_refused_is_none(servers: list[Server]) -> None:
+async def test_rejected_list_raises_unreachable(servers: list[Server]) -> None:
     servers[0].status = 400
-    async with AsyncClient([servers[0].url]) as registrar:
+    async with AsyncClient([servers[0].url]) as client:
         with pytest.raises(Unreachable):
-            await registrar.list_instances("container.host=h1")
+            await client.list_instances("container.host=h1")
 
 
 def test_names_are_encoded_in_paths() -> None:
     assert instance_path(("default", "web", "a:b")) == "/api/v1/namespaces/default/services/web/instances/a%3Ab"
 
 
-def test_a_refusal_is_told_by_its_rules() -> None:
+def test_error_text_lists_violated_rules() -> None:
     errors = {"errors": [{"field": "ttl", "rule": "must be 1 s to 24 h"}]}
     assert Response(400, errors, "s").error_text() == "400 ttl must be 1 s to 24 h"
     assert Response(500, None, "s").error_text() == "500"
 
 
-async def test_the_token_of_a_file_is_that_of_the_moment(servers: list[Server], tmp_path: Path) -> None:
+async def test_token_file_is_read_for_every_request(servers: list[Server], tmp_path: Path) -> None:
     file = tmp_path / "operator-token"
-    async with AsyncClient([servers[0].url], token_file=str(file)) as registrar:
+    async with AsyncClient([servers[0].url], token_file=str(file)) as client:
         for text in (None, "first", "", "two\nlines", "\u00e9", "second"):
             if text is not None:
                 file.write_text(f"{text}\n")
-            await registrar.send("GET", "/x")
-    assert servers[0].shown == [None, *["Bearer first"] * 4, "Bearer second"]
+            await client.send("GET", "/x")
+    assert servers[0].authorizations == [None, *["Bearer first"] * 4, "Bearer second"]

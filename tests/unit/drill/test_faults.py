@@ -15,23 +15,23 @@ CLOSED = {"members": [{"id": "n1", "alive": False, "last_contact_ms": None}]}
 
 
 @pytest.mark.parametrize(
-    ("act", "views", "doubts"),
+    ("action", "views", "reasons"),
     [
         ("kill", (None, CLOSED, CLOSED), ""),
         ("pause", (None, SILENT, SILENT), ""),
         ("partition", (CONNECTED, SILENT, CLOSED), ""),
-        ("stop", (CONNECTED, CLOSED, CLOSED), "n1 still answers HTTP requests"),
+        ("stop", (CONNECTED, CLOSED, CLOSED), "n1 still responds to HTTP requests"),
         ("kill", (None, CONNECTED, SILENT), "n2 is still in contact with n1"),
         ("partition", (CONNECTED, SILENT, CONNECTED), "n3 is still in contact with n1"),
-        ("kill", (None, None, None), "n2 does not answer, n3 does not answer"),
+        ("kill", (None, None, None), "n2 does not respond, n3 does not respond"),
     ],
 )
-def test_fault_needs_confirmation_from_every_witness(act: str, views: tuple[Any, ...], doubts: str) -> None:
-    fault = Fault(act, "n1", NODES)
+def test_fault_needs_confirmation_from_every_observer(action: str, views: tuple[Any, ...], reasons: str) -> None:
+    fault = Fault(action, "n1", NODES)
     for node, view in zip(NODES, views, strict=True):
         assert not fault.confirmed
         fault.observe(node, view)
-    assert (fault.confirmed, fault.unconfirmed_reasons) == (not doubts, doubts)
+    assert (fault.confirmed, fault.unconfirmed_reasons) == (not reasons, reasons)
 
 
 def test_fault_stays_confirmed_after_an_automatic_restart() -> None:

@@ -1,3 +1,5 @@
+"""The drill's plan file, and the injector that runs its commands."""
+
 from __future__ import annotations
 
 import asyncio
@@ -11,11 +13,11 @@ import pytest
 from discovery.drill.fault_injector import CommandInjector, InjectionError
 from discovery.drill.plan import InvalidPlan, parse
 
-BOTH = '[commands]\nkill = "ssh {id} kill"\nstart = "ssh {id} start"\n'
+KILL_AND_START = '[commands]\nkill = "ssh {id} kill"\nstart = "ssh {id} start"\n'
 
 
-def test_commands_are_for_every_node_and_those_of_one_node_go_before_them() -> None:
-    plan = parse(BOTH + "[nodes.n2]\nkill = ['virsh', 'destroy', 'host {id}']\n")
+def test_node_commands_override_common_commands() -> None:
+    plan = parse(KILL_AND_START + "[nodes.n2]\nkill = ['virsh', 'destroy', 'host {id}']\n")
     assert plan.command("kill", "n1") == ["ssh", "n1", "kill"]
     assert plan.command("kill", "n2") == ["virsh", "destroy", "host n2"]
     assert plan.command("pause", "n1") is None
@@ -23,7 +25,7 @@ def test_commands_are_for_every_node_and_those_of_one_node_go_before_them() -> N
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("kill", "Expected"),
         ("[comands]\n", "comands"),
@@ -34,61 +36,61 @@ def test_commands_are_for_every_node_and_those_of_one_node_go_before_them() -> N
         ("[commands]\nkill = \"ssh 'n1\"\nstart = 'x'\n", "quotation"),
     ],
 )
-def test_a_file_that_is_none_is_refused_and_says_where(text: str, said: str) -> None:
-    with pytest.raises(InvalidPlan, match=said):
+def test_invalid_plan_error_names_location(text: str, message: str) -> None:
+    with pytest.raises(InvalidPlan, match=message):
         parse(text)
 
 
-def actor(kill: list[str], timeout: float = 10) -> CommandInjector:
+def injector(kill: list[str], timeout: float = 10) -> CommandInjector:
     return CommandInjector(parse(f"timeout = {timeout}\n[commands]\nkill = {kill!r}\nstart = 'true'\n"))
 
 
-async def test_a_command_is_told_the_node_and_the_act() -> None:
+async def test_command_receives_node_and_action_in_environment() -> None:
     code = "import os; assert os.environ['DISCOVERY_DRILL_NODE'] + os.environ['DISCOVERY_DRILL_ACT'] == 'n1kill'"
-    await actor([sys.executable, "-c", code]).perform("kill", "n1")
+    await injector([sys.executable, "-c", code]).perform("kill", "n1")
 
 
 @pytest.mark.parametrize(
-    ("line", "timeout", "said"),
+    ("line", "timeout", "message"),
     [
-        (["sh", "-c", "echo no such host; exit 7"], 10, "ended with 7: no such host"),
+        (["sh", "-c", "echo no such host; exit 7"], 10, "exited with code 7: no such host"),
         (["/nonexistent"], 10, "No such file"),
-        (["sleep", "60"], 0.05, "did not end within 0.05 s"),
+        (["sleep", "60"], 0.05, "timed out after 0.05 s"),
     ],
 )
-async def test_a_command_that_fails_says_how(line: list[str], timeout: float, said: str) -> None:
-    began = asyncio.get_running_loop().time()
-    with pytest.raises(InjectionError, match=said):
-        await actor(line, timeout).perform("kill", "n1")
-    assert asyncio.get_running_loop().time() - began < 10
+async def test_failed_command_error_gives_cause(line: list[str], timeout: float, message: str) -> None:
+    started = asyncio.get_running_loop().time()
+    with pytest.raises(InjectionError, match=message):
+        await injector(line, timeout).perform("kill", "n1")
+    assert asyncio.get_running_loop().time() - started < 10
 
 
-async def test_who_is_called_off_during_an_act_waits_for_its_end(tmp_path: Path) -> None:
-    begun, go, done = tmp_path / "begun", tmp_path / "go", tmp_path / "done"
-    code = f"touch {begun}; until [ -e {go} ]; do sleep 0.02; done; touch {done}"
-    acting = asyncio.create_task(actor(["sh", "-c", code], 60).perform("kill", "n1"))
-    await eventually(begun.exists)
-    acting.cancel()
+async def test_cancelled_action_waits_for_its_command(tmp_path: Path) -> None:
+    started, go, done = tmp_path / "begun", tmp_path / "go", tmp_path / "done"
+    code = f"touch {started}; until [ -e {go} ]; do sleep 0.02; done; touch {done}"
+    task = asyncio.create_task(injector(["sh", "-c", code], 60).perform("kill", "n1"))
+    await eventually(started.exists)
+    task.cancel()
     await asyncio.sleep(0)
     go.touch()
     with pytest.raises(asyncio.CancelledError):
-        await acting
+        await task
     assert done.exists()
 
 
-async def test_an_act_that_takes_too_long_is_killed_with_all_that_it_started(tmp_path: Path) -> None:
-    """Its child holds a pipe open for writing: once the child is gone, too, there is nobody at the other end."""
+async def test_timed_out_command_is_killed_with_its_children(tmp_path: Path) -> None:
+    """The child holds a FIFO open for writing, so the reader sees EOF only once the child has exited too."""
     os.mkfifo(tmp_path / "alive")
     reader = os.open(tmp_path / "alive", os.O_RDONLY | os.O_NONBLOCK)
     code = f"sh -c 'exec 9> {tmp_path}/alive; sleep 600' & wait"
-    with pytest.raises(InjectionError, match="did not end within"):
-        await actor(["sh", "-c", code], 1.0).perform("kill", "n1")
-    await eventually(lambda: ended(reader))
+    with pytest.raises(InjectionError, match="timed out after"):
+        await injector(["sh", "-c", code], 1.0).perform("kill", "n1")
+    await eventually(lambda: at_eof(reader))
     os.close(reader)
 
 
-def ended(reader: int) -> bool:
-    """Whether nobody has the other end of a pipe open."""
+def at_eof(reader: int) -> bool:
+    """Return whether a pipe has no writer."""
     try:
         return os.read(reader, 1) == b""
     except BlockingIOError:
@@ -101,6 +103,6 @@ async def eventually(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_what_has_no_command_cannot_be_done() -> None:
-    with pytest.raises(InjectionError, match="no command to pause n1"):
-        await actor(["true"]).perform("pause", "n1")
+async def test_action_without_command_fails() -> None:
+    with pytest.raises(InjectionError, match="no command configured to pause n1"):
+        await injector(["true"]).perform("pause", "n1")

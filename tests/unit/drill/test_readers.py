@@ -20,7 +20,7 @@ async def test_readers_count_each_outcome_and_honor_retry_after() -> None:
         assert request.headers["Authorization"] == "Bearer secret"
         kind = request.match_info["kind"]
         requests[kind] += 1
-        if min(requests[one] for one in ("ok", "error", "truncated")) > 4:
+        if min(requests[name] for name in ("ok", "error", "truncated")) > 4:
             enough.set()
         if kind == "busy":
             return web.Response(status=429, headers={"Retry-After": "600"})

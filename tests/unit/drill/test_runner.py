@@ -1,4 +1,4 @@
-"""What is played where, and what the command line makes of it."""
+"""Scenario selection, usage errors of the drill command, and the cleanup of the drill's keys."""
 
 from __future__ import annotations
 
@@ -22,79 +22,81 @@ KILL_ONLY = parse("[commands]\nkill = 'true'\nstart = 'true'\n")
 
 
 def target(nodes: int = 3) -> TargetCluster:
-    places = [NodeAddress(f"n{n}", f"http://10.0.0.{n}:8500", (f"10.0.0.{n}", 53)) for n in range(1, nodes + 1)]
-    return TargetCluster(cast(Any, None), places)
+    addresses = [NodeAddress(f"n{n}", f"http://10.0.0.{n}:8500", (f"10.0.0.{n}", 53)) for n in range(1, nodes + 1)]
+    return TargetCluster(cast(Any, None), addresses)
 
 
-def chosen(*names: str, plan: Plan | None = KILL_ONLY, nodes: int = 3) -> tuple[list[str], dict[str, str]]:
-    found = select_scenarios(DrillOptions(names, [], plan=plan), target(nodes))
-    return [scenario.name for scenario in found.scenarios], {one.name: one.skipped for one in found.skipped}
+def select(*names: str, plan: Plan | None = KILL_ONLY, nodes: int = 3) -> tuple[list[str], dict[str, str]]:
+    selection = select_scenarios(DrillOptions(names, [], plan=plan), target(nodes))
+    return [scenario.name for scenario in selection.scenarios], {
+        result.name: result.skipped for result in selection.skipped
+    }
 
 
-def test_every_scenario_has_a_goal_and_a_name_on_the_command_line() -> None:
+def test_every_scenario_has_goal_and_cli_name() -> None:
     assert set(SCENARIOS) == set(WRITE_GAP_S_GOALS)
     assert {*SCENARIOS, "all"} == set(SCENARIO_NAMES)
 
 
-def test_all_is_what_the_commands_allow() -> None:
-    played, skipped = chosen("all")
-    assert played == ["leader-kill", "node-kill", "heartbeat-stop", "mass-expiry", "read-storm"]
+def test_all_selects_scenarios_that_have_commands() -> None:
+    selected, skipped = select("all")
+    assert selected == ["leader-kill", "node-kill", "heartbeat-stop", "mass-expiry", "read-storm"]
     assert skipped == {
-        "leader-pause": "there is no command to pause or resume n1",
-        "partition": "there is no command to heal or partition n1",
-        "rolling-restart": "there is no command to stop n1",
+        "leader-pause": "no command configured to pause or resume n1",
+        "partition": "no command configured to heal or partition n1",
+        "rolling-restart": "no command configured to stop n1",
     }
 
 
-def test_a_scenario_that_was_named_and_cannot_be_played_is_refused() -> None:
-    with pytest.raises(InvalidPlan, match="partition: there is no command"):
-        chosen("leader-kill", "partition")
+def test_named_scenario_that_cannot_run_is_an_error() -> None:
+    with pytest.raises(InvalidPlan, match="partition: no command configured"):
+        select("leader-kill", "partition")
 
 
-def test_two_nodes_are_too_few_to_kill_one() -> None:
-    played, skipped = chosen("all", nodes=2)
-    assert played == ["heartbeat-stop", "mass-expiry", "read-storm"]
+def test_node_faults_need_three_nodes() -> None:
+    selected, skipped = select("all", nodes=2)
+    assert selected == ["heartbeat-stop", "mass-expiry", "read-storm"]
     assert skipped["leader-kill"] == "needs 3 nodes, the cluster has 2"
 
 
-def test_without_a_file_only_the_cluster_of_make_run_can_be_killed() -> None:
-    with pytest.raises(InvalidPlan, match=r"not the cluster of `make run`.*--config"):
-        chosen("all", plan=None)
-    assert chosen("heartbeat-stop", plan=None) == (["heartbeat-stop"], {})
+def test_node_faults_without_plan_need_make_run_cluster() -> None:
+    with pytest.raises(InvalidPlan, match=r"not a `make run` cluster.*--config"):
+        select("all", plan=None)
+    assert select("heartbeat-stop", plan=None) == (["heartbeat-stop"], {})
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         ([], "Missing argument"),
         (["leader-kil"], "leader-kil"),
         (["all", "--config", "{none}"], "No such file"),
         (["all", "--config", "{bad}"], "unknown field `comands`"),
-        (["all", "--html", "{none}/page.html"], "no such folder"),
+        (["all", "--html", "{none}/page.html"], "the directory does not exist"),
         (["all", "--rounds", "0"], "rounds"),
-        (["all", "--write-gap", "soon"], "no duration"),
+        (["all", "--write-gap", "soon"], "is not a duration"),
     ],
 )
-def test_a_mistake_ends_with_2_and_says_which(tmp_path: Path, arguments: list[str], said: str) -> None:
+def test_usage_error_exits_with_2(tmp_path: Path, arguments: list[str], message: str) -> None:
     (tmp_path / "bad.toml").write_text("[comands]\n")
     paths = {"none": str(tmp_path / "none"), "bad": str(tmp_path / "bad.toml")}
     result = CliRunner().invoke(drill, [word.format(**paths) for word in arguments])
     assert result.exit_code == 2, result.output
-    assert said in result.output.replace("\n", " ")
+    assert message in result.output.replace("\n", " ")
 
 
-def test_no_cluster_no_drill() -> None:
+def test_unreachable_cluster_exits_with_1() -> None:
     result = CliRunner().invoke(drill, ["all", "--yes", "--server", "http://127.0.0.1:1"])
     assert result.exit_code == 1
-    assert "no drill on this cluster: no server answered" in result.output
+    assert "cannot run the drill: no server responded" in result.output
 
 
 Refusals = dict[bool, int]
-"""Status of a delete with a limit, and of one without, where it is refused."""
+"""The error status of a DELETE with a ``limit`` parameter (True) and without one (False)."""
 
 
 @pytest.mark.parametrize(
-    ("refused", "asked", "said"),
+    ("refusals", "expected_limits", "expected_errors"),
     [
         ({}, ["10000", "10000", "10000"], []),
         ({True: 409}, ["10000", None], []),
@@ -102,24 +104,24 @@ Refusals = dict[bool, int]
         ({True: 409, False: 413}, ["10000", None], ["too many"]),
     ],
 )
-async def test_what_was_written_is_removed_in_steps_or_it_is_said_that_it_is_not(
-    refused: Refusals, asked: list[str | None], said: list[str]
+async def test_keys_are_deleted_in_batches_and_failure_is_reported(
+    refusals: Refusals, expected_limits: list[str | None], expected_errors: list[str]
 ) -> None:
-    seen: list[str | None] = []
+    limits: list[str | None] = []
 
     async def delete(request: web.Request) -> web.Response:
         assert request.query["prefix"] == "true"
-        seen.append(request.query.get("limit"))
-        if status := refused.get("limit" in request.query):
+        limits.append(request.query.get("limit"))
+        if status := refusals.get("limit" in request.query):
             return web.json_response({"detail": "too many"}, status=status)
-        more = {"more": len(seen) < 3} if "limit" in request.query else {}
+        more = {"more": len(limits) < 3} if "limit" in request.query else {}
         return web.json_response({"deleted": 1, "revision": 1} | more)
 
     app = web.Application()
     app.router.add_delete("/api/v1/kv/{key:.+}", delete)
     lines: list[str] = []
     async with TestServer(app) as server, aiohttp.ClientSession() as http:
-        place = NodeAddress("n1", str(server.make_url("")).rstrip("/"), ("127.0.0.1", 53))
-        await _remove_writes(TargetCluster(http, [place]), lines.append)
-    assert seen == asked
-    assert [line.rpartition(": ")[2] for line in lines] == said
+        address = NodeAddress("n1", str(server.make_url("")).rstrip("/"), ("127.0.0.1", 53))
+        await _remove_writes(TargetCluster(http, [address]), lines.append)
+    assert limits == expected_limits
+    assert [line.rpartition(": ")[2] for line in lines] == expected_errors

@@ -1,4 +1,4 @@
-"""Lines of an engine's stream of events."""
+"""Parsing of an engine's event stream."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def line(**fields: Any) -> bytes:
     return json.dumps(fields).encode()
 
 
-def test_an_event_of_a_container_says_which_and_whether_it_is_ours() -> None:
+def test_container_event_has_id_and_label_flag() -> None:
     attributes = {"name": "web", "discovery.service": "web"}
     assert parse_event(line(Type="container", Action="start", Actor={"ID": "c1", "Attributes": attributes})) == Event(
         "start", "c1", True
@@ -24,29 +24,29 @@ def test_an_event_of_a_container_says_which_and_whether_it_is_ours() -> None:
     )
 
 
-def test_a_signal_is_told_as_a_number() -> None:
+def test_kill_event_has_signal_number() -> None:
     attributes = {"discovery.service": "web", "signal": "15"}
-    found = parse_event(line(Type="container", Action="kill", Actor={"ID": "c1", "Attributes": attributes}))
-    assert found == Event("kill", "c1", True, 15)
+    event = parse_event(line(Type="container", Action="kill", Actor={"ID": "c1", "Attributes": attributes}))
+    assert event == Event("kill", "c1", True, 15)
 
 
 @pytest.mark.parametrize("signal", ["9" * 4301, "-1", "\u00b2", "SIGNONE"])
-def test_a_label_that_is_named_signal_cuts_no_stream(signal: str) -> None:
-    """Labels stand among the attributes of each event."""
+def test_label_named_signal_does_not_break_parsing(signal: str) -> None:
+    """Labels appear among the attributes of every event."""
     attributes = {"discovery.service": "web", "signal": signal}
-    found = parse_event(line(Type="container", Action="start", Actor={"ID": "c1", "Attributes": attributes}))
-    assert found == Event("start", "c1", True, 0)
+    event = parse_event(line(Type="container", Action="start", Actor={"ID": "c1", "Attributes": attributes}))
+    assert event == Event("start", "c1", True, 0)
 
 
 @pytest.mark.parametrize(
     "actor",
     [
-        {"ID": "n1", "Attributes": {"container": "c1", "name": "front", "type": "bridge"}},  # as Docker says it
-        {"ID": "c1", "Attributes": {"name": "web", "image": "", "podId": ""}},  # as Podman does
+        {"ID": "n1", "Attributes": {"container": "c1", "name": "front", "type": "bridge"}},  # Docker
+        {"ID": "c1", "Attributes": {"name": "web", "image": "", "podId": ""}},  # Podman
     ],
 )
 @pytest.mark.parametrize("action", ["connect", "disconnect"])
-def test_a_network_that_came_or_went_is_a_matter_of_its_container(actor: dict[str, Any], action: str) -> None:
+def test_network_event_is_attributed_to_its_container(actor: dict[str, Any], action: str) -> None:
     assert parse_event(line(Type="network", Action=action, Actor=actor)) == Event(f"network {action}", "c1", None)
 
 
@@ -62,5 +62,5 @@ def test_a_network_that_came_or_went_is_a_matter_of_its_container(actor: dict[st
         b"[" * 100_000,
     ],
 )
-def test_what_is_no_matter_of_a_container_is_none(text: bytes) -> None:
+def test_malformed_or_unrelated_line_is_ignored(text: bytes) -> None:
     assert parse_event(text) is None

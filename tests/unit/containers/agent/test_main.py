@@ -1,4 +1,4 @@
-"""The agent as a whole, in this process: what its listener tells, and how it ends."""
+"""The whole agent, run in this process: its HTTP listener, its options and how it exits."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from harness.fakes.container_engine import FakeEngine
 
 
 @pytest.fixture
-async def running(tmp_path: Path) -> AsyncIterator[Agent]:
-    """An agent of an engine with one container of ours, without a registry."""
+async def running_agent(tmp_path: Path) -> AsyncIterator[Agent]:
+    """An agent whose engine has one valid and one invalid container, and whose registry is unreachable."""
     async with FakeEngine(tmp_path / "engine.sock") as engine:
         state = {"Status": "running", "Pid": os.getpid(), "StartedAt": "1"}
         engine.containers[ID] = inspection(State=state)
@@ -44,29 +44,29 @@ async def running(tmp_path: Path) -> AsyncIterator[Agent]:
 async def get(agent: Agent, path: str) -> Any:
     assert agent.listen_address is not None
     host, port = agent.listen_address
-    async with aiohttp.ClientSession() as session, session.get(f"http://{host}:{port}{path}") as answer:
-        assert answer.status == 200
-        return await (answer.json() if answer.content_type == "application/json" else answer.text())
+    async with aiohttp.ClientSession() as session, session.get(f"http://{host}:{port}{path}") as response:
+        assert response.status == 200
+        return await (response.json() if response.content_type == "application/json" else response.text())
 
 
-async def test_its_listener_tells_what_it_sees(running: Agent) -> None:
-    path = running._settings.engines[0].removeprefix("unix://")
-    health = await get(running, "/healthz")
+async def test_listener_serves_health_events_and_metrics(running_agent: Agent) -> None:
+    path = running_agent._settings.engines[0].removeprefix("unix://")
+    health = await get(running_agent, "/healthz")
     assert health == {"engines": {path: {"listed": True, "living": 2}}, "registered": 0, "registry": False}
     kinds: set[str] = set()
     async with asyncio.timeout(30):
         while not {"engine_up", "refused", "registry_away"} <= kinds:
-            kinds = {one["kind"] for one in (await get(running, "/events"))["events"]}
+            kinds = {event["kind"] for event in (await get(running_agent, "/events"))["events"]}
             await asyncio.sleep(0.01)
-    metrics = await get(running, "/metrics")
+    metrics = await get(running_agent, "/metrics")
     assert f'discovery_containers_engine_up{{engine="{path}"}} 1.0' in metrics
     assert "discovery_containers_refused 1.0" in metrics
     assert "discovery_containers_registry_up 0.0" in metrics
 
 
-async def test_what_a_task_raises_ends_the_agent_rather_than_being_lost(tmp_path: Path) -> None:
+async def test_background_task_exception_terminates_agent(tmp_path: Path) -> None:
     async def fail() -> None:
-        raise KeyError("a fault of ours")
+        raise KeyError("internal error")
 
     agent = Agent(Settings((f"unix://{tmp_path}/none",), ("http://127.0.0.1:1",), "h1"))
     agent._tasks.start(fail())
@@ -75,50 +75,50 @@ async def test_what_a_task_raises_ends_the_agent_rather_than_being_lost(tmp_path
 
 
 @pytest.mark.parametrize("url", ["tcp://127.0.0.1:2375", "unix://relative", "unix:///", "/run/docker.sock"])
-def test_an_engine_is_a_unix_socket(url: str) -> None:
+def test_engine_url_must_be_a_unix_socket(url: str) -> None:
     assert "unix:///path/to/socket" in validate_settings(Settings((url,), (), "h1"))[0]
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected"),
     [
         ([], "Missing option '--engine'"),
-        (["--engine", "tcp://127.0.0.1:2375"], "is no engine: write unix:///path/to/socket"),
+        (["--engine", "tcp://127.0.0.1:2375"], "invalid engine URL 'tcp://127.0.0.1:2375': use unix:///path/to/socket"),
         (["--engine", "unix:///d", "--host-address", "0.0.0.0"], "must not be the unspecified address"),
         (["--engine", "unix:///d", "--host-address", "host"], "must be an IPv4 or IPv6 address"),
         (["--engine", "unix:///d", "--listen", "9100"], "must be an IP address and a port"),
         (["--engine", "unix:///d", "--ttl", "0.1"], "ttl must be 1 s to 24 h"),
         (["--engine", "unix:///d", "--namespace", "a_b"], "namespace must be"),
-        (["--engine", "unix:///d", "--server", "ftp://x"], "is no server"),
+        (["--engine", "unix:///d", "--server", "ftp://x"], "is not a server URL"),
     ],
 )
-def test_an_option_that_makes_no_sense_is_named_before_anything_starts(options: list[str], said: str) -> None:
-    done = CliRunner().invoke(group, ["agent", *options])
-    assert done.exit_code == 2
-    assert said in " ".join(done.output.replace("│", " ").split())
+def test_invalid_option_is_a_usage_error(options: list[str], expected: str) -> None:
+    result = CliRunner().invoke(group, ["agent", *options])
+    assert result.exit_code == 2
+    assert expected in " ".join(result.output.replace("│", " ").split())
 
 
-def test_its_options_are_its_settings_and_the_token_stays_in_its_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    token, given = tmp_path / "token", list[Settings]()
+def test_options_become_settings_and_token_stays_in_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    token, captured = tmp_path / "token", list[Settings]()
     token.write_text("web.secret")
     monkeypatch.setattr("discovery.cli.daemon.agent.log.setup", lambda *_, **__: None)
-    monkeypatch.setattr("discovery.containers.agent.main.run", lambda settings, ready: given.append(settings))
-    line = ["--engine", "unix:///d", "--host", "h", "--token-file", str(token), "--log-format", "json"]
-    done = CliRunner().invoke(group, ["agent", *line, "--log-level", "error"])
-    assert done.exit_code == 0, done.output
-    [found] = given
-    assert (found.host, found.token, found.token_file) == ("h", "", str(token))
-    assert (found.log_format, found.log_level) == ("json", "error")
+    monkeypatch.setattr("discovery.containers.agent.main.run", lambda settings, ready: captured.append(settings))
+    arguments = ["--engine", "unix:///d", "--host", "h", "--token-file", str(token), "--log-format", "json"]
+    result = CliRunner().invoke(group, ["agent", *arguments, "--log-level", "error"])
+    assert result.exit_code == 0, result.output
+    [actual] = captured
+    assert (actual.host, actual.token, actual.token_file) == ("h", "", str(token))
+    assert (actual.log_format, actual.log_level) == ("json", "error")
 
 
-def test_without_an_engine_there_is_nothing_to_do() -> None:
+def test_settings_require_an_engine() -> None:
     assert validate_settings(Settings((), (), "h1"))
     assert not validate_settings(Settings(("unix:///run/docker.sock",), (), "h1"))
 
 
-def test_the_hosts_name_tells_machines_of_one_name_apart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_host_distinguishes_machines_with_same_hostname(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     names = []
     for machine in ("a", "b"):
         (tmp_path / machine).write_text(machine)

@@ -1,4 +1,4 @@
-"""What has to be done for an id: claims of the living against what is held; whatever the order, it ends right."""
+"""The planner: the next action for each instance, and convergence for any order of events."""
 
 from __future__ import annotations
 
@@ -19,103 +19,103 @@ def claim(container: str = "c1", key: Key = WEB, started_at: str = "1", status: 
     return Claim(key, container, container, started_at, body, status)
 
 
-def held(of: Claim, lease: str = "L") -> Registered:
-    return Registered(of.container, lease, 15.0, 1, of.body, of.status)
+def as_registered(source: Claim, lease: str = "L") -> Registered:
+    return Registered(source.container, lease, 15.0, 1, source.body, source.status)
 
 
-def test_what_is_claimed_and_not_held_is_registered() -> None:
-    book = Planner()
-    assert book.set_claims("c1", [claim()]) == {WEB}
-    assert book.next_action(WEB) == Register(claim())
+def test_new_claim_is_registered() -> None:
+    planner = Planner()
+    assert planner.set_claims("c1", [claim()]) == {WEB}
+    assert planner.next_action(WEB) == Register(claim())
 
 
-def test_nothing_is_to_be_done_for_what_is_held_as_claimed() -> None:
-    book = Planner()
-    book.set_claims("c1", [claim()])
-    book.mark_registered(WEB, held(claim()))
-    assert book.next_action(WEB) is None
-    assert book.set_claims("c1", [claim()]) == set()
+def test_matching_registration_needs_no_action() -> None:
+    planner = Planner()
+    planner.set_claims("c1", [claim()])
+    planner.mark_registered(WEB, as_registered(claim()))
+    assert planner.next_action(WEB) is None
+    assert planner.set_claims("c1", [claim()]) == set()
 
 
-def test_a_change_of_the_status_alone_is_no_new_registration() -> None:
-    book = Planner()
-    book.mark_registered(WEB, held(claim()))
-    book.set_claims("c1", [claim(status="draining")])
-    assert book.next_action(WEB) == SetStatus(claim(status="draining"), held(claim()))
-    book.set_claims("c1", [claim(address="new", status="draining")])
-    assert isinstance(book.next_action(WEB), Update)
+def test_status_change_alone_uses_set_status() -> None:
+    planner = Planner()
+    planner.mark_registered(WEB, as_registered(claim()))
+    planner.set_claims("c1", [claim(status="draining")])
+    assert planner.next_action(WEB) == SetStatus(claim(status="draining"), as_registered(claim()))
+    planner.set_claims("c1", [claim(address="new", status="draining")])
+    assert isinstance(planner.next_action(WEB), Update)
 
 
-def test_who_died_is_removed_with_the_cause() -> None:
-    book = Planner()
-    book.set_claims("c1", [claim()])
-    book.mark_registered(WEB, held(claim()))
-    assert book.set_claims("c1", [], Cause(DIED, "exit 1")) == {WEB}
-    assert book.next_action(WEB) == Remove(held(claim()), Cause(DIED, "exit 1"))
-    assert book.mark_lost(WEB, "L")
-    assert book.next_action(WEB) is None
+def test_exited_container_is_removed_with_cause() -> None:
+    planner = Planner()
+    planner.set_claims("c1", [claim()])
+    planner.mark_registered(WEB, as_registered(claim()))
+    assert planner.set_claims("c1", [], Cause(DIED, "exit 1")) == {WEB}
+    assert planner.next_action(WEB) == Remove(as_registered(claim()), Cause(DIED, "exit 1"))
+    assert planner.mark_lost(WEB, "L")
+    assert planner.next_action(WEB) is None
 
 
-def test_who_dies_while_being_registered_is_removed_with_the_cause() -> None:
-    book = Planner()
-    book.set_claims("c1", [claim()])
-    assert book.next_action(WEB) == Register(claim())
-    book.set_claims("c1", [], Cause(DIED, "exit 1"))
-    book.mark_registered(WEB, held(claim()))  # the answer comes after the death
-    assert book.next_action(WEB) == Remove(held(claim()), Cause(DIED, "exit 1"))
-    book.mark_lost(WEB, "L")
-    book.set_claims("c1", [claim()])
-    book.mark_registered(WEB, held(claim()))
-    book.set_claims("c1", [])
-    assert book.next_action(WEB) == Remove(held(claim()), Cause()), "of its earlier life nothing is remembered"
+def test_exit_during_registration_is_removed_with_cause() -> None:
+    planner = Planner()
+    planner.set_claims("c1", [claim()])
+    assert planner.next_action(WEB) == Register(claim())
+    planner.set_claims("c1", [], Cause(DIED, "exit 1"))
+    planner.mark_registered(WEB, as_registered(claim()))  # the response arrives after the exit
+    assert planner.next_action(WEB) == Remove(as_registered(claim()), Cause(DIED, "exit 1"))
+    planner.mark_lost(WEB, "L")
+    planner.set_claims("c1", [claim()])
+    planner.mark_registered(WEB, as_registered(claim()))
+    planner.set_claims("c1", [])
+    assert planner.next_action(WEB) == Remove(as_registered(claim()), Cause()), "the old cause must be forgotten"
 
 
-def test_of_who_dies_before_a_registration_that_fails_nothing_is_remembered() -> None:
-    book = Planner()
-    book.set_claims("c1", [claim()])
-    assert book.next_action(WEB) == Register(claim())
-    book.set_claims("c1", [], Cause(DIED, "exit 1"))
-    assert book.next_action(WEB) is None
-    book.mark_registered(WEB, held(claim()))
-    assert book.next_action(WEB) == Remove(held(claim()), Cause())
+def test_cause_is_forgotten_when_registration_fails() -> None:
+    planner = Planner()
+    planner.set_claims("c1", [claim()])
+    assert planner.next_action(WEB) == Register(claim())
+    planner.set_claims("c1", [], Cause(DIED, "exit 1"))
+    assert planner.next_action(WEB) is None
+    planner.mark_registered(WEB, as_registered(claim()))
+    assert planner.next_action(WEB) == Remove(as_registered(claim()), Cause())
 
 
-def test_of_two_that_claim_an_id_the_holder_keeps_it_and_the_other_gets_it_after_him() -> None:
-    book = Planner()
-    book.set_claims("c2", [claim("c2", started_at="2")])
-    book.mark_registered(WEB, held(claim("c2")))
-    book.set_claims("c1", [claim("c1", started_at="1")])
-    assert book.next_action(WEB) is None
-    assert [loser.container for loser in book.rejected_claims(WEB)] == ["c1"]
-    book.set_claims("c2", [], Cause(DIED, "x"))
-    assert isinstance(book.next_action(WEB), Remove)
-    book.mark_lost(WEB, "L")
-    assert book.next_action(WEB) == Register(claim("c1"))
+def test_holder_keeps_contested_id_until_it_exits() -> None:
+    planner = Planner()
+    planner.set_claims("c2", [claim("c2", started_at="2")])
+    planner.mark_registered(WEB, as_registered(claim("c2")))
+    planner.set_claims("c1", [claim("c1", started_at="1")])
+    assert planner.next_action(WEB) is None
+    assert [loser.container for loser in planner.rejected_claims(WEB)] == ["c1"]
+    planner.set_claims("c2", [], Cause(DIED, "x"))
+    assert isinstance(planner.next_action(WEB), Remove)
+    planner.mark_lost(WEB, "L")
+    assert planner.next_action(WEB) == Register(claim("c1"))
 
 
-def test_of_two_that_hold_nothing_who_was_started_first_gets_it() -> None:
-    book = Planner()
-    book.set_claims("c2", [claim("c2", started_at="2")])
-    book.set_claims("c1", [claim("c1", started_at="1")])
-    assert book.next_action(WEB) == Register(claim("c1", started_at="1"))
+def test_oldest_container_wins_free_id() -> None:
+    planner = Planner()
+    planner.set_claims("c2", [claim("c2", started_at="2")])
+    planner.set_claims("c1", [claim("c1", started_at="1")])
+    assert planner.next_action(WEB) == Register(claim("c1", started_at="1"))
 
 
-def test_word_of_an_older_lease_takes_nothing_away() -> None:
-    book = Planner()
-    book.mark_registered(WEB, held(claim(), "new"))
-    assert not book.mark_lost(WEB, "old")
-    assert book.registered[WEB].lease == "new"
+def test_loss_of_older_lease_is_ignored() -> None:
+    planner = Planner()
+    planner.mark_registered(WEB, as_registered(claim(), "new"))
+    assert not planner.mark_lost(WEB, "old")
+    assert planner.registered[WEB].lease == "new"
 
 
 class Registry(RuleBasedStateMachine):
-    """Containers come, change and go; the registry loses things; at the end of each turn all is carried out."""
+    """A model in which containers start, change and exit, and the registry loses instances."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.book = Planner()
+        self.planner = Planner()
         self.claims: dict[str, list[Claim]] = {}
         self.registered: dict[Key, Registered] = {}
-        self.open: set[Key] = set()
+        self.pending: set[Key] = set()
         self.leases = 0
 
     @rule(
@@ -129,48 +129,48 @@ class Registry(RuleBasedStateMachine):
         self.claims[container] = [
             claim(container, ("d", "s", id), started, status, address=address) for id in sorted(ids)
         ]
-        self.open |= self.book.set_claims(container, self.claims[container], Cause(DIED, container))
+        self.pending |= self.planner.set_claims(container, self.claims[container], Cause(DIED, container))
 
     @rule(id=st.sampled_from(["a", "b", "c"]))
     def lose(self, id: str) -> None:
         key = ("d", "s", id)
-        gone = self.registered.pop(key, None)
-        if gone is not None and self.book.mark_lost(key, gone.lease):
-            self.open.add(key)
+        lost = self.registered.pop(key, None)
+        if lost is not None and self.planner.mark_lost(key, lost.lease):
+            self.pending.add(key)
 
     @rule(steps=st.integers(0, 4))
     def work(self, steps: int) -> None:
         for _ in range(steps):
-            for key in sorted(self.open):
+            for key in sorted(self.pending):
                 self.step(key)
 
     def step(self, key: Key) -> None:
-        action = self.book.next_action(key)
+        action = self.planner.next_action(key)
         if action is None:
-            self.open.discard(key)
+            self.pending.discard(key)
         elif isinstance(action, Remove):
             assert self.registered.pop(key) == action.current
-            self.book.mark_lost(key, action.current.lease)
+            self.planner.mark_lost(key, action.current.lease)
         else:
             assert isinstance(action, Register) == (key not in self.registered)
             self.leases += isinstance(action, Register)
             lease = f"L{self.leases}" if isinstance(action, Register) else action.current.lease
-            self.registered[key] = msgspec.structs.replace(held(action.claim), lease=lease)
-            self.book.mark_registered(key, self.registered[key])
+            self.registered[key] = msgspec.structs.replace(as_registered(action.claim), lease=lease)
+            self.planner.mark_registered(key, self.registered[key])
 
     @invariant()
-    def the_book_knows_what_is_registered(self) -> None:
-        assert self.book.registered == self.registered
+    def planner_matches_registry(self) -> None:
+        assert self.planner.registered == self.registered
 
     @invariant()
-    def all_is_right_once_nothing_is_to_be_done(self) -> None:
-        if any(self.book.next_action(key) is not None for key in self.open):
+    def registry_matches_claims_when_idle(self) -> None:
+        if any(self.planner.next_action(key) is not None for key in self.pending):
             return
-        wanted = {one.key for claims in self.claims.values() for one in claims}
-        assert set(self.registered) == wanted
-        for key, found in self.registered.items():
-            owner = next(one for one in self.claims[found.container] if one.key == key)
-            assert (owner.body, owner.status) == (found.body, found.status)
+        claimed = {item.key for claims in self.claims.values() for item in claims}
+        assert set(self.registered) == claimed
+        for key, registration in self.registered.items():
+            owner = next(item for item in self.claims[registration.container] if item.key == key)
+            assert (owner.body, owner.status) == (registration.body, registration.status)
 
 
 Registry.TestCase.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)

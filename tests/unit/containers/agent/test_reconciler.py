@@ -1,4 +1,4 @@
-"""The desk against a registry of a few lines: whatever fails or is contended, it ends as the containers are."""
+"""The reconciler against a fake registry: it converges despite failures and conflicts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from discovery.client.async_http import Response, Unreachable
-from discovery.containers.agent import reconciler as room
+from discovery.containers.agent import reconciler as reconciler_module
 from discovery.containers.agent.plan import DIED, Cause
 from discovery.containers.agent.reconciler import Reconciler
 from discovery.containers.agent.tasks import BackgroundTasks
@@ -29,318 +29,323 @@ def claim(
     return Claim(("default", "web", id or container), container, container, "1", body, status)
 
 
-class Registry:
-    """Instances by id, with leases and revisions, as the API keeps them."""
+class FakeRegistry:
+    """A fake registry that stores instances with leases and revisions."""
 
     def __init__(self) -> None:
-        self.nonsense = False
+        self.malformed = False
         self.instances: dict[str, dict[str, Any]] = {}
-        self.asked: list[tuple[str, str, dict[str, Any]]] = []
-        self.away = False
-        self.old = False  # knows no ?reason=
+        self.requests: list[tuple[str, str, dict[str, Any]]] = []
+        self.unreachable = False
+        self.old_version = False  # rejects ?reason=
         self.revision = 0
 
-    def names(self, method: str) -> list[str]:
-        return [path for asked, path, _ in self.asked if asked == method]
+    def paths(self, method: str) -> list[str]:
+        return [path for request_method, path, _ in self.requests if request_method == method]
 
-    def put(self, one: Claim, lease: str = "") -> dict[str, Any]:
-        """Somebody registers."""
+    def put(self, source: Claim, lease: str = "") -> dict[str, Any]:
+        """Register an instance directly, as another client would."""
         self.revision += 1
         lease = lease or f"L{self.revision}"
-        found = {
-            **one.body, "namespace": "default", "service": "web", "id": one.key[2], "status": one.status,
-            "lease": {"id": lease, "ttl": one.body["ttl"]}, "revision": self.revision,
+        instance = {
+            **source.body, "namespace": "default", "service": "web", "id": source.key[2], "status": source.status,
+            "lease": {"id": lease, "ttl": source.body["ttl"]}, "revision": self.revision,
         }  # fmt: skip
-        self.instances[one.key[2]] = found
-        return found
+        self.instances[source.key[2]] = instance
+        return instance
 
     async def send(
         self, method: str, path: str, query: Any = None, body: Any = None, *, timeout_s: float = 1
     ) -> Response:
         await asyncio.sleep(0)
         query = {name: value for name, value in (query or {}).items() if value is not None}
-        self.asked.append((method, path.rpartition("/")[2], query))
-        if self.away:
-            raise Unreachable("nobody answers")
-        if self.nonsense:
+        self.requests.append((method, path.rpartition("/")[2], query))
+        if self.unreachable:
+            raise Unreachable("no server responded")
+        if self.malformed:
             return Response(200, {"welcome": "here"}, "s")
         if path.endswith("/heartbeats"):
-            return self.beats(body["instances"])
+            return self.heartbeats(body["instances"])
         parts = path.split("/")
         id = parts[8]
-        answer: Callable[..., Response] = getattr(
+        handler: Callable[..., Response] = getattr(
             self, f"{method.lower()}_{'status' if path.endswith('/status') else 'instance'}"
         )
-        return answer(id, query, body)
+        return handler(id, query, body)
 
-    def beats(self, items: list[list[str]]) -> Response:
-        found = {"renewed": 0, "missing": [], "conflict": []}
+    def heartbeats(self, items: list[list[str]]) -> Response:
+        result = {"renewed": 0, "missing": [], "conflict": []}
         for namespace, service, id, lease in items:
-            there = self.instances.get(id)
-            kind = "missing" if there is None else "conflict" if there["lease"]["id"] != lease else ""
+            existing = self.instances.get(id)
+            kind = "missing" if existing is None else "conflict" if existing["lease"]["id"] != lease else ""
             if kind:
-                found[kind].append([namespace, service, id])  # type: ignore[attr-defined]
-        return Response(200, found, "s")
+                result[kind].append([namespace, service, id])  # type: ignore[attr-defined]
+        return Response(200, result, "s")
 
     def put_instance(self, id: str, query: Any, body: Any) -> Response:
-        there = self.instances.get(id)
-        if query["if_revision"] != (there["revision"] if there else 0):
+        existing = self.instances.get(id)
+        if query["if_revision"] != (existing["revision"] if existing else 0):
             return Response(412, {"detail": "moved"}, "s")
         if body["addresses"] == ["bad"]:
             return Response(400, {"errors": [{"field": "addresses[0]", "rule": "must be an address"}]}, "s")
-        one = Claim(
+        source = Claim(
             ("default", "web", id), "", "", "", {k: v for k, v in body.items() if k != "status"}, body["status"]
         )
-        same = there is not None and there["lease"]["id"] == query.get("lease")
-        return Response(200 if there else 201, self.put(one, there["lease"]["id"] if there and same else ""), "s")
+        same = existing is not None and existing["lease"]["id"] == query.get("lease")
+        return Response(
+            200 if existing else 201, self.put(source, existing["lease"]["id"] if existing and same else ""), "s"
+        )
 
     def get_instance(self, id: str, query: Any, body: Any) -> Response:
-        there = self.instances.get(id)
-        return Response(200, there, "s") if there else Response(404, {}, "s")
+        existing = self.instances.get(id)
+        return Response(200, existing, "s") if existing else Response(404, {}, "s")
 
     def put_status(self, id: str, query: Any, body: Any) -> Response:
-        there = self.instances.get(id)
-        if there is None or there["lease"]["id"] != query["lease"]:
-            return Response(409 if there else 404, {}, "s")
+        existing = self.instances.get(id)
+        if existing is None or existing["lease"]["id"] != query["lease"]:
+            return Response(409 if existing else 404, {}, "s")
         self.revision += 1
-        there.update(status=body["status"], revision=self.revision)
-        return Response(200, there, "s")
+        existing.update(status=body["status"], revision=self.revision)
+        return Response(200, existing, "s")
 
     def delete_instance(self, id: str, query: Any, body: Any) -> Response:
-        if self.old and "reason" in query:
+        if self.old_version and "reason" in query:
             return Response(400, {"errors": [{"field": "reason", "rule": "is not known here"}]}, "s")
-        there = self.instances.get(id)
-        if there is not None and there["lease"]["id"] != query["lease"]:
+        existing = self.instances.get(id)
+        if existing is not None and existing["lease"]["id"] != query["lease"]:
             return Response(409, {}, "s")
         self.instances.pop(id, None)
         return Response(204, None, "s")
 
-    async def listed(self, meta: str) -> list[dict[str, Any]]:
-        if self.away:
-            raise Unreachable("nobody answers")
+    async def list_instances(self, meta: str) -> list[dict[str, Any]]:
+        if self.unreachable:
+            raise Unreachable("no server responded")
         key, _, value = meta.partition("=")
-        return [one for one in self.instances.values() if one["meta"].get(key) == value]
+        return [instance for instance in self.instances.values() if instance["meta"].get(key) == value]
 
 
 @pytest.fixture(autouse=True)
-def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(room, "RETRY_S_MIN", 0.001)
-    monkeypatch.setattr(room, "RETRY_S_MAX", 0.01)
-    monkeypatch.setattr(room, "ID_TAKEN_RETRY_S", 0.01)
+def fast_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reconciler_module, "RETRY_S_MIN", 0.001)
+    monkeypatch.setattr(reconciler_module, "RETRY_S_MAX", 0.01)
+    monkeypatch.setattr(reconciler_module, "ID_TAKEN_RETRY_S", 0.01)
 
 
 @pytest.fixture
-def registry() -> Registry:
-    return Registry()
+def registry() -> FakeRegistry:
+    return FakeRegistry()
 
 
 @pytest.fixture
-async def desk(registry: Registry) -> Any:
+async def reconciler(registry: FakeRegistry) -> Any:
     tasks = BackgroundTasks()
-    made = Reconciler(registry, "h1", Telemetry(), tasks)  # type: ignore[arg-type]
-    tasks.start(made.run_heartbeats())
-    yield made
+    instance = Reconciler(registry, "h1", Telemetry(), tasks)  # type: ignore[arg-type]
+    tasks.start(instance.run_heartbeats())
+    yield instance
     tasks.close()
 
 
 async def until(condition: Callable[[], Any]) -> None:
-    """Wait for a condition, generously."""
+    """Wait until the condition holds."""
     async with asyncio.timeout(30):
         while not condition():
             await asyncio.sleep(0.001)
 
 
-def told(desk: Reconciler, kind: str) -> list[str]:
-    return [one["detail"] for one in desk._telemetry.recent_events if one["kind"] == kind]
+def event_details(reconciler: Reconciler, kind: str) -> list[str]:
+    return [event["detail"] for event in reconciler._telemetry.recent_events if event["kind"] == kind]
 
 
-async def test_a_claim_is_registered_only_where_nobody_is(desk: Reconciler, registry: Registry) -> None:
-    desk.set_claims("c1", [claim()])
-    await until(lambda: desk.planner.registered)
-    assert registry.asked[0] == ("PUT", "c1", {"if_revision": 0})
-    assert desk.planner.registered[WEB].lease == "L1"
+async def test_registration_requires_free_id(reconciler: Reconciler, registry: FakeRegistry) -> None:
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
+    assert registry.requests[0] == ("PUT", "c1", {"if_revision": 0})
+    assert reconciler.planner.registered[WEB].lease == "L1"
 
 
-async def test_a_death_is_told_with_its_cause_and_under_the_lease(desk: Reconciler, registry: Registry) -> None:
-    desk.set_claims("c1", [claim()])
-    await until(lambda: desk.planner.registered)
-    desk.set_claims("c1", [], Cause(DIED, "exit 137, OOM killed"))
-    await until(lambda: not desk.planner.registered)
-    assert registry.asked[-1] == (
+async def test_deregistration_sends_cause_and_lease(reconciler: Reconciler, registry: FakeRegistry) -> None:
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
+    reconciler.set_claims("c1", [], Cause(DIED, "exit 137, OOM killed"))
+    await until(lambda: not reconciler.planner.registered)
+    assert registry.requests[-1] == (
         "DELETE", "c1", {"lease": "L1", "reason": "container_died", "detail": "exit 137, OOM killed"},
     )  # fmt: skip
     assert registry.instances == {}
 
 
-async def test_a_server_that_knows_no_reason_is_told_without(desk: Reconciler, registry: Registry) -> None:
-    registry.old = True
-    desk.set_claims("c1", [claim()])
-    await until(lambda: desk.planner.registered)
-    desk.set_claims("c1", [], Cause(DIED, "exit 1"))
+async def test_deregistration_omits_reason_for_older_server(reconciler: Reconciler, registry: FakeRegistry) -> None:
+    registry.old_version = True
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
+    reconciler.set_claims("c1", [], Cause(DIED, "exit 1"))
     await until(lambda: not registry.instances)
-    assert registry.asked[-1] == ("DELETE", "c1", {"lease": "L1"})
+    assert registry.requests[-1] == ("DELETE", "c1", {"lease": "L1"})
 
 
-async def test_a_change_of_status_alone_keeps_the_registration(desk: Reconciler, registry: Registry) -> None:
-    desk.set_claims("c1", [claim()])
-    await until(lambda: desk.planner.registered)
-    desk.set_claims("c1", [claim(status="draining")])
+async def test_status_and_address_changes_keep_the_lease(reconciler: Reconciler, registry: FakeRegistry) -> None:
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
+    reconciler.set_claims("c1", [claim(status="draining")])
     await until(lambda: registry.instances["c1"]["status"] == "draining")
-    desk.set_claims("c1", [claim(status="ready", address="10.0.0.8")])
+    reconciler.set_claims("c1", [claim(status="ready", address="10.0.0.8")])
     await until(lambda: registry.instances["c1"]["addresses"] == ["10.0.0.8"])
     assert registry.instances["c1"]["lease"]["id"] == "L1"
 
 
-async def test_a_status_that_changes_all_the_time_postpones_no_heartbeat(desk: Reconciler, registry: Registry) -> None:
-    desk.set_claims("c1", [claim()])
-    await until(lambda: desk.planner.registered)
+async def test_flapping_status_does_not_postpone_heartbeats(reconciler: Reconciler, registry: FakeRegistry) -> None:
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
     statuses = itertools.cycle(("not_ready", "ready"))
     async with asyncio.timeout(10):
-        while not registry.names("POST"):
+        while not registry.paths("POST"):
             status = next(statuses)
-            desk.set_claims("c1", [claim(status=status)])
-            await until(lambda status=status: desk.planner.registered[WEB].status == status)  # type: ignore[misc]
+            reconciler.set_claims("c1", [claim(status=status)])
+            await until(lambda status=status: reconciler.planner.registered[WEB].status == status)  # type: ignore[misc]
 
 
-async def test_who_comes_back_takes_up_his_own_registration_without_a_gap(desk: Reconciler, registry: Registry) -> None:
+async def test_restarted_agent_adopts_its_registration_without_gap(
+    reconciler: Reconciler, registry: FakeRegistry
+) -> None:
     registry.put(claim(), "old")
-    desk.set_claims("c1", [claim()])
-    await until(lambda: desk.planner.registered)
-    assert desk.planner.registered[WEB].lease == "old"
-    assert registry.names("DELETE") == []
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
+    assert reconciler.planner.registered[WEB].lease == "old"
+    assert registry.paths("DELETE") == []
 
 
-async def test_a_dead_predecessor_of_this_engine_makes_room_at_once(desk: Reconciler, registry: Registry) -> None:
+async def test_exited_predecessor_on_same_engine_is_replaced(reconciler: Reconciler, registry: FakeRegistry) -> None:
     registry.put(claim("c0", id="web-0"))
-    desk.set_claims("c1", [claim("c1", id="web-0")])
+    reconciler.set_claims("c1", [claim("c1", id="web-0")])
     await until(lambda: registry.instances.get("web-0", {"meta": {}})["meta"].get("container.id") == "c1")
-    assert [query["reason"] for method, _, query in registry.asked if method == "DELETE"] == ["container_died"]
+    assert [query["reason"] for method, _, query in registry.requests if method == "DELETE"] == ["container_died"]
 
 
-async def test_after_a_restart_the_second_of_two_that_live_is_still_the_second(
-    desk: Reconciler, registry: Registry
+async def test_restarted_agent_keeps_previous_holder_of_contested_id(
+    reconciler: Reconciler, registry: FakeRegistry
 ) -> None:
     registry.put(claim("c2", id="web-0"), "old")
-    desk.set_claims("c1", [claim("c1", id="web-0")])
-    desk.set_claims("c2", [claim("c2", id="web-0")])
-    await until(lambda: desk.planner.registered)
-    await until(lambda: not desk._wakeups)
+    reconciler.set_claims("c1", [claim("c1", id="web-0")])
+    reconciler.set_claims("c2", [claim("c2", id="web-0")])
+    await until(lambda: reconciler.planner.registered)
+    await until(lambda: not reconciler._wakeups)
     assert registry.instances["web-0"]["meta"]["container.id"] == "c2"
-    assert desk.planner.registered["default", "web", "web-0"].lease == "old"
+    assert reconciler.planner.registered["default", "web", "web-0"].lease == "old"
 
 
-async def test_an_id_of_another_host_is_not_fought_over_but_taken_when_it_is_free(
-    desk: Reconciler, registry: Registry
-) -> None:
+async def test_id_held_on_another_host_is_taken_only_when_free(reconciler: Reconciler, registry: FakeRegistry) -> None:
     registry.put(claim("c9", id="web-0", host="h2"), "theirs")
-    desk.set_claims("c1", [claim("c1", id="web-0")])
-    await until(lambda: len(registry.names("GET")) > 3)
+    reconciler.set_claims("c1", [claim("c1", id="web-0")])
+    await until(lambda: len(registry.paths("GET")) > 3)
     assert registry.instances["web-0"]["lease"]["id"] == "theirs"
-    assert told(desk, "refused") == ["id web-0 of web belongs to container c9 on host h2"]
+    assert event_details(reconciler, "refused") == [
+        "instance id web-0 of service web is in use by container c9 on host h2"
+    ]
     registry.instances.clear()
-    await until(lambda: desk.planner.registered)
+    await until(lambda: reconciler.planner.registered)
 
 
-async def test_of_two_living_containers_here_the_second_is_refused_and_named(
-    desk: Reconciler, registry: Registry
+async def test_duplicate_id_on_same_host_is_refused_and_reported(
+    reconciler: Reconciler, registry: FakeRegistry
 ) -> None:
-    desk.set_claims("c1", [claim("c1", id="web-0")])
-    await until(lambda: desk.planner.registered)
-    desk.set_claims("c2", [claim("c2", id="web-0")])
-    [refused] = [one for one in desk._telemetry.recent_events if one["kind"] == "refused"]
-    assert (refused["container"], refused["detail"]) == ("c2", "id web-0 of web belongs to container c1, which lives")
-    desk.set_claims("c1", [], Cause(DIED, "x"))
+    reconciler.set_claims("c1", [claim("c1", id="web-0")])
+    await until(lambda: reconciler.planner.registered)
+    reconciler.set_claims("c2", [claim("c2", id="web-0")])
+    [refused] = [event for event in reconciler._telemetry.recent_events if event["kind"] == "refused"]
+    assert refused["container"] == "c2"
+    assert refused["detail"] == "instance id web-0 of service web is in use by running container c1"
+    reconciler.set_claims("c1", [], Cause(DIED, "x"))
     await until(lambda: registry.instances.get("web-0", {"meta": {}})["meta"].get("container.id") == "c2")
 
 
-async def test_a_container_whose_two_ids_are_taken_is_told_of_each_once(desk: Reconciler, registry: Registry) -> None:
-    one, two = claim("c1", id="a"), claim("c1", id="b")
+async def test_each_conflicting_id_is_reported_once(reconciler: Reconciler, registry: FakeRegistry) -> None:
+    first, second = claim("c1", id="a"), claim("c1", id="b")
     for taken in ("a", "b"):
         registry.put(claim("c9", id=taken, host="h2"))
-    desk.set_claims("c1", (one, two))
-    await until(lambda: len(registry.names("GET")) > 8)
-    refused = [event["detail"] for event in desk._telemetry.recent_events if event["kind"] == "refused"]
-    assert sorted(text.split()[1] for text in refused) == ["a", "b"]
+    reconciler.set_claims("c1", (first, second))
+    await until(lambda: len(registry.paths("GET")) > 8)
+    refused = [event["detail"] for event in reconciler._telemetry.recent_events if event["kind"] == "refused"]
+    assert sorted(text.split()[2] for text in refused) == ["a", "b"]
     del registry.instances["a"]
-    await until(lambda: one.key in desk.planner.registered)
-    await until(lambda: len(registry.names("GET")) > 16)
-    assert b"discovery_containers_refused 1.0" in desk._telemetry.exposition(), "the other one still is"
-    assert len([event for event in desk._telemetry.recent_events if event["kind"] == "refused"]) == 2
+    await until(lambda: first.key in reconciler.planner.registered)
+    await until(lambda: len(registry.paths("GET")) > 16)
+    assert b"discovery_containers_refused 1.0" in reconciler._telemetry.exposition(), "the second id is still refused"
+    assert len([event for event in reconciler._telemetry.recent_events if event["kind"] == "refused"]) == 2
 
 
-async def test_what_the_registry_refuses_is_told_once(desk: Reconciler, registry: Registry) -> None:
-    desk.set_claims("c1", [claim(address="bad")])
-    await until(lambda: told(desk, "refused"))
-    assert told(desk, "refused") == ["the registry refuses it: 400 addresses[0] must be an address"]
-    desk.set_claims("c1", [claim(address="10.0.0.7")])
-    await until(lambda: desk.planner.registered)
+async def test_rejected_registration_is_reported_once(reconciler: Reconciler, registry: FakeRegistry) -> None:
+    reconciler.set_claims("c1", [claim(address="bad")])
+    await until(lambda: event_details(reconciler, "refused"))
+    assert event_details(reconciler, "refused") == ["rejected by the registry: 400 addresses[0] must be an address"]
+    reconciler.set_claims("c1", [claim(address="10.0.0.7")])
+    await until(lambda: reconciler.planner.registered)
 
 
-async def test_while_no_server_answers_all_is_kept_and_done_afterwards(desk: Reconciler, registry: Registry) -> None:
+async def test_changes_are_applied_after_registry_outage(reconciler: Reconciler, registry: FakeRegistry) -> None:
     for name in ("c1", "c2"):
-        desk.set_claims(name, [claim(name)])
-    await until(lambda: len(desk.planner.registered) == 2)
-    registry.away = True
-    desk.set_claims("c1", [], Cause(DIED, "x"))
-    desk.set_claims("c3", [claim("c3")])
-    await until(lambda: len(registry.names("DELETE")) > 3 and len(registry.names("POST")) > 3)
-    registry.away = False
+        reconciler.set_claims(name, [claim(name)])
+    await until(lambda: len(reconciler.planner.registered) == 2)
+    registry.unreachable = True
+    reconciler.set_claims("c1", [], Cause(DIED, "x"))
+    reconciler.set_claims("c3", [claim("c3")])
+    await until(lambda: len(registry.paths("DELETE")) > 3 and len(registry.paths("POST")) > 3)
+    registry.unreachable = False
     await until(lambda: set(registry.instances) == {"c2", "c3"})
-    assert len(told(desk, "registry_away")) == 1
+    assert len(event_details(reconciler, "registry_away")) == 1
 
 
-async def test_what_answers_nonsense_is_no_registry_and_tried_again(desk: Reconciler, registry: Registry) -> None:
-    desk.set_claims("c1", [claim()])
-    await until(lambda: desk.planner.registered)
-    registry.nonsense = True
-    desk.set_claims("c2", [claim("c2")])
-    await until(lambda: len(registry.names("PUT")) > 3 and len(registry.names("POST")) > 3)
-    registry.nonsense = False
-    await until(lambda: set(registry.instances) == {"c1", "c2"} and len(desk.planner.registered) == 2)
-    assert "none of a registry" in told(desk, "registry_away")[0]
+async def test_malformed_response_is_retried(reconciler: Reconciler, registry: FakeRegistry) -> None:
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
+    registry.malformed = True
+    reconciler.set_claims("c2", [claim("c2")])
+    await until(lambda: len(registry.paths("PUT")) > 3 and len(registry.paths("POST")) > 3)
+    registry.malformed = False
+    await until(lambda: set(registry.instances) == {"c1", "c2"} and len(reconciler.planner.registered) == 2)
+    assert "malformed response from the registry" in event_details(reconciler, "registry_away")[0]
 
 
-async def test_heartbeats_go_together_and_what_is_missing_is_registered_again(
-    desk: Reconciler, registry: Registry
+async def test_instance_missing_from_heartbeat_is_registered_again(
+    reconciler: Reconciler, registry: FakeRegistry
 ) -> None:
     for name in ("c1", "c2", "c3"):
-        desk.set_claims(name, [claim(name)])
-    await until(lambda: len(desk.planner.registered) == 3)
+        reconciler.set_claims(name, [claim(name)])
+    await until(lambda: len(reconciler.planner.registered) == 3)
     del registry.instances["c2"]
     await until(lambda: set(registry.instances) == {"c1", "c2", "c3"})
     registry.put(claim("c3", host="h2"), "theirs")
-    await until(lambda: told(desk, "refused"))
+    await until(lambda: event_details(reconciler, "refused"))
     assert registry.instances["c3"]["lease"]["id"] == "theirs"
-    puts = len(registry.names("PUT"))
+    puts = len(registry.paths("PUT"))
     assert puts < 20
 
 
-async def test_an_instance_that_moved_meanwhile_is_looked_at_before_it_is_changed(
-    desk: Reconciler, registry: Registry
-) -> None:
-    desk.set_claims("c1", [claim()])
-    await until(lambda: desk.planner.registered)
+async def test_revision_conflict_rereads_instance_before_update(reconciler: Reconciler, registry: FakeRegistry) -> None:
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
     registry.instances["c1"]["revision"] += 5
-    desk.set_claims("c1", [claim(address="10.0.0.8")])
+    reconciler.set_claims("c1", [claim(address="10.0.0.8")])
     await until(lambda: registry.instances["c1"]["addresses"] == ["10.0.0.8"])
-    assert registry.names("GET") == ["c1"]
+    assert registry.paths("GET") == ["c1"]
 
 
-async def test_a_sweep_removes_the_dead_of_this_host_and_engine_only(desk: Reconciler, registry: Registry) -> None:
-    desk.set_claims("c1", [claim()])
-    await until(lambda: desk.planner.registered)
+async def test_sweep_removes_only_exited_containers_of_this_host_and_engine(
+    reconciler: Reconciler, registry: FakeRegistry
+) -> None:
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
     registry.put(claim("dead"))
     registry.put(claim("lives"))
     registry.put(claim("elsewhere", host="h2"))
     other = claim("podman")
     other.body["meta"]["container.engine"] = "/run/p.sock"  # type: ignore[index]
     registry.put(other)
-    assert await desk.sweep([ENGINE], ["lives"]) == 1
+    assert await reconciler.sweep([ENGINE], ["lives"]) == 1
     assert set(registry.instances) == {"c1", "lives", "elsewhere", "podman"}
-    assert registry.asked[-1][2]["reason"] == "container_died"
+    assert registry.requests[-1][2]["reason"] == "container_died"
 
 
 @pytest.mark.parametrize("failures", [1, 2, 5, 50, 5000])
-def test_pauses_grow_and_end_at_a_limit(failures: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backoff_is_bounded(failures: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
-    assert 0.05 <= room.backoff_s(failures) <= 2.0
+    assert 0.05 <= reconciler_module.backoff_s(failures) <= 2.0

@@ -1,4 +1,4 @@
-"""How tasks of the agent wait, and what becomes of what they raise."""
+"""The agent's background tasks: waiting, cancellation and exception propagation."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from discovery.containers.agent.tasks import BackgroundTasks, wait_for_event
 
 
-async def test_who_waits_is_woken_or_told_that_the_time_is_over() -> None:
+async def test_wait_for_event_returns_whether_event_is_set() -> None:
     event = asyncio.Event()
     assert not await wait_for_event(event, 0.01)
     event.set()
@@ -18,15 +18,15 @@ async def test_who_waits_is_woken_or_told_that_the_time_is_over() -> None:
 
 
 @pytest.mark.parametrize("turns", range(6))
-async def test_who_waits_is_cancelled_also_in_the_moment_of_being_woken(turns: int) -> None:
+async def test_wait_for_event_is_cancellable_while_event_is_being_set(turns: int) -> None:
     event = asyncio.Event()
 
-    async def wait_again_and_again() -> None:
+    async def wait_forever() -> None:
         while True:
             await wait_for_event(event, 60)
             event.clear()
 
-    task = asyncio.create_task(wait_again_and_again())
+    task = asyncio.create_task(wait_forever())
     for _ in range(4):
         await asyncio.sleep(0)
     event.set()
@@ -37,12 +37,12 @@ async def test_who_waits_is_cancelled_also_in_the_moment_of_being_woken(turns: i
     assert task.cancelled()
 
 
-async def test_what_a_task_raises_is_heard_by_who_asks() -> None:
+async def test_wait_for_failure_raises_task_exception() -> None:
     async def fail() -> None:
-        raise ValueError("a fault")
+        raise ValueError("task failed")
 
     tasks = BackgroundTasks()
     tasks.start(fail())
-    with pytest.raises(ValueError, match="a fault"):
+    with pytest.raises(ValueError, match="task failed"):
         await asyncio.wait_for(tasks.wait_for_failure(), 30)
     tasks.close()

@@ -1,4 +1,4 @@
-"""A watcher against an engine that falls silent, forgets events and tells two stories; processes are real."""
+"""The engine watcher against a fake engine that hangs, drops events and misreports state. Processes are real."""
 
 from __future__ import annotations
 
@@ -14,68 +14,66 @@ from typing import Any
 
 import pytest
 
-from discovery.containers.agent import engine as engine_room
-from discovery.containers.agent import reconciler as desk_room
-from discovery.containers.agent import watcher as room
+from discovery.containers.agent import engine, reconciler, watcher
 from discovery.containers.agent.plan import NO_CAUSE, Cause
 from discovery.containers.agent.tasks import BackgroundTasks
 from discovery.containers.agent.telemetry import Telemetry
 from discovery.containers.agent.watcher import EngineWatcher
-from discovery.containers.linux import oom
+from discovery.containers.linux import oom, pidfd
 from discovery.containers.model.desired import Claim, Options
 from harness.containers.samples import ID, inspection
 from harness.fakes.container_engine import FakeEngine
 
 
-class Desk:
-    """Notes the last claim of each container: a status, or the cause of its end."""
+class FakeReconciler:
+    """A fake reconciler that records each container's latest status, or the cause of its exit."""
 
     def __init__(self) -> None:
-        self.said: dict[str, str] = {}
+        self.states: dict[str, str] = {}
         self.history: list[tuple[str, str]] = []
         self.addresses: dict[str, Any] = {}
 
-    def claim(self, container: str, claims: Sequence[Claim], cause: Cause = NO_CAUSE) -> None:
-        self.said[container] = claims[0].status if claims else f"{cause.reason}: {cause.detail}"
-        self.history.append((container, self.said[container]))
+    def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause = NO_CAUSE) -> None:
+        self.states[container] = claims[0].status if claims else f"{cause.reason}: {cause.detail}"
+        self.history.append((container, self.states[container]))
         if claims:
             self.addresses[container] = claims[0].body["addresses"]
 
 
-class Stage:
-    """An engine, its watcher, and processes that play containers."""
+class WatcherEnv:
+    """A fake engine, its watcher, and real processes that stand in for containers."""
 
     def __init__(self, path: Path) -> None:
         self.engine = FakeEngine(path)
-        self.desk = Desk()
-        self.teller = Telemetry()
-        self.listings = 0
+        self.reconciler = FakeReconciler()
+        self.telemetry = Telemetry()
+        self.resyncs = 0
         self.tasks = BackgroundTasks()
-        made: Any = self.desk
-        self.watcher = EngineWatcher(self.engine.url, made, Options("h1"), self.teller, self.tasks, self._listed)
+        fake: Any = self.reconciler
+        self.watcher = EngineWatcher(self.engine.url, fake, Options("h1"), self.telemetry, self.tasks, self._on_resync)
         self.processes: list[subprocess.Popen[bytes]] = []
         self.task: asyncio.Task[None] | None = None
 
-    def _listed(self) -> None:
-        self.listings += 1
+    def _on_resync(self) -> None:
+        self.resyncs += 1
 
     def process(self) -> subprocess.Popen[bytes]:
         self.processes.append(subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"]))
         return self.processes[-1]
 
-    def put(self, id: str = ID, pid: int | None = None, **state: Any) -> None:
-        """The engine has a running container, without saying so."""
+    def add_container(self, id: str = ID, pid: int | None = None, **state: Any) -> None:
+        """Add a running container to the engine without emitting an event."""
         pid = self.process().pid if pid is None else pid
-        given = {"Status": "running", "Pid": pid, "StartedAt": "1", **state}
-        self.engine.containers[id] = inspection(Id=id, State=given)
+        full_state = {"Status": "running", "Pid": pid, "StartedAt": "1", **state}
+        self.engine.containers[id] = inspection(Id=id, State=full_state)
 
     def change(self, id: str = ID, **state: Any) -> None:
         self.engine.containers[id]["State"].update(state)
 
     async def start(self) -> None:
-        """Follow, from an engine that stands."""
+        """Start the watcher and wait for its first resync."""
         self.task = asyncio.create_task(self.watcher.run())
-        await self.until(lambda: self.watcher.synced and self.kinds("engine_up"))
+        await self.until(lambda: self.watcher.synced and self.events("engine_up"))
 
     async def until(self, condition: Callable[[], Any]) -> None:
         async with asyncio.timeout(30):
@@ -84,197 +82,195 @@ class Stage:
                     self.task.result()
                 await asyncio.sleep(0.002)
 
-    async def says(self, text: str, id: str = ID) -> None:
-        """Wait until the desk was told that of a container."""
-        await self.until(lambda: self.desk.said.get(id, "").startswith(text))
+    async def wait_for_state(self, text: str, id: str = ID) -> None:
+        """Wait until the container's latest recorded state starts with ``text``."""
+        await self.until(lambda: self.reconciler.states.get(id, "").startswith(text))
 
-    def kinds(self, kind: str) -> list[dict[str, Any]]:
-        return [one for one in self.teller.recent_events if one["kind"] == kind]
+    def events(self, kind: str) -> list[dict[str, Any]]:
+        return [event for event in self.telemetry.recent_events if event["kind"] == kind]
 
 
 @pytest.fixture
-async def stage(tmp_path: Path) -> AsyncIterator[Stage]:
-    made = Stage(tmp_path / "engine.sock")
-    async with made.engine:
-        yield made
-        if made.task is not None:
-            made.task.cancel()
-            await asyncio.gather(made.task, return_exceptions=True)
-        made.tasks.close()
-        made.watcher.close()
-    for process in made.processes:
+async def env(tmp_path: Path) -> AsyncIterator[WatcherEnv]:
+    setup = WatcherEnv(tmp_path / "engine.sock")
+    async with setup.engine:
+        yield setup
+        if setup.task is not None:
+            setup.task.cancel()
+            await asyncio.gather(setup.task, return_exceptions=True)
+        setup.tasks.close()
+        setup.watcher.close()
+    for process in setup.processes:
         process.kill()
         process.wait()
 
 
-async def test_events_are_subscribed_before_the_first_list(stage: Stage) -> None:
-    stage.put()
-    await stage.start()
-    asked = [path for path in stage.engine.requests if path in ("/events", "/containers/json")]
-    assert asked[:2] == ["/events", "/containers/json"]
-    assert stage.desk.said == {ID: "ready"}
+async def test_events_are_subscribed_before_first_list(env: WatcherEnv) -> None:
+    env.add_container()
+    await env.start()
+    paths = [path for path in env.engine.requests if path in ("/events", "/containers/json")]
+    assert paths[:2] == ["/events", "/containers/json"]
+    assert env.reconciler.states == {ID: "ready"}
 
 
-async def test_a_start_is_looked_at_and_registered(stage: Stage) -> None:
-    await stage.start()
-    stage.put()
-    await stage.engine.emit("start", ID)
-    await stage.says("ready")
+async def test_start_event_registers_container(env: WatcherEnv) -> None:
+    await env.start()
+    env.add_container()
+    await env.engine.emit("start", ID)
+    await env.wait_for_state("ready")
 
 
-async def test_once_its_process_is_watched_a_container_is_looked_at_again_as_the_pid_may_be_anothers(
-    stage: Stage,
+async def test_container_is_inspected_again_after_pidfd_is_opened(
+    env: WatcherEnv,
 ) -> None:
-    await stage.start()
-    stage.put()
-    await stage.engine.emit("start", ID)
-    await stage.until(lambda: stage.engine.requests.count(f"/containers/{ID}/json") >= 2)
+    await env.start()
+    env.add_container()
+    await env.engine.emit("start", ID)
+    await env.until(lambda: env.engine.requests.count(f"/containers/{ID}/json") >= 2)
 
 
-async def test_the_kernel_tells_of_a_death_that_the_engine_denies(stage: Stage) -> None:
-    stage.put()
-    await stage.start()
-    stage.processes[0].kill()
-    stage.processes[0].wait()
-    await stage.says("container_died: exit")
-    listings = stage.listings
-    stage.watcher._resync_requested.set()
-    await stage.engine.emit("rename", ID)
-    await stage.until(lambda: stage.listings > listings)
-    assert stage.desk.said[ID].startswith("container_died")
+async def test_pidfd_detects_exit_that_engine_does_not_report(env: WatcherEnv) -> None:
+    env.add_container()
+    await env.start()
+    env.processes[0].kill()
+    env.processes[0].wait()
+    await env.wait_for_state("container_died: exit")
+    resyncs = env.resyncs
+    env.watcher._resync_requested.set()
+    await env.engine.emit("rename", ID)
+    await env.until(lambda: env.resyncs > resyncs)
+    assert env.reconciler.states[ID].startswith("container_died")
 
 
-async def test_who_died_stays_dead_also_when_its_pid_is_anothers_by_now(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
+async def test_exited_container_stays_dead_when_its_pid_is_reused(
+    env: WatcherEnv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stage.put()
-    await stage.start()
-    stage.processes[0].kill()
-    stage.processes[0].wait()
-    await stage.says("container_died")
-    other, watch = stage.process(), room.pids.Watch
-    monkeypatch.setattr(room.pids, "Watch", lambda pid, died: watch(other.pid, died))
-    await stage.watcher._resync()
-    assert stage.desk.said[ID].startswith("container_died")
+    env.add_container()
+    await env.start()
+    env.processes[0].kill()
+    env.processes[0].wait()
+    await env.wait_for_state("container_died")
+    other, watch = env.process(), pidfd.ProcessWatch
+    monkeypatch.setattr(pidfd, "ProcessWatch", lambda pid, on_exit: watch(other.pid, on_exit))
+    await env.watcher._resync()
+    assert env.reconciler.states[ID].startswith("container_died")
 
 
-async def test_a_death_is_told_while_the_engine_is_silent(stage: Stage) -> None:
-    stage.put()
-    await stage.start()
-    stage.engine.responsive.clear()
-    stage.processes[0].send_signal(signal.SIGTERM)
-    stage.processes[0].wait()
-    await stage.says("container_died: exit")
+async def test_exit_is_detected_while_engine_hangs(env: WatcherEnv) -> None:
+    env.add_container()
+    await env.start()
+    env.engine.responsive.clear()
+    env.processes[0].send_signal(signal.SIGTERM)
+    env.processes[0].wait()
+    await env.wait_for_state("container_died: exit")
 
 
-async def test_a_want_of_memory_counts_that_is_told_while_the_engine_is_asked_for_the_cause(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(room, "EXIT_STATE_TIMEOUT_S", 30.0)
-    monkeypatch.setattr(oom, "CGROUP_ROOT", Path(os.devnull))  # as if its control group were removed already
-    stage.put()
-    await stage.start()
-    stage.processes[0].kill()
-    stage.processes[0].wait()
-    await stage.until(lambda: stage.engine.requests.count(f"/containers/{ID}/json") > 5)
-    await stage.engine.emit("oom", ID)
-    await stage.until(lambda: ID in stage.watcher._oom)
-    stage.change(Status="exited", Pid=0, ExitCode=137)
-    await stage.says("container_died")
-    assert "exit 137, OOM killed" in stage.desk.said[ID]
+async def test_oom_event_during_exit_state_poll_is_reported(env: WatcherEnv, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watcher, "EXIT_STATE_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(oom, "CGROUP_ROOT", Path(os.devnull))  # as if the cgroup had already been removed
+    env.add_container()
+    await env.start()
+    env.processes[0].kill()
+    env.processes[0].wait()
+    await env.until(lambda: env.engine.requests.count(f"/containers/{ID}/json") > 5)
+    await env.engine.emit("oom", ID)
+    await env.until(lambda: ID in env.watcher._oom)
+    env.change(Status="exited", Pid=0, ExitCode=137)
+    await env.wait_for_state("container_died")
+    assert "exit 137, OOM killed" in env.reconciler.states[ID]
 
 
-async def test_a_container_whose_process_is_gone_is_dead_although_the_engine_lists_it(stage: Stage) -> None:
-    gone = stage.process()
+async def test_listed_container_without_process_is_not_registered(env: WatcherEnv) -> None:
+    gone = env.process()
     gone.kill()
     gone.wait()
-    stage.put(pid=gone.pid)
-    await stage.start()
-    assert ID not in stage.watcher.running
-    assert stage.desk.said == {}
-    stage.put(StartedAt="2")
-    await stage.engine.emit("start", ID)
-    await stage.says("ready")
+    env.add_container(pid=gone.pid)
+    await env.start()
+    assert ID not in env.watcher.running
+    assert env.reconciler.states == {}
+    env.add_container(StartedAt="2")
+    await env.engine.emit("start", ID)
+    await env.wait_for_state("ready")
 
 
-async def test_a_new_life_of_the_same_container_is_watched_anew(stage: Stage) -> None:
-    stage.put()
-    await stage.start()
-    stage.put(StartedAt="2")
-    await stage.engine.emit("restart", ID)
-    await stage.until(lambda: stage.watcher.running[ID].started_at == "2")
-    stage.processes[0].kill()
-    stage.processes[0].wait()
-    stage.processes[1].kill()
-    stage.processes[1].wait()
-    await stage.says("container_died")
+async def test_restarted_container_gets_new_pidfd(env: WatcherEnv) -> None:
+    env.add_container()
+    await env.start()
+    env.add_container(StartedAt="2")
+    await env.engine.emit("restart", ID)
+    await env.until(lambda: env.watcher.running[ID].started_at == "2")
+    env.processes[0].kill()
+    env.processes[0].wait()
+    env.processes[1].kill()
+    env.processes[1].wait()
+    await env.wait_for_state("container_died")
 
 
-async def test_a_silent_engine_is_noticed_and_nothing_is_concluded_from_it(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
+async def test_hung_engine_is_reported_and_containers_stay_registered(
+    env: WatcherEnv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(room, "PING_INTERVAL_S", 0.05)
-    monkeypatch.setattr(engine_room, "REQUEST_TIMEOUT_S", 0.3)
-    monkeypatch.setattr(desk_room, "RETRY_S_MAX", 0.1)
-    stage.put()
-    await stage.start()
-    stage.engine.responsive.clear()
-    await stage.until(lambda: len(stage.kinds("engine_away")) > 1)
-    assert stage.desk.said == {ID: "ready"}
+    monkeypatch.setattr(watcher, "PING_INTERVAL_S", 0.05)
+    monkeypatch.setattr(engine, "REQUEST_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(reconciler, "RETRY_S_MAX", 0.1)
+    env.add_container()
+    await env.start()
+    env.engine.responsive.clear()
+    await env.until(lambda: len(env.events("engine_away")) > 1)
+    assert env.reconciler.states == {ID: "ready"}
     other = "f" * 64
-    stage.put(other)
-    stage.engine.responsive.set()
-    await stage.says("ready", other)
-    assert stage.desk.said[ID] == "ready"
+    env.add_container(other)
+    env.engine.responsive.set()
+    await env.wait_for_state("ready", other)
+    assert env.reconciler.states[ID] == "ready"
 
 
-async def test_what_happened_while_the_stream_was_down_is_found_by_the_list(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
+async def test_resync_catches_up_after_event_stream_ends(env: WatcherEnv, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pidfd, "shares_pid_namespace", lambda path: False)
+    exited, started = ID, "f" * 64
+    env.add_container(exited)
+    await env.start()
+    env.change(exited, Status="exited", Pid=0, ExitCode=3)
+    env.add_container(started)
+    await env.engine.end_streams()
+    await env.wait_for_state("container_died: exit 3", exited)
+    await env.wait_for_state("ready", started)
+
+
+async def test_removed_container_is_deregistered_without_pidfds(
+    env: WatcherEnv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(room.pids, "see_processes_of", lambda path: False)
-    died, came = ID, "f" * 64
-    stage.put(died)
-    await stage.start()
-    stage.change(died, Status="exited", Pid=0, ExitCode=3)
-    stage.put(came)
-    await stage.engine.end_streams()
-    await stage.says("container_died: exit 3", died)
-    await stage.says("ready", came)
+    monkeypatch.setattr(pidfd, "shares_pid_namespace", lambda path: False)
+    env.add_container()
+    await env.start()
+    del env.engine.containers[ID]
+    await env.engine.emit("destroy", ID)
+    await env.wait_for_state("container_died: exit code unknown")
 
 
-async def test_a_removed_container_is_dead_also_where_processes_cannot_be_seen(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
+async def test_stop_signal_drains_before_exit(env: WatcherEnv) -> None:
+    env.add_container()
+    await env.start()
+    await env.engine.emit("kill", ID, signal="1")
+    await env.engine.emit("kill", ID, signal="15")
+    await env.wait_for_state("draining")
+    env.processes[0].kill()
+    env.processes[0].wait()
+    await env.wait_for_state("container_died")
+    assert [text for _, text in env.reconciler.history].count("draining") >= 1
+
+
+async def test_container_that_survives_stop_signal_becomes_ready_again(
+    env: WatcherEnv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(room.pids, "see_processes_of", lambda path: False)
-    stage.put()
-    await stage.start()
-    del stage.engine.containers[ID]
-    await stage.engine.emit("destroy", ID)
-    await stage.says("container_died: exit code unknown")
-
-
-async def test_a_stop_drains_before_the_process_ends(stage: Stage) -> None:
-    stage.put()
-    await stage.start()
-    await stage.engine.emit("kill", ID, signal="1")
-    await stage.engine.emit("kill", ID, signal="15")
-    await stage.says("draining")
-    stage.processes[0].kill()
-    stage.processes[0].wait()
-    await stage.says("container_died")
-    assert [text for _, text in stage.desk.history].count("draining") >= 1
-
-
-async def test_who_lives_on_after_a_stop_is_ready_again_later(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(room, "DRAIN_S_MIN", 0.0)
-    stage.put()
-    stage.engine.containers[ID]["Config"]["StopTimeout"] = 1
-    await stage.start()
-    await stage.engine.emit("kill", ID, signal="SIGTERM")
-    await stage.says("draining")
-    stage.watcher._stopping[ID] = (stage.watcher.running[ID].incarnation, 0.0)
-    await stage.engine.emit("update", ID)
-    await stage.says("ready")
+    monkeypatch.setattr(watcher, "DRAIN_S_MIN", 0.0)
+    env.add_container()
+    env.engine.containers[ID]["Config"]["StopTimeout"] = 1
+    await env.start()
+    await env.engine.emit("kill", ID, signal="SIGTERM")
+    await env.wait_for_state("draining")
+    env.watcher._stopping[ID] = (env.watcher.running[ID].incarnation, 0.0)
+    await env.engine.emit("update", ID)
+    await env.wait_for_state("ready")
 
 
 @pytest.mark.parametrize(
@@ -285,186 +281,179 @@ async def test_who_lives_on_after_a_stop_is_ready_again_later(stage: Stage, monk
         ("health_status", {"Health": {"Status": "starting"}}, "not_ready"),
     ],
 )
-async def test_what_becomes_of_it_is_read_from_an_inspection(
-    stage: Stage, event: str, state: dict[str, Any], status: str
-) -> None:
-    stage.put()
-    await stage.start()
-    stage.change(**state)
-    await stage.engine.emit(event, ID)
-    await stage.says(status)
+async def test_status_comes_from_inspection(env: WatcherEnv, event: str, state: dict[str, Any], status: str) -> None:
+    env.add_container()
+    await env.start()
+    env.change(**state)
+    await env.engine.emit(event, ID)
+    await env.wait_for_state(status)
 
 
-def checked(status: str) -> dict[str, Any]:
-    """A health check that ended now."""
+def health_result(status: str) -> dict[str, Any]:
+    """Return the health state of a check that just finished."""
     return {"Status": status, "Log": [{"End": datetime.now(UTC).isoformat()}]}
 
 
-async def test_the_result_of_a_health_check_is_waited_for_that_is_written_after_all_that_is_said_of_it(
-    stage: Stage,
+async def test_health_result_written_after_its_events_is_polled(
+    env: WatcherEnv,
 ) -> None:
-    stage.put(Health=checked("starting"))
-    await stage.start()
-    await stage.engine.emit("health_status", ID)
-    await stage.engine.emit("exec_died", ID)
-    looks = stage.engine.requests.count(f"/containers/{ID}/json")
-    await stage.until(lambda: stage.engine.requests.count(f"/containers/{ID}/json") >= looks + 3)
-    assert stage.desk.said == {ID: "not_ready"}
-    stage.change(Health=checked("healthy"))
-    await stage.says("ready")
+    env.add_container(Health=health_result("starting"))
+    await env.start()
+    await env.engine.emit("health_status", ID)
+    await env.engine.emit("exec_died", ID)
+    inspections = env.engine.requests.count(f"/containers/{ID}/json")
+    await env.until(lambda: env.engine.requests.count(f"/containers/{ID}/json") >= inspections + 3)
+    assert env.reconciler.states == {ID: "not_ready"}
+    env.change(Health=health_result("healthy"))
+    await env.wait_for_state("ready")
 
 
-async def test_a_command_that_ended_in_a_container_without_health_check_is_no_reason_to_look(stage: Stage) -> None:
-    stage.put()
-    await stage.start()
-    await stage.until(
-        lambda: stage.engine.requests.count(f"/containers/{ID}/json") == 2
-    )  # once more with its process watched
-    await stage.engine.emit("exec_died", ID)
-    await stage.engine.emit("kill", ID, signal="15")
-    await stage.says("draining")
-    assert stage.engine.requests.count(f"/containers/{ID}/json") == 2
+async def test_exec_died_without_health_check_triggers_no_inspection(env: WatcherEnv) -> None:
+    env.add_container()
+    await env.start()
+    # The second inspection follows the opening of the pidfd.
+    await env.until(lambda: env.engine.requests.count(f"/containers/{ID}/json") == 2)
+    await env.engine.emit("exec_died", ID)
+    await env.engine.emit("kill", ID, signal="15")
+    await env.wait_for_state("draining")
+    assert env.engine.requests.count(f"/containers/{ID}/json") == 2
 
 
-async def test_a_network_that_came_while_a_new_container_was_looked_at_is_seen(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
+async def test_network_event_during_first_inspection_is_not_lost(
+    env: WatcherEnv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(room.pids, "see_processes_of", lambda path: False)
-    await stage.start()
-    stage.put()
-    stage.engine.inspections_released.clear()
-    await stage.engine.emit("start", ID)
-    await stage.until(lambda: f"/containers/{ID}/json" in stage.engine.requests)
-    stage.engine.containers[ID]["NetworkSettings"] = {"Networks": {"x": {"IPAddress": "10.9.0.1"}}}
-    await stage.engine.emit("connect", "network-id", kind="network", container=ID)
-    await stage.until(lambda: ID in stage.watcher._reinspect)
-    stage.engine.inspections_released.set()
-    await stage.until(lambda: stage.desk.addresses.get(ID) == ["10.9.0.1"])
+    monkeypatch.setattr(pidfd, "shares_pid_namespace", lambda path: False)
+    await env.start()
+    env.add_container()
+    env.engine.inspections_released.clear()
+    await env.engine.emit("start", ID)
+    await env.until(lambda: f"/containers/{ID}/json" in env.engine.requests)
+    env.engine.containers[ID]["NetworkSettings"] = {"Networks": {"x": {"IPAddress": "10.9.0.1"}}}
+    await env.engine.emit("connect", "network-id", kind="network", container=ID)
+    await env.until(lambda: ID in env.watcher._reinspect)
+    env.engine.inspections_released.set()
+    await env.until(lambda: env.reconciler.addresses.get(ID) == ["10.9.0.1"])
 
 
-async def test_another_network_is_another_address(stage: Stage) -> None:
-    stage.put()
-    await stage.start()
-    stage.engine.containers[ID]["NetworkSettings"] = {"Networks": {"x": {"IPAddress": "10.9.0.1"}}}
-    await stage.engine.emit("connect", "network-id", kind="network", container=ID)
-    await stage.until(lambda: stage.desk.addresses[ID] == ["10.9.0.1"])
+async def test_network_change_updates_address(env: WatcherEnv) -> None:
+    env.add_container()
+    await env.start()
+    env.engine.containers[ID]["NetworkSettings"] = {"Networks": {"x": {"IPAddress": "10.9.0.1"}}}
+    await env.engine.emit("connect", "network-id", kind="network", container=ID)
+    await env.until(lambda: env.reconciler.addresses[ID] == ["10.9.0.1"])
 
 
-async def test_a_container_that_shares_a_network_is_reached_at_its_owners_address(stage: Stage) -> None:
+async def test_shared_network_uses_owner_address(env: WatcherEnv) -> None:
     owner = "f" * 64
-    stage.put()
-    stage.put(owner)
-    stage.engine.containers[ID]["HostConfig"] = {"NetworkMode": f"container:{owner}"}
-    stage.engine.containers[ID]["NetworkSettings"] = {"Networks": {}}
-    await stage.start()
-    assert stage.desk.addresses[ID] == ["172.17.0.2"]
+    env.add_container()
+    env.add_container(owner)
+    env.engine.containers[ID]["HostConfig"] = {"NetworkMode": f"container:{owner}"}
+    env.engine.containers[ID]["NetworkSettings"] = {"Networks": {}}
+    await env.start()
+    assert env.reconciler.addresses[ID] == ["172.17.0.2"]
 
 
-async def test_bad_labels_are_told_once_with_container_label_and_rule_and_the_rest_goes_on(stage: Stage) -> None:
+async def test_invalid_labels_are_reported_once_and_affect_no_other_container(env: WatcherEnv) -> None:
     other = "f" * 64
-    stage.put()
-    stage.put(other)
-    stage.engine.containers[ID]["Config"]["Labels"]["discovery.weight"] = "heavy"
-    await stage.start()
-    await stage.engine.emit("update", ID)
-    await stage.engine.emit("start", other)
-    await stage.says("ready", other)
-    [refused] = stage.kinds("refused")
+    env.add_container()
+    env.add_container(other)
+    env.engine.containers[ID]["Config"]["Labels"]["discovery.weight"] = "heavy"
+    await env.start()
+    await env.engine.emit("update", ID)
+    await env.engine.emit("start", other)
+    await env.wait_for_state("ready", other)
+    [refused] = env.events("refused")
     assert refused["container"] == "web-1"
-    assert refused["detail"] == "discovery.weight must be a whole number (got 'heavy')"
+    assert refused["detail"] == "discovery.weight must be a non-negative integer (got 'heavy')"
 
 
-async def test_a_container_that_the_engine_cannot_tell_of_hinders_no_other(stage: Stage) -> None:
+async def test_failed_inspection_affects_no_other_container(env: WatcherEnv) -> None:
     other = "f" * 64
-    stage.put()
-    stage.put(other)
-    stage.engine.error_statuses[f"/containers/{ID}/json"] = 500
-    await stage.start()
-    assert stage.desk.said == {other: "ready"}
-    stage.engine.error_statuses = {f"/containers/{other}/json": 500}
-    await stage.watcher._resync()
-    assert stage.desk.said == {ID: "ready", other: "ready"}
+    env.add_container()
+    env.add_container(other)
+    env.engine.error_statuses[f"/containers/{ID}/json"] = 500
+    await env.start()
+    assert env.reconciler.states == {other: "ready"}
+    env.engine.error_statuses = {f"/containers/{other}/json": 500}
+    await env.watcher._resync()
+    assert env.reconciler.states == {ID: "ready", other: "ready"}
 
 
-async def test_a_container_that_the_engine_could_not_tell_of_is_asked_for_again_soon(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(room, "INSPECT_RETRY_S", 0.05)
-    monkeypatch.setattr(room, "PING_INTERVAL_S", 0.05)
-    stage.put()
-    stage.engine.error_statuses[f"/containers/{ID}/json"] = 500
-    await stage.start()
-    await stage.until(lambda: stage.listings >= 3)
-    stage.engine.error_statuses.clear()
-    await stage.says("ready")
+async def test_failed_inspection_is_retried_soon(env: WatcherEnv, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watcher, "INSPECT_RETRY_S", 0.05)
+    monkeypatch.setattr(watcher, "PING_INTERVAL_S", 0.05)
+    env.add_container()
+    env.engine.error_statuses[f"/containers/{ID}/json"] = 500
+    await env.start()
+    await env.until(lambda: env.resyncs >= 3)
+    env.engine.error_statuses.clear()
+    await env.wait_for_state("ready")
 
 
 @pytest.mark.parametrize("path", ["/events", "/containers/json", "/version"])
-async def test_an_engine_that_refuses_is_tried_again_as_one_that_is_away(stage: Stage, path: str) -> None:
-    stage.put()
-    stage.engine.error_statuses[path] = 403
-    stage.task = asyncio.create_task(stage.watcher.run())
-    await stage.until(lambda: len(stage.kinds("engine_away")) > 1)
-    stage.engine.error_statuses.clear()
-    await stage.says("ready")
+async def test_engine_error_status_is_retried_as_unavailable(env: WatcherEnv, path: str) -> None:
+    env.add_container()
+    env.engine.error_statuses[path] = 403
+    env.task = asyncio.create_task(env.watcher.run())
+    await env.until(lambda: len(env.events("engine_away")) > 1)
+    env.engine.error_statuses.clear()
+    await env.wait_for_state("ready")
 
 
 @pytest.mark.parametrize(
-    ("path", "answer"),
+    ("path", "body"),
     [
-        *(("/version", answer) for answer in ([], None, {}, {"ApiVersion": "1.41", "Components": [1]})),
-        *(("/containers/json", answer) for answer in ([1], None, {"a": 1}, [{"Labels": {"discovery.service": "web"}}])),
+        *(("/version", body) for body in ([], None, {}, {"ApiVersion": "1.41", "Components": [1]})),
+        *(("/containers/json", body) for body in ([1], None, {"a": 1}, [{"Labels": {"discovery.service": "web"}}])),
     ],
 )
-async def test_an_engine_that_answers_something_else_is_tried_again_as_one_that_is_away(
-    stage: Stage, path: str, answer: Any
-) -> None:
-    stage.put()
-    stage.engine.overrides[path] = answer
-    stage.task = asyncio.create_task(stage.watcher.run())
-    await stage.until(lambda: len(stage.kinds("engine_away")) > 1)
-    stage.engine.overrides.clear()
-    await stage.says("ready")
+async def test_malformed_engine_response_is_retried_as_unavailable(env: WatcherEnv, path: str, body: Any) -> None:
+    env.add_container()
+    env.engine.overrides[path] = body
+    env.task = asyncio.create_task(env.watcher.run())
+    await env.until(lambda: len(env.events("engine_away")) > 1)
+    env.engine.overrides.clear()
+    await env.wait_for_state("ready")
 
 
-@pytest.mark.parametrize("odd", [[1], "x", {"Config": {}}, inspection(State={"Status": "running", "Pid": 2**40})])
-async def test_an_odd_answer_about_one_container_hinders_no_other(stage: Stage, odd: Any) -> None:
+@pytest.mark.parametrize("body", [[1], "x", {"Config": {}}, inspection(State={"Status": "running", "Pid": 2**40})])
+async def test_malformed_inspection_affects_no_other_container(env: WatcherEnv, body: Any) -> None:
     other = "f" * 64
-    stage.put()
-    stage.put(other)
-    stage.engine.overrides[f"/containers/{ID}/json"] = odd
-    await stage.start()
-    assert stage.desk.said == {other: "ready"}
+    env.add_container()
+    env.add_container(other)
+    env.engine.overrides[f"/containers/{ID}/json"] = body
+    await env.start()
+    assert env.reconciler.states == {other: "ready"}
 
 
-async def test_an_older_inspection_never_overrules_a_newer(stage: Stage) -> None:
-    stage.put()
-    await stage.start()
-    stage.watcher._last_applied[ID] = 10**9
-    stage.change(Status="exited", Pid=0)
-    await stage.watcher._inspect(ID)
-    assert stage.desk.said[ID] == "ready"
+async def test_older_inspection_does_not_overwrite_newer(env: WatcherEnv) -> None:
+    env.add_container()
+    await env.start()
+    env.watcher._last_applied[ID] = 10**9
+    env.change(Status="exited", Pid=0)
+    await env.watcher._inspect(ID)
+    assert env.reconciler.states[ID] == "ready"
 
 
-async def test_nonsense_in_the_stream_is_passed_over(stage: Stage) -> None:
-    await stage.start()
+async def test_malformed_event_lines_are_skipped(env: WatcherEnv) -> None:
+    await env.start()
     for line in (b"", b"{", b"[]", b"null", b'{"Type": 5}', b'{"Type": "container", "Actor": []}', b"\xff"):
-        await stage.engine.write(line)
-    stage.put()
-    await stage.engine.emit("start", ID)
-    await stage.says("ready")
+        await env.engine.write(line)
+    env.add_container()
+    await env.engine.emit("start", ID)
+    await env.wait_for_state("ready")
 
 
-async def test_a_socket_that_is_not_there_yet_is_tried_again(tmp_path: Path) -> None:
-    made = Stage(tmp_path / "engine.sock")
-    made.put()
-    made.task = asyncio.create_task(made.watcher.run())
-    await made.until(lambda: made.kinds("engine_away"))
-    async with made.engine:
-        await made.says("ready")
-        made.task.cancel()
-        await asyncio.gather(made.task, return_exceptions=True)
-    made.tasks.close()
-    made.watcher.close()
-    made.processes[0].kill()
-    made.processes[0].wait()
+async def test_missing_socket_is_retried(tmp_path: Path) -> None:
+    setup = WatcherEnv(tmp_path / "engine.sock")
+    setup.add_container()
+    setup.task = asyncio.create_task(setup.watcher.run())
+    await setup.until(lambda: setup.events("engine_away"))
+    async with setup.engine:
+        await setup.wait_for_state("ready")
+        setup.task.cancel()
+        await asyncio.gather(setup.task, return_exceptions=True)
+    setup.tasks.close()
+    setup.watcher.close()
+    setup.processes[0].kill()
+    setup.processes[0].wait()

@@ -1,4 +1,4 @@
-"""The configuration of a network with our plugin: what it says, and what is said about mistakes."""
+"""Parsing and validation of the CNI plugin's network configuration."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from discovery.containers.model import labels
 CONFIG: dict[str, Any] = {"cniVersion": "1.0.0", "name": "pods", "type": "discovery-cni"}
 
 
-def test_a_network_that_says_nothing_asks_the_local_node_and_waits_a_second() -> None:
+def test_network_defaults() -> None:
     assert cni_config.parse_network(CONFIG) == cni_config.NetworkConfig([], "", "", 1.0, False)
 
 
-def test_everything_that_a_network_can_say() -> None:
+def test_all_settings_are_parsed() -> None:
     config = CONFIG | {
         "servers": ["http://10.0.0.1:8500"],
         "wait": "250ms",
@@ -64,12 +64,12 @@ def test_everything_that_a_network_can_say() -> None:
         ({"service": "a"}, "DISCOVERY_SERVICE=c;x", "c"),
     ],
 )
-def test_where_the_name_of_the_service_comes_from(config: dict[str, Any], args: str, service: str | None) -> None:
+def test_service_name_precedence(config: dict[str, Any], args: str, service: str | None) -> None:
     assert cni_config.instance_labels(CONFIG | config, cni_config.parse_args(args)).get("discovery.service") == service
 
 
 @pytest.mark.parametrize(
-    ("config", "said"),
+    ("config", "message"),
     [
         ({"sevice": "web"}, "unknown key sevice"),
         ({"servers": "http://n1"}, "servers must be of type list"),
@@ -80,41 +80,41 @@ def test_where_the_name_of_the_service_comes_from(config: dict[str, Any], args: 
         ({"token_file": 1}, "token_file must be of type str"),
     ],
 )
-def test_a_mistake_in_the_network_is_named(config: dict[str, Any], said: str) -> None:
-    with pytest.raises(CniError, match=said) as caught:
+def test_invalid_network_setting_is_named(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(CniError, match=message) as caught:
         cni_config.parse_network(CONFIG | config)
     assert caught.value.code == cni_config.ERR_INVALID_CONFIG
     assert caught.value.to_json("1.0.0")["code"] == cni_config.ERR_INVALID_CONFIG
 
 
 @pytest.mark.parametrize(
-    ("config", "said"),
+    ("config", "message"),
     [
         ({"service": "not a name"}, "discovery.service"),
-        ({"service": ["web"]}, "service must be a text"),
+        ({"service": ["web"]}, "service must be a string"),
         ({"service": "web", "ports": {"http": 0}}, "discovery.port.http"),
         ({"service": "web", "ports": 8080}, "ports must be"),
         ({"service": "web", "ttl": "none"}, "discovery.ttl"),
-        ({"service": "web", "ttl": True}, "ttl must be a text or a number"),
+        ({"service": "web", "ttl": True}, "ttl must be a string or a number"),
         ({"service": "web", "tags": "v2"}, "tags must be of type list"),
-        ({"service": "web", "meta": {"a": {}}}, "meta must be a text"),
+        ({"service": "web", "meta": {"a": {}}}, "meta must be a string"),
         ({"args": {"cni": {"labels": {"discovery.service": "web"}}}}, "args.cni.labels"),
     ],
 )
-def test_a_mistake_in_the_instance_is_named(config: dict[str, Any], said: str) -> None:
-    with pytest.raises(CniError, match=said):
+def test_invalid_instance_setting_is_named(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(CniError, match=message):
         cni_config.instance_labels(CONFIG | config, {})
 
 
 @pytest.mark.parametrize("version", ["0.3.1", "1.1.0", "", None, 1])
-def test_other_versions_are_refused(version: object) -> None:
+def test_unsupported_version_is_rejected(version: object) -> None:
     with pytest.raises(CniError) as caught:
         cni_config.check_version({"cniVersion": version})
     assert caught.value.code == cni_config.ERR_INCOMPATIBLE_VERSION
 
 
 @pytest.mark.parametrize(
-    ("previous", "found"),
+    ("previous", "expected"),
     [
         ({"ips": [{"version": "4", "address": "10.0.0.7/24"}, {"address": "fd00::7/64"}]}, ["10.0.0.7", "fd00::7"]),
         ({"ips": []}, []),
@@ -123,8 +123,8 @@ def test_other_versions_are_refused(version: object) -> None:
         (None, []),
     ],
 )
-def test_addresses_come_from_the_plugins_before(previous: Any, found: list[str]) -> None:
-    assert cni_config.result_addresses(previous) == found
+def test_addresses_come_from_previous_result(previous: Any, expected: list[str]) -> None:
+    assert cni_config.result_addresses(previous) == expected
 
 
 json_values = st.recursive(
@@ -135,20 +135,20 @@ json_values = st.recursive(
 
 
 @given(st.dictionaries(st.sampled_from(sorted(cni_config.KEYS)), json_values))
-def test_whatever_the_configuration_is_the_answer_is_one_of_the_protocol(config: dict[str, Any]) -> None:
-    for judge in (lambda: cni_config.parse_network(config), lambda: cni_config.instance_labels(config, {})):
+def test_arbitrary_config_raises_only_cni_error(config: dict[str, Any]) -> None:
+    for parse in (lambda: cni_config.parse_network(config), lambda: cni_config.instance_labels(config, {})):
         with contextlib.suppress(CniError):
-            judge()
+            parse()
 
 
-def test_the_page_shows_configurations_that_are_taken() -> None:
+def test_documented_examples_are_valid() -> None:
     page = (Path(__file__).parents[4] / "docs/guides/hooks.md").read_text()
-    shown = [json.loads(block) for block in re.findall(r"^```json\n(.*?)^```$", page, re.M | re.S)]
-    [network] = [one for one in shown if "plugins" in one]
-    ours = network["plugins"][-1]
-    assert ours["type"] == "discovery-cni"
-    cni_config.parse_network(ours)
-    assert cni_config.instance_labels(ours, {})["discovery.port.http"] == "8080"
-    [bundle] = [one for one in shown if "annotations" in one]
+    examples = [json.loads(block) for block in re.findall(r"^```json\n(.*?)^```$", page, re.M | re.S)]
+    [network] = [example for example in examples if "plugins" in example]
+    plugin = network["plugins"][-1]
+    assert plugin["type"] == "discovery-cni"
+    cni_config.parse_network(plugin)
+    assert cni_config.instance_labels(plugin, {})["discovery.port.http"] == "8080"
+    [bundle] = [example for example in examples if "annotations" in example]
     assert labels.parse_service(bundle["annotations"]) is not None
-    assert len(shown) == 3
+    assert len(examples) == 3

@@ -1,4 +1,4 @@
-"""The files between hooks and attendant: one writer each, nothing half written, nothing odd believed."""
+"""The record directory shared by the hooks and the hook agent."""
 
 from __future__ import annotations
 
@@ -17,40 +17,40 @@ WEB = Record("web-0", {"discovery.service": "web"}, ["http://n1"], pid=42, began
 
 
 @pytest.fixture
-def folder() -> Iterator[RecordDirectory]:
-    with tempfile.TemporaryDirectory() as path:  # short: a socket is bound in it
+def directory() -> Iterator[RecordDirectory]:
+    with tempfile.TemporaryDirectory() as path:  # short, because a Unix socket is bound in it
         yield RecordDirectory(f"{path}/run/discovery")
 
 
-def test_what_was_told_is_read_again(folder: RecordDirectory) -> None:
-    folder.write("oci-a", WEB)
-    assert folder.read("oci-a") == WEB
-    assert list(folder.keys()) == ["oci-a"]
+def test_record_round_trips(directory: RecordDirectory) -> None:
+    directory.write("oci-a", WEB)
+    assert directory.read("oci-a") == WEB
+    assert list(directory.keys()) == ["oci-a"]
 
 
-def test_who_was_never_told_has_no_record(folder: RecordDirectory) -> None:
-    assert folder.read("oci-a") is None
-    assert not folder.mark_gone("oci-a")
-    assert not folder.is_gone("oci-a")
-    folder.remove("oci-a")
+def test_unknown_key_has_no_record(directory: RecordDirectory) -> None:
+    assert directory.read("oci-a") is None
+    assert not directory.mark_gone("oci-a")
+    assert not directory.is_gone("oci-a")
+    directory.remove("oci-a")
 
 
-def test_a_container_that_is_told_anew_is_not_gone(folder: RecordDirectory) -> None:
-    folder.write("oci-a", WEB)
-    assert folder.mark_gone("oci-a")
-    assert folder.is_gone("oci-a")
-    folder.write("oci-a", WEB)
-    assert not folder.is_gone("oci-a")
+def test_write_clears_gone_marker(directory: RecordDirectory) -> None:
+    directory.write("oci-a", WEB)
+    assert directory.mark_gone("oci-a")
+    assert directory.is_gone("oci-a")
+    directory.write("oci-a", WEB)
+    assert not directory.is_gone("oci-a")
 
 
-def test_forgetting_leaves_nothing(folder: RecordDirectory) -> None:
-    folder.write("oci-a", WEB)
-    folder.mark_gone("oci-a")
-    folder.write_leases("oci-a", {"/p": "00aa"}, WEB.began)
-    folder.write_message("oci-a", "registered")
-    assert (folder.read_leases("oci-a"), folder.read_message("oci-a")) == ({"/p": "00aa"}, "registered")
-    folder.remove("oci-a")
-    assert os.listdir(folder.path) == []
+def test_remove_deletes_all_files(directory: RecordDirectory) -> None:
+    directory.write("oci-a", WEB)
+    directory.mark_gone("oci-a")
+    directory.write_leases("oci-a", {"/p": "00aa"}, WEB.began)
+    directory.write_message("oci-a", "registered")
+    assert (directory.read_leases("oci-a"), directory.read_message("oci-a")) == ({"/p": "00aa"}, "registered")
+    directory.remove("oci-a")
+    assert os.listdir(directory.path) == []
 
 
 @pytest.mark.parametrize(
@@ -66,74 +66,74 @@ def test_forgetting_leaves_nothing(folder: RecordDirectory) -> None:
         {"more": 1},
     ],
 )
-def test_a_file_that_is_no_record_is_refused(folder: RecordDirectory, fields: dict[str, object]) -> None:
-    folder.write("oci-a", WEB)
-    path = Path(folder.file("oci-a.json"))
+def test_record_with_invalid_field_is_rejected(directory: RecordDirectory, fields: dict[str, object]) -> None:
+    directory.write("oci-a", WEB)
+    path = Path(directory.file("oci-a.json"))
     path.write_text(json.dumps(json.loads(path.read_text()) | fields))
     with pytest.raises(InvalidRecord, match="oci-a"):
-        folder.read("oci-a")
+        directory.read("oci-a")
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", "null", "\xff"])
-def test_neither_is_rubbish(folder: RecordDirectory, text: str) -> None:
-    Path(folder.file("oci-a.json")).write_text(text)
+def test_malformed_record_is_rejected(directory: RecordDirectory, text: str) -> None:
+    Path(directory.file("oci-a.json")).write_text(text)
     with pytest.raises(InvalidRecord):
-        folder.read("oci-a")
+        directory.read("oci-a")
 
 
 @pytest.mark.parametrize("name", ["../../etc/passwd", "a/b", "a b", "ü", "x" * 500])
-def test_no_id_leads_out_of_the_folder(name: str) -> None:
+def test_key_cannot_escape_directory(name: str) -> None:
     key = record_key("cni", name, "eth0")
     assert os.path.basename(key) == key
     assert len(key) <= records.KEY_CHARS_MAX
 
 
-def test_long_ids_with_the_same_beginning_stay_apart() -> None:
+def test_long_ids_with_common_prefix_get_distinct_keys() -> None:
     assert record_key("cni", "x" * 500, "eth0") != record_key("cni", "x" * 500, "eth1")
 
 
-def test_one_attends_and_pokes_arrive(folder: RecordDirectory) -> None:
-    assert not folder.notify("oci-a")
-    lock = folder.lock()
+def test_lock_is_exclusive_and_notifications_arrive(directory: RecordDirectory) -> None:
+    assert not directory.notify("oci-a")
+    lock = directory.lock()
     assert lock is not None
-    assert folder.lock() is None
-    with folder.listen() as sock:
-        assert folder.notify("oci-a")
+    assert directory.lock() is None
+    with directory.listen() as sock:
+        assert directory.notify("oci-a")
         assert sock.recv(100) == b"oci-a"
-    assert not folder.notify("oci-a")  # the socket of a dead one is no attendant
+    assert not directory.notify("oci-a")  # a stale socket file does not count as a hook agent
     os.close(lock)
 
 
-def test_a_poke_never_waits_for_an_attendant_that_hangs(folder: RecordDirectory) -> None:
-    with folder.listen():
-        assert all(folder.notify("oci-a") for _ in range(5000))
+def test_notify_does_not_block_when_agent_hangs(directory: RecordDirectory) -> None:
+    with directory.listen():
+        assert all(directory.notify("oci-a") for _ in range(5000))
 
 
-def test_telling_starts_an_attendant_only_when_there_is_none(
-    folder: RecordDirectory, monkeypatch: pytest.MonkeyPatch
+def test_hook_agent_is_started_only_when_none_is_listening(
+    directory: RecordDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started: list[str] = []
-    monkeypatch.setattr(notify, "start_agent", lambda folder: started.append(folder.path))
-    notify.report_started(folder, "oci-a", WEB)
-    assert started == [folder.path]
-    with folder.listen():
-        notify.report_started(folder, "oci-a", WEB)
-        assert notify.report_stopped(folder, "oci-a")
-        assert not notify.report_stopped(folder, "oci-b")
-    assert started == [folder.path]
+    monkeypatch.setattr(notify, "start_agent", lambda directory: started.append(directory.path))
+    notify.report_started(directory, "oci-a", WEB)
+    assert started == [directory.path]
+    with directory.listen():
+        notify.report_started(directory, "oci-a", WEB)
+        assert notify.report_stopped(directory, "oci-a")
+        assert not notify.report_stopped(directory, "oci-b")
+    assert started == [directory.path]
 
 
-def test_a_path_too_long_for_a_socket_is_refused_at_once(tmp_path: Path) -> None:
+def test_path_too_long_for_socket_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(OSError, match="too long"):
         RecordDirectory(f"{tmp_path}/{'x' * 100}")
 
 
-def test_the_variable_names_the_folder(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variable_sets_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(records.DIRECTORY_ENV, "/some/where")
     assert records.default_directory() == "/some/where"
 
 
-def test_who_is_not_root_has_records_of_his_own_or_is_told_what_to_set(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_root_user_needs_xdg_runtime_dir(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.delenv(records.DIRECTORY_ENV, raising=False)
     monkeypatch.setenv("XDG_RUNTIME_DIR", "/run/user/1000")

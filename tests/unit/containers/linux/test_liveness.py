@@ -1,4 +1,4 @@
-"""Who lives: a process by its id and beginning, and the inhabitants of a network namespace."""
+"""Liveness of a process by pid and start time, and of the processes in a network namespace."""
 
 from __future__ import annotations
 
@@ -16,58 +16,58 @@ from harness.cluster.nodes import eventually
 from harness.cluster.requirements import require_root
 
 
-def test_a_process_began_at_one_moment_and_no_more_when_it_is_dead() -> None:
+def test_start_time_is_stable_and_none_after_exit() -> None:
     process = subprocess.Popen(["sleep", "60"])
-    began = liveness.start_time(process.pid)
-    assert began is not None
-    assert liveness.start_time(process.pid) == began
+    start_time = liveness.start_time(process.pid)
+    assert start_time is not None
+    assert liveness.start_time(process.pid) == start_time
     process.kill()
     eventually(lambda: liveness.start_time(process.pid) is None, 30)  # already as a zombie
     process.wait()
     assert liveness.start_time(process.pid) is None
 
 
-def test_a_watch_tells_the_death_and_only_of_the_one_that_was_meant() -> None:
+def test_pidfd_requires_matching_start_time_and_signals_exit() -> None:
     process = subprocess.Popen(["sleep", "60"])
-    began = liveness.start_time(process.pid)
-    assert began is not None
-    assert liveness.open_pidfd(process.pid, began + 1) is None
-    fd = liveness.open_pidfd(process.pid, began)
+    start_time = liveness.start_time(process.pid)
+    assert start_time is not None
+    assert liveness.open_pidfd(process.pid, start_time + 1) is None
+    fd = liveness.open_pidfd(process.pid, start_time)
     assert fd is not None
     assert select.select([fd], [], [], 0)[0] == []
     process.kill()
     assert select.select([fd], [], [], 30)[0] == [fd]
     os.close(fd)
     process.wait()
-    assert liveness.open_pidfd(process.pid, began) is None
+    assert liveness.open_pidfd(process.pid, start_time) is None
 
 
-def test_a_process_whose_number_is_that_of_a_thread_now_is_dead() -> None:
-    over = threading.Event()
-    thread = threading.Thread(target=over.wait)
+def test_pid_reused_by_thread_counts_as_exited() -> None:
+    release = threading.Event()
+    thread = threading.Thread(target=release.wait)
     thread.start()
     assert thread.native_id is not None
     assert liveness.open_pidfd(thread.native_id) is None
-    over.set()
+    release.set()
     thread.join()
 
 
-def test_who_has_no_descriptor_left_takes_nobody_for_dead() -> None:
+def test_descriptor_exhaustion_raises_instead_of_reporting_exit() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     free = os.open("/", os.O_RDONLY)
     os.close(free)
     try:
-        for left in (0, 1):  # for the pidfd, and for a look at the process
-            resource.setrlimit(resource.RLIMIT_NOFILE, (free + left, hard))
+        for spare in (0, 1):  # fail at the pidfd, then at reading /proc
+            resource.setrlimit(resource.RLIMIT_NOFILE, (free + spare, hard))
             with pytest.raises(OSError, match="Too many open files"):
                 liveness.open_pidfd(os.getpid())
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    assert os.dup(0) == free  # nothing stays open
+    assert os.dup(0) == free  # no descriptor leaked
     os.close(free)
 
 
-def test_a_process_whose_name_is_odd_is_read_all_the_same() -> None:
+def test_start_time_handles_parentheses_in_process_name() -> None:
     rename = "import ctypes; ctypes.CDLL(None).prctl(15, b'a) Z 1 (', 0, 0, 0); print(flush=True); input()"
     process = subprocess.Popen([sys.executable, "-c", rename], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     assert process.stdout is not None
@@ -76,23 +76,23 @@ def test_a_process_whose_name_is_odd_is_read_all_the_same() -> None:
     process.communicate(b"\n")
 
 
-def test_the_inhabitants_of_a_network_are_found_eldest_first() -> None:
+def test_oldest_process_of_network_namespace_is_found() -> None:
     require_root()
     first = subprocess.Popen(["unshare", "--net", "sh", "-c", "sleep 60 & echo; exec sleep 60"], stdout=subprocess.PIPE)
     assert first.stdout is not None
     first.stdout.readline()
-    space = liveness.netns_id(f"/proc/{first.pid}/ns/net")
-    assert space is not None
-    assert space != liveness.netns_id("/proc/self/ns/net")
-    assert liveness.oldest_processes({space}) == {space: first.pid}
+    namespace_id = liveness.netns_id(f"/proc/{first.pid}/ns/net")
+    assert namespace_id is not None
+    assert namespace_id != liveness.netns_id("/proc/self/ns/net")
+    assert liveness.oldest_processes({namespace_id}) == {namespace_id: first.pid}
     first.kill()
-    eventually(lambda: liveness.oldest_processes({space}).get(space) != first.pid, 30)
-    [left] = liveness.oldest_processes({space}).values()
-    os.kill(left, 9)
-    eventually(lambda: liveness.oldest_processes({space}) == {}, 30)
+    eventually(lambda: liveness.oldest_processes({namespace_id}).get(namespace_id) != first.pid, 30)
+    [survivor] = liveness.oldest_processes({namespace_id}).values()
+    os.kill(survivor, 9)
+    eventually(lambda: liveness.oldest_processes({namespace_id}) == {}, 30)
     first.communicate()
 
 
-def test_a_namespace_that_is_not_there_is_none() -> None:
+def test_missing_namespace_has_no_id_or_processes() -> None:
     assert liveness.netns_id("/nonexistent") is None
     assert liveness.oldest_processes({(0, 0)}) == {}

@@ -1,4 +1,4 @@
-"""Addresses of a network namespace, as the kernel lists them and as bytes that are no list."""
+"""Listing the addresses of a network namespace, and parsing netlink messages."""
 
 from __future__ import annotations
 
@@ -26,24 +26,24 @@ echo; exec sleep 60
 """
 
 
-def test_addresses_of_another_network_are_found_and_ours_is_not_left() -> None:
+def test_addresses_are_listed_without_leaving_own_namespace() -> None:
     require_root()
     require_tool("ip", "iproute2")
     process = subprocess.Popen(["unshare", "--net", "sh", "-ec", SCRIPT], stdout=subprocess.PIPE)
     assert process.stdout is not None
     process.stdout.readline()
-    home = os.stat("/proc/thread-self/ns/net").st_ino
+    own_namespace = os.stat("/proc/thread-self/ns/net").st_ino
     path = f"/proc/{process.pid}/ns/net"
-    *four, six = netns.addresses(path)
-    assert (sorted(four), six) == (["10.0.0.7", "10.0.1.7"], "fd00::7")
+    *ipv4, ipv6 = netns.addresses(path)
+    assert (sorted(ipv4), ipv6) == (["10.0.0.7", "10.0.1.7"], "fd00::7")
     assert netns.addresses(path, "eth1") == ["10.0.1.7"]
     assert netns.addresses(path, "nothere") == []
-    assert os.stat("/proc/thread-self/ns/net").st_ino == home
+    assert os.stat("/proc/thread-self/ns/net").st_ino == own_namespace
     process.kill()
     process.communicate()
 
 
-def test_a_network_that_is_gone_is_an_error() -> None:
+def test_missing_namespace_raises() -> None:
     with pytest.raises(OSError, match="nonexistent"):
         netns.addresses("/nonexistent")
 
@@ -55,7 +55,7 @@ def address(text: str, scope: int = 0, flags: int = 0) -> bytes:
     return struct.pack("=IHHII", 16 + len(body), 20, 2, 1, 0) + body
 
 
-def test_only_addresses_of_global_scope_that_work_are_read() -> None:
+def test_only_usable_global_addresses_are_parsed() -> None:
     link_local, failed = address("fe80::1", scope=253), address("fd00::1", flags=0x08)
     data = address("10.0.0.7") + link_local + failed + address("fd00::7")
     assert list(netns.parse_addresses(data)) == [(3, "10.0.0.7"), (3, "fd00::7")]
@@ -63,12 +63,12 @@ def test_only_addresses_of_global_scope_that_work_are_read() -> None:
     assert netns.is_last_message(data + struct.pack("=IHHIIi", 20, 3, 2, 1, 0, 0))
 
 
-def test_a_refusal_of_the_kernel_is_an_error() -> None:
+def test_netlink_error_raises() -> None:
     with pytest.raises(PermissionError):
         netns.is_last_message(struct.pack("=IHHIIi", 20, 2, 2, 1, 0, -1))
 
 
-def test_loopback_and_what_comes_twice_is_left_out_and_ipv4_comes_first() -> None:
+def test_usable_addresses_drop_loopback_and_duplicates_and_put_ipv4_first() -> None:
     assert netns.usable_addresses(iter(["fd00::7", "127.0.0.1", "10.0.0.7", "::1", "10.0.0.7"])) == [
         "10.0.0.7",
         "fd00::7",
@@ -76,11 +76,11 @@ def test_loopback_and_what_comes_twice_is_left_out_and_ipv4_comes_first() -> Non
 
 
 @given(st.binary(max_size=200))
-def test_bytes_that_are_no_list_are_read_to_an_end(data: bytes) -> None:
+def test_arbitrary_bytes_parse_without_error(data: bytes) -> None:
     list(netns.parse_addresses(data))
     list(netns.parse_addresses(address("10.0.0.7") + data))
 
 
-def test_towards_this_host_itself_there_is_no_address_of_our_own() -> None:
+def test_source_address_is_none_for_loopback() -> None:
     assert netns.source_address("127.0.0.1", 8500) is None
     assert netns.source_address("", 8500) is None

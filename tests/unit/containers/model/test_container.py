@@ -1,4 +1,4 @@
-"""What engines say of a container, as it is read: gaps and nonsense count as nothing."""
+"""Parsing of container inspections. Missing and malformed fields are treated as empty."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from harness.containers.samples import ID, container, inspection
 CHECKS = [{"End": "2026-01-01T00:00:00Z"}, {"End": "2026-01-01T01:00:01.234567891+01:00"}]
 
 
-def test_a_running_container_is_read_whole() -> None:
-    found = container(
+def test_all_fields_of_running_container_are_parsed() -> None:
+    parsed = container(
         State={"Status": "running", "Pid": 5, "StartedAt": "t", "Health": {"Status": "Starting", "Log": CHECKS}},
         Config={"Labels": {"a": "b"}, "Hostname": "h", "StopSignal": "SIGQUIT", "StopTimeout": 30},
         HostConfig={"NetworkMode": "front"},
@@ -33,13 +33,13 @@ def test_a_running_container_is_read_whole() -> None:
             "Ports": {"80/tcp": [{"HostIp": "0.0.0.0", "HostPort": "8080"}], "9000/tcp": None},
         },
     )
-    assert (found.short_id, found.name, found.labels, found.incarnation) == (ID[:12], "web-1", {"a": "b"}, ("t", 5))
-    assert found.alive
-    assert not found.healthy
-    assert found.checked_at == datetime(2026, 1, 1, 0, 0, 1, 234567, tzinfo=UTC).timestamp()
-    assert found.networks == (Network("front", "10.1.0.2", "fd00::2"),)
-    assert found.published == {"80/tcp": (Binding("0.0.0.0", 8080),), "9000/tcp": ()}
-    assert (found.stop_signal, found.stop_timeout_s) == (signal.SIGQUIT, 30.0)
+    assert (parsed.short_id, parsed.name, parsed.labels, parsed.incarnation) == (ID[:12], "web-1", {"a": "b"}, ("t", 5))
+    assert parsed.alive
+    assert not parsed.healthy
+    assert parsed.checked_at == datetime(2026, 1, 1, 0, 0, 1, 234567, tzinfo=UTC).timestamp()
+    assert parsed.networks == (Network("front", "10.1.0.2", "fd00::2"),)
+    assert parsed.published == {"80/tcp": (Binding("0.0.0.0", 8080),), "9000/tcp": ()}
+    assert (parsed.stop_signal, parsed.stop_timeout_s) == (signal.SIGQUIT, 30.0)
 
 
 @pytest.mark.parametrize(
@@ -55,22 +55,22 @@ def test_a_running_container_is_read_whole() -> None:
         ({}, False),
     ],
 )
-def test_alive_is_who_runs_and_has_a_process(state: dict[str, Any], alive: bool) -> None:
+def test_alive_requires_running_status_and_pid(state: dict[str, Any], alive: bool) -> None:
     assert container(State=state).alive is alive
 
 
-def test_the_addresses_on_top_serve_where_no_network_is_listed() -> None:
+def test_top_level_address_is_used_when_no_network_is_listed() -> None:
     assert container(NetworkSettings={"IPAddress": "172.17.0.9"}).networks == (Network("bridge", "172.17.0.9"),)
     assert container(NetworkSettings={"IPAddress": "", "Networks": None}).networks == ()
 
 
-def test_the_infra_container_of_a_pod_is_known() -> None:
+def test_pod_infra_container_is_recognized() -> None:
     assert container(Name="/8af-infra").infra
     assert container(IsInfra=True).infra
     assert not container().infra
 
 
-def test_a_shared_network_names_whose_it_is() -> None:
+def test_shared_network_owner_is_parsed() -> None:
     assert container(HostConfig={"NetworkMode": f"container:{ID}"}).network_owner == ID
     assert container().network_owner == ""
 
@@ -88,7 +88,7 @@ def test_a_shared_network_names_whose_it_is() -> None:
         (None, True, "exit code unknown, OOM killed"),
     ],
 )
-def test_a_death_is_told_in_words(code: int | None, oom: bool, text: str) -> None:
+def test_format_exit(code: int | None, oom: bool, text: str) -> None:
     assert format_exit(code, oom=oom) == text
 
 
@@ -96,11 +96,11 @@ def test_a_death_is_told_in_words(code: int | None, oom: bool, text: str) -> Non
     ("word", "number"),
     [("SIGTERM", 15), ("TERM", 15), ("term", 15), ("9", 9), (15, 15), ("", 0), ("SIGNAL", 0), (None, 0)],
 )
-def test_signals_are_written_in_several_ways(word: Any, number: int) -> None:
+def test_signal_number_accepts_names_and_numbers(word: Any, number: int) -> None:
     assert signal_number(word) == number
 
 
-def test_an_answer_without_an_id_is_no_container() -> None:
+def test_inspection_without_id_is_rejected() -> None:
     with pytest.raises(MalformedInspection):
         parse_inspection("/run/d.sock", {"Name": "x"})
 
@@ -113,10 +113,10 @@ JSON = st.recursive(
 
 
 @given(st.sampled_from(["Name", "State", "Config", "HostConfig", "NetworkSettings"]), JSON)
-def test_nonsense_in_any_part_is_read_as_nothing_there(part: str, value: object) -> None:
+def test_malformed_section_is_tolerated(part: str, value: object) -> None:
     assert parse_inspection("/run/d.sock", inspection(**{part: value})).id == ID
 
 
 @given(st.sampled_from(["Networks", "Ports"]), st.dictionaries(st.text(max_size=5), JSON, max_size=3))
-def test_nonsense_among_networks_and_ports_too(part: str, value: object) -> None:
+def test_malformed_networks_and_ports_are_tolerated(part: str, value: object) -> None:
     assert parse_inspection("/run/d.sock", inspection(NetworkSettings={part: value})).id == ID

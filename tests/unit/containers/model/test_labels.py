@@ -1,4 +1,4 @@
-"""What a container's labels say, and what is said about labels that make no sense."""
+"""Parsing and validation of a single service's labels."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ from discovery.model import Port
 WEB = {"discovery.service": "web"}
 
 
-def faults(**labels: str) -> dict[str, str]:
-    """The labels at fault with their rules; ``port_http`` is ``discovery.port.http``."""
-    given = {"discovery." + name.replace("_", ".", 1): text for name, text in labels.items()}
+def label_errors(**labels: str) -> dict[str, str]:
+    """Return the violated rule by label. The keyword ``port_http`` stands for ``discovery.port.http``."""
+    prefixed = {"discovery." + name.replace("_", ".", 1): text for name, text in labels.items()}
     with pytest.raises(InvalidLabels) as caught:
-        parse_service(WEB | given)
-    return {fault.field: fault.rule for fault in caught.value.errors}
+        parse_service(WEB | prefixed)
+    return {error.field: error.rule for error in caught.value.errors}
 
 
 @pytest.mark.parametrize("labels", [{}, {"com.example": "1"}, {"discovery.port.http": "80"}, {"discovery": "web"}])
-def test_without_a_service_it_is_none_of_ours(labels: dict[str, str]) -> None:
+def test_container_without_service_label_is_ignored(labels: dict[str, str]) -> None:
     assert parse_service(labels) is None
 
 
-def test_the_service_alone_is_enough() -> None:
-    made = parse_service(WEB | {"maintainer": "x"})
-    assert made == ServiceSpec("web")
-    assert made.body(("10.0.0.7",)) == {"addresses": ["10.0.0.7"], "ports": []}
+def test_service_label_alone_is_sufficient() -> None:
+    spec = parse_service(WEB | {"maintainer": "x"})
+    assert spec == ServiceSpec("web")
+    assert spec.body(("10.0.0.7",)) == {"addresses": ["10.0.0.7"], "ports": []}
 
 
-def test_everything_that_can_be_said() -> None:
-    made = parse_service(
+def test_all_labels_are_parsed() -> None:
+    spec = parse_service(
         {
             "discovery.service": "Web",
             "discovery.namespace": "shop",
@@ -56,8 +56,8 @@ def test_everything_that_can_be_said() -> None:
             "discovery.address": "10.0.0.7,FD00::1",
         }
     )
-    assert made is not None
-    assert made.body(("10.9.9.9",)) == {
+    assert spec is not None
+    assert spec.body(("10.9.9.9",)) == {
         "addresses": ["10.0.0.7", "fd00::1"],
         "ports": [
             {"port": 9000, "protocol": "tcp"},
@@ -73,7 +73,7 @@ def test_everything_that_can_be_said() -> None:
         "tags": ["v2", "canary"],
         "meta": {"a.b": "", "version": "2.1"},
     }
-    assert (made.namespace, made.service, made.id, made.network) == ("shop", "web", "web-0", "front")
+    assert (spec.namespace, spec.service, spec.id, spec.network) == ("shop", "web", "web-0", "front")
 
 
 @pytest.mark.parametrize(
@@ -106,12 +106,12 @@ def test_everything_that_can_be_said() -> None:
         ({"meta": "v"}, "discovery.meta"),
     ],
 )
-def test_a_label_that_makes_no_sense_is_named(labels: dict[str, str], label: str) -> None:
-    assert list(faults(**labels)) == [label]
+def test_invalid_label_is_named(labels: dict[str, str], label: str) -> None:
+    assert list(label_errors(**labels)) == [label]
 
 
-def test_all_labels_at_fault_are_named_at_once() -> None:
-    assert set(faults(weight="x", ttl="y", port_http="z")) == {
+def test_all_invalid_labels_are_reported_together() -> None:
+    assert set(label_errors(weight="x", ttl="y", port_http="z")) == {
         "discovery.weight",
         "discovery.ttl",
         "discovery.port.http",
@@ -125,15 +125,15 @@ texts = st.one_of(st.text(max_size=40), st.integers().map(str), st.ip_addresses(
 
 
 @given(st.dictionaries(names.map("discovery.".__add__), texts))
-def test_whatever_the_labels_are_the_answer_is_faults_or_what_the_registry_takes(labels: dict[str, str]) -> None:
-    made: ServiceSpec | None = None
-    faults: tuple[FieldError, ...] = ()
+def test_arbitrary_labels_yield_errors_or_a_valid_instance(labels: dict[str, str]) -> None:
+    spec: ServiceSpec | None = None
+    errors: tuple[FieldError, ...] = ()
     try:
-        made = parse_service(labels)
-    except InvalidLabels as problem:
-        faults = problem.errors or (FieldError("none", "was named"),)
-    assert all(fault.field.startswith("discovery.") for fault in faults)
-    if made is not None:
-        assert validation.instance(made.instance("c0ffee", ("10.0.0.7",))) == []
-        assert all(ip_address(address) for address in made.body(("10.0.0.7",))["addresses"])
-        assert all(isinstance(port, Port) for port in made.ports)
+        spec = parse_service(labels)
+    except InvalidLabels as error:
+        errors = error.errors or (FieldError("none", "was named"),)
+    assert all(item.field.startswith("discovery.") for item in errors)
+    if spec is not None:
+        assert validation.instance(spec.instance("c0ffee", ("10.0.0.7",))) == []
+        assert all(ip_address(address) for address in spec.body(("10.0.0.7",))["addresses"])
+        assert all(isinstance(port, Port) for port in spec.ports)

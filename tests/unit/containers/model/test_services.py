@@ -1,4 +1,4 @@
-"""Containers of several services: how their labels are parted, and under which label a fault is told."""
+"""Containers with several services: how labels are split, and which label an error names."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from discovery.model import Port
 HTTP = Port("http", 8080)
 
 
-def faults(labels: dict[str, str]) -> dict[str, str]:
+def label_errors(labels: dict[str, str]) -> dict[str, str]:
     with pytest.raises(InvalidLabels) as caught:
         parse_services(labels)
-    return {fault.field: fault.rule for fault in caught.value.errors}
+    return {error.field: error.rule for error in caught.value.errors}
 
 
-def test_one_service_is_read_as_the_one_grammar_says() -> None:
+def test_single_service_matches_parse_service() -> None:
     labels = {"discovery.service": "web", "discovery.port.http": "8080", "com.example": "x"}
     assert parse_services(labels) == (parse_service(labels),)
 
 
-def test_services_by_comma_differ_in_nothing_else() -> None:
+def test_comma_separated_services_share_settings() -> None:
     web, admin = parse_services({"discovery.service": "web, admin", "discovery.port.http": "8080"})
     assert (web.service, admin.service) == ("web", "admin")
     assert web.ports == admin.ports == (HTTP,)
 
 
-def test_a_further_service_has_settings_of_its_own_over_the_common_ones() -> None:
+def test_numbered_service_overrides_common_settings() -> None:
     web, admin = parse_services(
         {
             "discovery.service": "web",
@@ -51,24 +51,24 @@ def test_a_further_service_has_settings_of_its_own_over_the_common_ones() -> Non
     assert (admin.namespace, admin.tags, admin.meta) == ("shop", ("internal",), (("a", "1"), ("b", "2")))
 
 
-def test_numbered_services_need_no_first_one_and_come_in_the_order_of_their_numbers() -> None:
-    assert [one.service for one in parse_services({"discovery.service.10": "b", "discovery.service.9": "a"})] == [
+def test_numbered_services_are_sorted_and_need_no_unnumbered_one() -> None:
+    assert [spec.service for spec in parse_services({"discovery.service.10": "b", "discovery.service.9": "a"})] == [
         "a",
         "b",
     ]
 
 
-def test_the_agents_namespace_counts_for_who_names_none() -> None:
+def test_agent_namespace_is_the_default() -> None:
     assert parse_services({"discovery.service": "web"}, "shop")[0].namespace == "shop"
     assert parse_services({"discovery.service": "web", "discovery.namespace": "x"}, "shop")[0].namespace == "x"
 
 
-def test_without_a_label_of_ours_nothing_is_offered() -> None:
+def test_container_without_discovery_labels_has_no_services() -> None:
     assert parse_services({"maintainer": "x", "discoveryservice": "y"}) == ()
 
 
 @pytest.mark.parametrize(
-    ("labels", "at_fault"),
+    ("labels", "invalid_label"),
     [
         ({"discovery.port.http": "80"}, "discovery.service"),
         ({"discovery.service": "web,"}, "discovery.service"),
@@ -88,13 +88,15 @@ def test_without_a_label_of_ours_nothing_is_offered() -> None:
         ({"discovery.service": "web", "discovery.address": "published,10.0.0.7"}, "discovery.address"),
     ],
 )
-def test_a_fault_is_told_once_under_the_label_that_was_given(labels: dict[str, str], at_fault: str) -> None:
-    assert list(faults(labels)) == [at_fault]
+def test_error_is_reported_once_under_original_label(labels: dict[str, str], invalid_label: str) -> None:
+    assert list(label_errors(labels)) == [invalid_label]
 
 
-def test_all_faults_are_told_at_once() -> None:
-    found = faults({"discovery.service": "web", "discovery.ttl": "soon", "discovery.port.http": "x", "discovery.y": ""})
-    assert set(found) == {"discovery.ttl", "discovery.port.http", "discovery.y"}
+def test_all_errors_are_reported_together() -> None:
+    errors = label_errors(
+        {"discovery.service": "web", "discovery.ttl": "soon", "discovery.port.http": "x", "discovery.y": ""}
+    )
+    assert set(errors) == {"discovery.ttl", "discovery.port.http", "discovery.y"}
 
 
 NAMES = st.sampled_from(
@@ -104,13 +106,13 @@ TEXTS = st.one_of(st.sampled_from(["web", "a,b", "8080", "10s", "", "host", "ign
 
 
 @given(st.dictionaries(NAMES.map("discovery.".__add__), TEXTS, max_size=6))
-def test_whatever_labels_say_it_is_an_offer_or_a_fault_with_a_label_of_theirs(labels: dict[str, str]) -> None:
-    found: tuple[ServiceSpec, ...] = ()
-    bad: tuple[FieldError, ...] = ()
+def test_arbitrary_labels_yield_services_or_errors_naming_a_label(labels: dict[str, str]) -> None:
+    specs: tuple[ServiceSpec, ...] = ()
+    errors: tuple[FieldError, ...] = ()
     try:
-        found = parse_services(labels)
-    except InvalidLabels as refused:
-        bad = refused.errors
-    assert bool(bad) == (bool(labels) and not found)
-    assert all(fault.field in labels or fault.field == "discovery.service" for fault in bad)
-    assert len({(one.namespace, one.service) for one in found}) == len(found)
+        specs = parse_services(labels)
+    except InvalidLabels as invalid:
+        errors = invalid.errors
+    assert bool(errors) == (bool(labels) and not specs)
+    assert all(error.field in labels or error.field == "discovery.service" for error in errors)
+    assert len({(spec.namespace, spec.service) for spec in specs}) == len(specs)
