@@ -1,4 +1,4 @@
-# Envoy follows the service `web` by DNS on 127.0.0.1:8004.  Run: envoy -c envoy-dns.yaml
+# Envoy discovers the service `web` through DNS and listens on 127.0.0.1:8004.  Run: envoy -c envoy-dns.yaml
 static_resources:
   listeners:
     - name: web
@@ -24,11 +24,11 @@ static_resources:
                             retry_policy: {retry_on: "connect-failure,refused-stream", num_retries: 2}
   clusters:
     - name: web
-      # STRICT_DNS drops an address once the answer lacks it. LOGICAL_DNS never lets go of its last one.
+      # STRICT_DNS drops an address once the answer lacks it. LOGICAL_DNS keeps its last one forever.
       type: STRICT_DNS
       connect_timeout: 1s
       dns_lookup_family: V4_ONLY
-      respect_dns_ttl: true         # asks again when the TTL is over; else each dns_refresh_rate
+      respect_dns_ttl: true         # query again when the TTL expires, instead of every dns_refresh_rate
       dns_refresh_rate: 1s
       dns_failure_refresh_rate: {base_interval: 0.5s, max_interval: 1s}
       typed_dns_resolver_config:

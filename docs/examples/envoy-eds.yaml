@@ -1,4 +1,4 @@
-# Envoy follows the service `web` by EDS over REST on 127.0.0.1:8004.  Run: envoy -c envoy-eds.yaml
+# Envoy discovers the service `web` through EDS over REST and listens on 127.0.0.1:8004.  Run: envoy -c envoy-eds.yaml
 node: {id: envoy-1, cluster: edge}
 static_resources:
   listeners:
@@ -27,9 +27,9 @@ static_resources:
     - name: web
       type: EDS
       connect_timeout: 1s
-      common_lb_config: {healthy_panic_threshold: {value: 0}} # or drained ones are asked when most are
+      common_lb_config: {healthy_panic_threshold: {value: 0}} # otherwise draining endpoints get requests when most are draining
       eds_cluster_config:
-        service_name: web.default # or _http._tcp.web.default, where there are several ports
+        service_name: web.default # or _http._tcp.web.default, to select one of several ports
         eds_config:
           resource_api_version: V3
           api_config_source:
@@ -38,7 +38,7 @@ static_resources:
             cluster_names: [localhost]
             refresh_delay: 1s
             request_timeout: 2s
-    - name: localhost # sent as Host, so: localhost, an address or an advertised name. List all nodes below
+    - name: localhost # sent as the Host header: use localhost, an IP address or an advertised name. List all nodes below.
       type: STATIC
       connect_timeout: 1s
       load_assignment:

@@ -1,6 +1,7 @@
-# Envoy follows all services by push, on 127.0.0.1:8004.  Run: discovery serve --xds 127.0.0.1:8502; envoy -c envoy-xds.yaml
+# Envoy receives all services through xDS and listens on 127.0.0.1:8004.
+# Run: discovery serve --xds 127.0.0.1:8502; envoy -c envoy-xds.yaml
 node: {id: envoy-1, cluster: edge}
-dynamic_resources: # one stream brings a cluster for each service, named SERVICE.NAMESPACE, and its endpoints
+dynamic_resources: # one stream delivers a cluster per service, named SERVICE.NAMESPACE, and its endpoints
   cds_config: {resource_api_version: V3, ads: {}}
   ads_config:
     api_type: GRPC
@@ -8,7 +9,7 @@ dynamic_resources: # one stream brings a cluster for each service, named SERVICE
     grpc_services:
       - envoy_grpc:
           cluster_name: discovery
-          retry_policy: {retry_back_off: {base_interval: 0.25s, max_interval: 1s}} # else up to 30 s until it asks again
+          retry_policy: {retry_back_off: {base_interval: 0.25s, max_interval: 1s}} # the default backoff grows to 30 s
 static_resources:
   listeners:
     - name: web
@@ -24,7 +25,7 @@ static_resources:
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
                 route_config:
-                  validate_clusters: false # they come later than the route
+                  validate_clusters: false # the clusters arrive after the route is loaded
                   virtual_hosts:
                     - name: web
                       domains: ["*"]
@@ -34,7 +35,7 @@ static_resources:
                             cluster: web.default
                             retry_policy: {retry_on: "connect-failure,refused-stream", num_retries: 2}
   clusters:
-    - name: discovery # list all nodes below: it goes on at another when one ends
+    - name: discovery # list all nodes below, so that Envoy can fail over
       type: STATIC
       connect_timeout: 1s
       typed_extension_protocol_options:

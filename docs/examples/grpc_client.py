@@ -1,6 +1,6 @@
-"""A gRPC client that follows the service ``web`` by DNS, taking all instances in turn. Needs grpcio.
+"""A gRPC client that discovers the service ``web`` through DNS and balances round-robin. Needs grpcio.
 
-It asks the nameservers of /etc/resolv.conf (or ``dns://127.0.0.1:8600/web…``). Run: python grpc_client.py
+It uses the nameservers in /etc/resolv.conf. To name one, use ``dns://127.0.0.1:8600/web…``. Run: python grpc_client.py
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import time
 import grpc
 
 TARGET = "dns:///web.default.svc.cluster.local:9000"
-MIN_TIME_BETWEEN_LOOKUPS_MS = 1_000  # 30 s unless set: so long it would not hear of a new instance
+MIN_TIME_BETWEEN_LOOKUPS_MS = 1_000  # with the default of 30 s, new instances are found late
 PAUSE_S = 0.05
 
 OPTIONS = [
@@ -24,16 +24,16 @@ OPTIONS = [
 
 
 def main() -> None:
-    """Call again and again; say for each call when it was made and who answered, or why nobody did."""
+    """Call the service in a loop. For each call, print its times and the responding instance or the error."""
     with grpc.insecure_channel(TARGET, OPTIONS) as channel:
         call = channel.unary_unary("/example.Web/Who")
         for _ in itertools.count():
-            said = {"sent": time.monotonic(), "who": "", "detail": ""}
+            record = {"sent": time.monotonic(), "who": "", "detail": ""}
             try:
-                said |= json.loads(call(b"", timeout=5))
+                record |= json.loads(call(b"", timeout=5))
             except grpc.RpcError as error:
-                said["detail"] = f"{error.code().name}: {error.details()}"
-            print(json.dumps({**said, "done": time.monotonic()}), flush=True)
+                record["detail"] = f"{error.code().name}: {error.details()}"
+            print(json.dumps({**record, "done": time.monotonic()}), flush=True)
             time.sleep(PAUSE_S)
 
 

@@ -1,7 +1,7 @@
-"""A gRPC server that lets clients by DNS follow: it ends each connection in good time.
+"""A gRPC server that limits the age of connections, so that its clients discover new instances.
 
-A gRPC channel asks DNS again only when a connection ends. So a server that wants its clients to hear of new instances
-ends connections (GOAWAY: calls under way finish) after ``max_connection_age``. Needs grpcio.
+A gRPC channel queries DNS again only when a connection ends. The server therefore sends GOAWAY after
+``max_connection_age``; calls in progress still finish. Needs grpcio.
 
 Run: python grpc_server.py 127.0.0.1:9000
 """
@@ -20,7 +20,7 @@ GRACE_MS = 5_000
 
 
 def serve(address: str) -> grpc.Server:
-    """A server that says who it is and when it was asked."""
+    """Start a server that responds with its address and the time of the call."""
 
     def who(request: bytes, context: grpc.ServicerContext) -> bytes:
         return json.dumps({"who": address, "at": time.monotonic()}).encode()

@@ -1,4 +1,4 @@
-# Prometheus scrapes every instance of `web` at its port named http; it asks the nameservers of /etc/resolv.conf.
+# Prometheus scrapes every instance of `web` at its port named http; it uses the nameservers in /etc/resolv.conf.
 # Run: prometheus --config.file=prometheus-dns-sd.yml
 global:
   scrape_interval: 15s
@@ -8,7 +8,7 @@ scrape_configs:
     dns_sd_configs:
       - names: [_http._tcp.web.default.svc.cluster.local]
         type: SRV
-        refresh_interval: 5s # TTLs do not count
+        refresh_interval: 5s # Prometheus ignores TTLs
     relabel_configs:
       - source_labels: [__meta_dns_srv_record_target]
         regex: '([^.]+)\..*'

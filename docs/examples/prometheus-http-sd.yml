@@ -1,6 +1,6 @@
 # Prometheus scrapes every instance that has a port named metrics, wherever it is registered.
-# Run: prometheus --config.file=prometheus-http-sd.yml. VictoriaMetrics takes the same
-# file; older ones want -promscrape.config.strictParse=false and -promscrape.httpSDCheckInterval=5s.
+# Run: prometheus --config.file=prometheus-http-sd.yml. VictoriaMetrics accepts the same file; older versions
+# need -promscrape.config.strictParse=false and -promscrape.httpSDCheckInterval=5s.
 global:
   scrape_interval: 15s
 

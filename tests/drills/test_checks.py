@@ -1,4 +1,4 @@
-"""Checks of instances outlive the node that ran them: another one goes on before any lease ends."""
+"""Active checks survive the node that ran them: another node takes over before any lease expires."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
 
 INSTANCES = 12
 TTL_S = 5
-TAKEN_OVER_S_MAX = 20.0  # ten times the goal
+TAKEOVER_S_MAX = 20.0  # ten times the target
 
 
 class Target:
-    """An HTTP server that notes which node checked which path, and when; it can be told to fail."""
+    """An HTTP server that records which node probed which path, and when. Set ``failing`` to return 500."""
 
     def __init__(self) -> None:
         target = self
-        self.tries: list[tuple[float, str, str]] = []
+        self.probes: list[tuple[float, str, str]] = []
         self.failing = False
 
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
                 node = re.search(r"health check by (\w+)", self.headers["User-Agent"])
                 assert node is not None
-                target.tries.append((time.monotonic(), node[1], self.path))
+                target.probes.append((time.monotonic(), node[1], self.path))
                 self.send_response(500 if target.failing else 204)
                 self.end_headers()
 
@@ -49,20 +49,20 @@ class Target:
         self.thread.start()
 
     def runners(self, since: float) -> dict[str, set[str]]:
-        """Which nodes tried each path since then."""
-        found = defaultdict(set)
-        for when, node, path in list(self.tries):
+        """Return the nodes that probed each path since the given time."""
+        nodes = defaultdict(set)
+        for when, node, path in list(self.probes):
             if when >= since:
-                found[path].add(node)
-        return found
+                nodes[path].add(node)
+        return nodes
 
 
 @pytest.fixture
 def target() -> Iterator[Target]:
-    one = Target()
-    yield one
-    one.server.shutdown()
-    one.server.server_close()
+    server = Target()
+    yield server
+    server.server.shutdown()
+    server.server.server_close()
 
 
 def register(node: Node, port: int) -> None:
@@ -72,76 +72,80 @@ def register(node: Node, port: int) -> None:
 
 
 def statuses(node: Node) -> Counter[str]:
-    found = node.request("GET", "namespaces/default/services/web/instances").json()["instances"]
-    return Counter(one["status"] for one in found)
+    instances = node.request("GET", "namespaces/default/services/web/instances").json()["instances"]
+    return Counter(instance["status"] for instance in instances)
 
 
-def all_by(target: Target, wanted: Callable[[set[str]], bool], what: str) -> float:
-    """Wait until every path is tried by such nodes alone; returns how long that took."""
-    began = time.monotonic()
+def wait_for_probes(target: Target, predicate: Callable[[set[str]], bool], description: str) -> float:
+    """Wait until the nodes that probe each path satisfy ``predicate``. Return how long that took."""
+    start = time.monotonic()
 
     def settled() -> bool:
         runners = target.runners(time.monotonic() - 2.5)
-        return len(runners) == INSTANCES and all(map(wanted, runners.values()))
+        return len(runners) == INSTANCES and all(map(predicate, runners.values()))
 
-    eventually(settled, TAKEN_OVER_S_MAX, what)
-    return time.monotonic() - began
+    eventually(settled, TAKEOVER_S_MAX, description)
+    return time.monotonic() - start
 
 
 @pytest.mark.parametrize("role", ["leader", pytest.param("follower", marks=pytest.mark.long)])
-def test_checks_survive_the_node_that_ran_them(
-    cluster: Cluster, target: Target, say: Callable[[str], None], role: str
+def test_checks_fail_over_and_return_to_home_node(
+    cluster: Cluster, target: Target, print_result: Callable[[str], None], role: str
 ) -> None:
     home = cluster.leader() if role == "leader" else cluster.followers()[0]
     register(home, target.port)
-    all_by(target, lambda nodes: nodes == {home.id}, "checks by the node that took the registration")
+    wait_for_probes(target, lambda nodes: nodes == {home.id}, "probes from the node that accepted the registration")
 
     home.kill()
     killed = time.monotonic()
-    all_by(target, lambda nodes: len(nodes) == 1 and home.id not in nodes, "checks by one other node each")
-    first = dict(reversed([(path, when) for when, _, path in target.tries if when > killed]))
-    say(f"{role} killed: the first check by another node came after {min(first.values()) - killed:.1f} s, the last "
-        f"after {max(first.values()) - killed:.1f} s")  # fmt: skip
+    wait_for_probes(
+        target, lambda nodes: len(nodes) == 1 and home.id not in nodes, "probes from exactly one other node"
+    )
+    first = dict(reversed([(path, when) for when, _, path in target.probes if when > killed]))
+    print_result(
+        f"{role} killed: another node probed the first instance after {min(first.values()) - killed:.1f} s, "
+        f"the last after {max(first.values()) - killed:.1f} s"
+    )
     other = cluster.running[0]
     eventually(lambda: time.monotonic() > killed + 1.5 * TTL_S, 2 * TTL_S, "one and a half TTLs")
     assert statuses(other) == {"ready": INSTANCES}
     assert {event["kind"] for event in other.request("GET", "events?service=web").json()["events"]} == {"registered"}
 
     home.start().wait_ready()
-    all_by(target, lambda nodes: nodes == {home.id}, "checks by their own node again")
+    wait_for_probes(target, lambda nodes: nodes == {home.id}, "probes from the home node again")
     target.failing = True
-    eventually(lambda: statuses(other) == {"not_ready": INSTANCES}, TAKEN_OVER_S_MAX, "out of the answers")
+    eventually(lambda: statuses(other) == {"not_ready": INSTANCES}, TAKEOVER_S_MAX, "all instances not ready")
     events = other.request("GET", "events?service=web").json()["events"]
     failed = [event for event in events if event["kind"] == "check_failed"]
     assert len(failed) == INSTANCES
     assert {event["actor"] for event in failed} == {home.id}
-    eventually(lambda: not statuses(other), TAKEN_OVER_S_MAX, "what fails for its TTL is gone")
+    eventually(lambda: not statuses(other), TAKEOVER_S_MAX, "expiry of the failing instances")
 
 
-def tried(node: Node) -> float:
+def probe_count(node: Node) -> float:
     lines = node.request("GET", "/metrics").body.decode().splitlines()
     return sum(float(line.split()[-1]) for line in lines if line.startswith("discovery_checks_tried_total"))
 
 
-def test_a_flood_of_checks_leaves_the_node_time_for_heartbeats(tmp_path: Path, say: Callable[[str], None]) -> None:
-    """They were begun one after the other while any was due: with 2,400 a second a heartbeat took 0.1 s."""
-    most = runner.PROBES_PER_ROUND / runner.ROUND_INTERVAL_S
+def test_probe_rate_is_limited_under_overload(tmp_path: Path, print_result: Callable[[str], None]) -> None:
+    """The limit leaves the node time for heartbeats, which took 0.1 s each at 2,400 probes per second."""
+    max_rate = runner.PROBES_PER_ROUND / runner.ROUND_INTERVAL_S
     with running_cluster(tmp_path, size=1) as cluster, socket.create_server(("127.0.0.1", 0), backlog=4096) as server:
         threading.Thread(target=accept, args=(server,), daemon=True).start()
         [node] = cluster.nodes
         check = {"type": "tcp", "port": server.getsockname()[1], "interval": 1}
-        for number in range(int(2 * most / 8)):
+        for number in range(int(2 * max_rate / 8)):
             assert node.register("flood", f"i{number}", "127.0.0.1", ttl=600, checks=[check] * 8).status == 201
-        before, began = tried(node), time.monotonic()
-        eventually(lambda: time.monotonic() > began + 3, what="some seconds")
-        found = tried(node) - before
-        rate = found / (time.monotonic() - began)
-    say(f"{rate:.0f} checks a second of {2 * most:.0f} that were due")
-    assert 0 < rate < 1.1 * most + limits.CHECKS_OPEN_MAX / 3
+        before, start = probe_count(node), time.monotonic()
+        eventually(lambda: time.monotonic() > start + 3, what="some seconds")
+        count = probe_count(node) - before
+        rate = count / (time.monotonic() - start)
+    print_result(f"{rate:.0f} probes per second, of {2 * max_rate:.0f} that were due")
+    assert 0 < rate < 1.1 * max_rate + limits.CHECKS_OPEN_MAX / 3
 
 
 def accept(server: socket.socket) -> None:
-    """Take connections until the socket is closed."""
+    """Accept and close connections until the listening socket is closed."""
     with contextlib.suppress(OSError):
         while True:
             server.accept()[0].close()

@@ -1,6 +1,6 @@
 """Real Patroni and PostgreSQL with default timings: a partition never leaves two writable primaries.
 
-Each Patroni uses the node on its own host. The test stands at the bridge, where it can write to both sides.
+Each Patroni uses the node on its own host. The test runs on the bridge, so it can write to both sides.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ def seconds_since_renewal(node: Node) -> float:
 
 @pytest.mark.parametrize(("raft_role", "cut_after_s"), [("follower", 1), ("follower", 8), ("leader", 1)])
 def test_old_primary_stops_before_the_new_one_commits(
-    network: Hosts, cluster: Cluster, say: Callable[[str], None], raft_role: str, cut_after_s: int
+    network: Hosts, cluster: Cluster, print_result: Callable[[str], None], raft_role: str, cut_after_s: int
 ) -> None:
     new, follower = cluster.followers()
     old = cluster.leader() if raft_role == "leader" else follower
@@ -154,7 +154,7 @@ def test_old_primary_stops_before_the_new_one_commits(
         eventually(lambda: sql(old, "SELECT pg_is_in_recovery()"), WAIT_S, "the demotion of the old primary")
 
     last_s, first_s = old_commits[-1].acknowledged - cut_at, new_commits[0].sent - cut_at
-    say(
+    print_result(
         f"Raft {raft_role} cut off {cut_after_s} s after a renewal: "
         f"old primary's last commit at {last_s:.1f} s, new primary's first at {first_s:.1f} s"
     )

@@ -1,4 +1,4 @@
-"""Consul's keys, sessions and locks with clients as they are, against real nodes."""
+"""Consul keys, sessions and locks against real nodes with unmodified clients."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ c = consul.Consul(host="127.0.0.1", port=int(sys.argv[1]))
 index, missing = c.kv.get("a/b")
 assert missing is None and int(index) > 0
 threading.Timer(0.2, lambda: consul.Consul(host="127.0.0.1", port=int(sys.argv[1])).kv.put("a/b", "one")).start()
-index, found = c.kv.get("a/b", index=index, wait="60s")
-assert found["Value"] == b"one", found
+index, entry = c.kv.get("a/b", index=index, wait="60s")
+assert entry["Value"] == b"one", entry
 assert c.kv.put("a/b", "two", cas=0) is False
-assert c.kv.put("a/b", "two", cas=found["ModifyIndex"], flags=7) is True
+assert c.kv.put("a/b", "two", cas=entry["ModifyIndex"], flags=7) is True
 assert c.kv.get("a/b")[1]["Flags"] == 7
 c.kv.put("a/c/d", "x")
-assert [one["Key"] for one in c.kv.get("a/", recurse=True)[1]] == ["a/b", "a/c/d"]
+assert [entry["Key"] for entry in c.kv.get("a/", recurse=True)[1]] == ["a/b", "a/c/d"]
 assert c.kv.get("a/", keys=True, separator="/")[1] == ["a/b", "a/c/"]
 s = c.session.create(name="mine", ttl=20, lock_delay=1, behavior="delete")
 t = c.session.create(lock_delay=0)
 assert c.session.info(s)[1]["Behavior"] == "delete"
-assert {one["ID"] for one in c.session.list()[1]} == {s, t}
+assert {session["ID"] for session in c.session.list()[1]} == {s, t}
 assert c.session.renew(s)["TTL"] == "20s"
 assert c.kv.put("lead", "me", acquire=s) is True
 assert c.kv.put("lead", "you", acquire=t) is False
@@ -50,11 +50,11 @@ try:
     raise SystemExit("a dead session was renewed")
 except consul.NotFound:
     pass
-made = {"Verb": "set", "Key": "t/1", "Value": base64.b64encode(b"v").decode()}
-ops = [{"KV": made}, {"KV": {"Verb": "get", "Key": "t/1"}}]
-assert [one["KV"]["Key"] for one in c.txn.put(ops)["Results"]] == ["t/1", "t/1"]
+write = {"Verb": "set", "Key": "t/1", "Value": base64.b64encode(b"v").decode()}
+ops = [{"KV": write}, {"KV": {"Verb": "get", "Key": "t/1"}}]
+assert [result["KV"]["Key"] for result in c.txn.put(ops)["Results"]] == ["t/1", "t/1"]
 fired = c.event.fire("deploy", "42")
-assert [one["ID"] for one in c.event.list("deploy")[1]] == [fired["ID"]]
+assert [event["ID"] for event in c.event.list("deploy")[1]] == [fired["ID"]]
 assert c.kv.delete("a/b", cas=1) is False
 assert c.kv.delete("a/", recurse=True) is True
 assert c.kv.get("a/", recurse=True)[1] is None
@@ -70,7 +70,7 @@ c.kv["b/one"] = "1"
 c.kv.set("b/two", "2")
 assert c.kv["b/one"] == "1" and "b/two" in c.kv and "b/none" not in c.kv
 assert c.kv.find("b/") == {"b/one": "1", "b/two": "2"}, c.kv.find("b/")
-assert [one[0] for one in c.kv.records()] == ["b/one", "b/two"], c.kv.records()
+assert [record[0] for record in c.kv.records()] == ["b/one", "b/two"], c.kv.records()
 id = c.session.create("mine", ttl="20s", behavior="release", delay="0s")
 assert c.kv.acquire_lock("b/lock", id) is True
 assert c.session.info(id)["Name"] == "mine"
@@ -94,12 +94,12 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 
 
 @pytest.mark.parametrize("script", [PY_CONSUL, CONSULATE], ids=["py-consul", "consulate"])
-def test_a_client_as_it_is(node: Node, tmp_path: Path, script: str) -> None:
+def test_third_party_client(node: Node, tmp_path: Path, script: str) -> None:
     (tmp_path / "client.py").write_text(script)
-    line = [require_client(), str(tmp_path / "client.py"), str(node.http_port)]
+    command = [require_client(), str(tmp_path / "client.py"), str(node.http_port)]
     env = {name: value for name, value in os.environ.items() if not name.startswith(("CONSUL_", "PYTHONPATH"))}
-    done = subprocess.run(line, capture_output=True, text=True, timeout=120, env=env, cwd=tmp_path, check=False)
-    assert done.stdout == "done\n", done.stderr
+    result = subprocess.run(command, capture_output=True, text=True, timeout=120, env=env, cwd=tmp_path, check=False)
+    assert result.stdout == "done\n", result.stderr
 
 
 def session(node: Node, **fields: object) -> str:
@@ -107,17 +107,17 @@ def session(node: Node, **fields: object) -> str:
 
 
 def locked(node: Node, key: str, id: str) -> bool:
-    answer = node.request("PUT", f"/v1/kv/{key}?acquire={id}", b"")
-    return answer.status == 200 and answer.json() is True
+    response = node.request("PUT", f"/v1/kv/{key}?acquire={id}", b"")
+    return response.status == 200 and response.json() is True
 
 
 def held_by(node: Node, key: str) -> str | None:
-    answer = node.request("GET", f"/v1/kv/{key}?stale")
-    return answer.json()[0].get("Session") if answer.status == 200 else None
+    response = node.request("GET", f"/v1/kv/{key}?stale")
+    return response.json()[0].get("Session") if response.status == 200 else None
 
 
 def test_follower_grants_a_lock_at_the_first_attempt_after_a_short_delay(tmp_path: Path) -> None:
-    """Patroni asks for 1 ms, and waits a whole cycle if its first attempt fails."""
+    """Patroni requests a 1 ms lock delay, and waits a whole cycle if its first attempt fails."""
     with running_cluster(tmp_path) as cluster:
         first, second = cluster.followers()
         holder, successor = session(first, TTL="60s", LockDelay="1ms", Behavior="delete"), session(second)
@@ -127,41 +127,41 @@ def test_follower_grants_a_lock_at_the_first_attempt_after_a_short_delay(tmp_pat
         assert locked(second, "leader", successor)
 
 
-def test_a_lock_outlives_the_leader_and_is_free_after_its_holder_is_dead(tmp_path: Path) -> None:
+def test_lock_survives_leader_loss_and_is_freed_when_session_expires(tmp_path: Path) -> None:
     with running_cluster(tmp_path) as cluster:
         leader, others = cluster.leader(), cluster.followers()
-        holder, heir = session(others[0]), session(others[1])
-        mortal = session(leader, TTL="2s", LockDelay="1s")
+        holder, successor = session(others[0]), session(others[1])
+        expiring = session(leader, TTL="2s", LockDelay="1s")
         assert locked(others[0], "lead", holder)
-        assert locked(leader, "job", mortal)
+        assert locked(leader, "job", expiring)
         index = int(others[1].request("GET", "/v1/kv/lead").headers["x-consul-index"])
         leader.kill()
-        eventually(lambda: locked(others[1], "other", heir), WAIT_S, "a lock at a living node")
-        assert not locked(others[1], "lead", heir)
+        eventually(lambda: locked(others[1], "other", successor), WAIT_S, "a lock through a surviving node")
+        assert not locked(others[1], "lead", successor)
         assert [held_by(node, "lead") for node in others] == [holder, holder]
         assert int(others[0].request("GET", "/v1/kv/lead").headers["x-consul-index"]) == index
-        eventually(lambda: locked(others[0], "job", heir), WAIT_S, "the dead one's lock free")
-        assert not others[0].request("GET", f"/v1/session/info/{mortal}").json()
+        eventually(lambda: locked(others[0], "job", successor), WAIT_S, "release of the expired session's lock")
+        assert not others[0].request("GET", f"/v1/session/info/{expiring}").json()
         assert others[0].request("PUT", f"/v1/session/destroy/{holder}").json() is True
-        eventually(lambda: held_by(others[1], "lead") is None, WAIT_S, "the lock let go, seen at the other")
+        eventually(lambda: held_by(others[1], "lead") is None, WAIT_S, "the release on the other node")
 
 
-def test_one_of_many_who_lock_at_all_nodes_gets_it(tmp_path: Path) -> None:
+def test_exactly_one_concurrent_acquire_succeeds_across_nodes(tmp_path: Path) -> None:
     with running_cluster(tmp_path) as cluster:
         nodes = list(cluster)
         ids = [session(nodes[number % 3], LockDelay="0s") for number in range(12)]
         for _ in range(3):
-            got: list[str] = []
+            winners: list[str] = []
 
-            def attempt(number: int, got: list[str] = got) -> None:
+            def attempt(number: int, winners: list[str] = winners) -> None:
                 if locked(nodes[number % 3], "lead", ids[number]):
-                    got.append(ids[number])
+                    winners.append(ids[number])
 
             threads = [threading.Thread(target=attempt, args=(number,)) for number in range(12)]
             for thread in threads:
                 thread.start()
             for thread in threads:
                 thread.join(WAIT_S)
-            assert len(got) == 1
-            assert nodes[0].request("GET", "/v1/kv/lead").json()[0]["Session"] == got[0]
-            assert nodes[1].request("PUT", f"/v1/kv/lead?release={got[0]}", b"").json() is True
+            assert len(winners) == 1
+            assert nodes[0].request("GET", "/v1/kv/lead").json()[0]["Session"] == winners[0]
+            assert nodes[1].request("PUT", f"/v1/kv/lead?release={winners[0]}", b"").json() is True

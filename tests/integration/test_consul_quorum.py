@@ -1,4 +1,4 @@
-"""Consul writes on real nodes that lag behind: none is acknowledged, or called unknown, from stale state."""
+"""Consul writes on real nodes that lag behind: stale state never leads to success or to an unknown-ID error."""
 
 from __future__ import annotations
 

@@ -1,9 +1,8 @@
-"""Proxies and libraries that follow a service, by DNS or pushed by xDS, as docs/examples has it, in one story.
+"""Proxies and libraries that discover a service through DNS or xDS, configured as in docs/examples.
 
-The story is played once, with steady traffic through all of them at the same time: an instance comes, one is drained,
-one dies, the last one leaves, others come, and the node with its DNS is away for a while. Each test reads in one
-client's record what became of the requests. Backends go on answering after their instance has left, so that a request
-that still reaches one is seen, with its time.
+One scenario runs once, with steady traffic through all clients at the same time: an instance is added, one is drained,
+one expires, the last one is removed, new ones are added, and the node is down for a while. Each test then examines the
+requests of one client. Backends keep responding after their instance has left, so that late requests are recorded.
 """
 
 from __future__ import annotations
@@ -33,29 +32,29 @@ from harness.cluster.traffic import (
 )
 from harness.containers.netns import Container, container
 
-pytestmark = pytest.mark.timeout(400)  # the story takes 20 s; waits for what goes wrong in it are long
+pytestmark = pytest.mark.timeout(400)  # the scenario takes 20 s, but the timeouts for its failures are long
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 ADDRESSES = {name: f"127.0.1.{number}" for number, name in enumerate("abcde", 1)}
-CROWD = [f"127.0.2.{number}" for number in range(1, 101)]
+MANY_ADDRESSES = [f"127.0.2.{number}" for number in range(1, 101)]
 PORT, GRPC_PORT = 8080, 9000
 XDS = "127.0.0.1:8502"
 TTL_S = 1
 GOAL_S = TTL_S + 1.0
-LATE_S_MAX = 10 * GOAL_S  # ten times the goal; the figures are printed
-PATIENCE_S = 60.0
-QUIET_S = 1.2  # every instance that a client knows is asked several times in this
-AWAY_S = 1.5  # longer than any answer lasts
+LATE_S_MAX = 10 * GOAL_S  # ten times the target; the measured figures are printed
+TIMEOUT_S = 60.0
+QUIET_S = 1.2  # long enough for a client to call every known instance several times
+DOWNTIME_S = 1.5  # longer than the TTL of any answer
 INSTANCES = "namespaces/default/services/web/instances"
-# gRPC takes "no such name" for a failure of the resolver, and goes on with what it knew.
-KEEPS_THE_LAST = {"grpc"}
-# nginx draws one for each request: it takes hundreds until the last of a hundred was drawn.
-BY_CHANCE = {"nginx": 80}
+# gRPC treats NXDOMAIN as a resolver failure and keeps its last addresses.
+KEEPS_LAST_ADDRESS = {"grpc"}
+# nginx picks an instance at random, so reaching all hundred would take hundreds of requests.
+RANDOM_COVERAGE = {"nginx": 80}
 
 
 @dataclass(frozen=True)
 class Client:
-    """A client: what it needs, what is started for it, and where it listens (0: it tells its calls itself)."""
+    """A client under test. ``port`` is where it listens, or 0 if it makes and logs its own calls."""
 
     port: int
     need: Callable[[], str]
@@ -79,38 +78,38 @@ def prometheus() -> str:
 
 
 @dataclass
-class Story:
-    """When what happened, and the traffic meanwhile; ``never`` names what a client did not do in time."""
+class Scenario:
+    """The event times and the traffic of the scenario. ``missed`` lists, per step, the clients that timed out."""
 
     traffic: dict[str, Traffic]
     times: dict[str, float] = field(default_factory=dict)
-    never: dict[str, list[str]] = field(default_factory=dict)
+    missed: dict[str, list[str]] = field(default_factory=dict)
 
-    def note(self, what: str) -> None:
-        self.times[what] = time.monotonic()
+    def record(self, event: str) -> None:
+        self.times[event] = time.monotonic()
 
-    def all_do(self, what: str, does: Callable[[str, Traffic], bool], patience_s: float = PATIENCE_S) -> None:
-        """Wait until every client does it; the tests of those that do not fail."""
-        late = dict(self.traffic)
+    def wait_for_all(self, step: str, condition: Callable[[str, Traffic], bool], timeout_s: float = TIMEOUT_S) -> None:
+        """Wait until the condition holds for every client. Those that time out are recorded, and their tests fail."""
+        pending = dict(self.traffic)
 
         def done() -> bool:
-            for name in [name for name, traffic in late.items() if does(name, traffic)]:
-                del late[name]
-            return not late
+            for name in [name for name, traffic in pending.items() if condition(name, traffic)]:
+                del pending[name]
+            return not pending
 
         with contextlib.suppress(TimeoutError):
-            eventually(done, patience_s, what)
-        self.never[what] = list(late)
+            eventually(done, timeout_s, step)
+        self.missed[step] = list(pending)
 
 
-class Stage:
-    """The namespace with node, backends and clients."""
+class Environment:
+    """A network namespace with the node, the backends and the clients."""
 
     def __init__(self, host: Container, folder: Path, stack: contextlib.ExitStack) -> None:
         self.host, self.folder, self.stack = host, folder, stack
 
     def example(self, name: str, changes: Mapping[str, str] | None = None) -> str:
-        """A file of docs/examples; ``changes`` are what only a test wants otherwise."""
+        """Copy a file from docs/examples, applying the test-only replacements in ``changes``."""
         text = (EXAMPLES / name).read_text()
         for old, new in (changes or {}).items():
             assert old in text, f"{name} has no {old!r}"
@@ -128,7 +127,7 @@ class Stage:
         getattr(self, f"_start_{program}")(path)
 
     def _start_haproxy(self, path: str) -> None:
-        many = {"server-template web 20": f"server-template web {2 * len(CROWD)}"}
+        many = {"server-template web 20": f"server-template web {2 * len(MANY_ADDRESSES)}"}
         self.run("haproxy", path, "-f", self.example("haproxy.cfg", many))
 
     def _start_nginx(self, path: str) -> None:
@@ -143,7 +142,7 @@ class Stage:
         self.run("envoy-xds", path, "-c", config, "--concurrency", "1", "--use-dynamic-base-id")
 
     def _start_caddy(self, path: str) -> None:
-        patient = {"lb_try_duration 10s": "lb_try_duration 30s"}  # a busy machine starts the node slowly
+        patient = {"lb_try_duration 10s": "lb_try_duration 30s"}  # the node starts slowly on a busy machine
         self.run("caddy", path, "run", "--config", self.example("Caddyfile", patient), "--adapter", "caddyfile")
 
     def _start_grpc(self, path: str) -> None:
@@ -152,18 +151,18 @@ class Stage:
         self.run("client", path, self.example("grpc_client.py", {"LOOKUPS_MS = 1_000": "LOOKUPS_MS = 500"}))
 
     def traffic(self, name: str) -> Traffic:
-        """Traffic through a client that was started."""
+        """Start traffic through a running client."""
         port = CLIENTS[name].port
-        made: HttpTraffic | LoggedTraffic = HttpTraffic(port) if port else LoggedTraffic(self.folder / "client.out")
-        self.stack.callback(made.close)
-        return made
+        traffic: HttpTraffic | LoggedTraffic = HttpTraffic(port) if port else LoggedTraffic(self.folder / "client.out")
+        self.stack.callback(traffic.close)
+        return traffic
 
     def _start_prometheus(self, path: str) -> None:
         config = self.example("prometheus-dns-sd.yml", {"refresh_interval: 5s": "refresh_interval: 1s"})
         files = ("--config.file", config, "--storage.tsdb.path", str(self.folder / "tsdb"))
         self.run("prometheus", path, *files, "--web.listen-address", "127.0.0.1:9090")
 
-    # What happens
+    # Scenario events
 
     def register(self, name: str, ttl: int | None = None) -> None:
         self.host.register("web", name, address=ADDRESSES[name], ports={"http": PORT}, ttl=ttl)
@@ -171,195 +170,202 @@ class Stage:
     def drain(self, name: str) -> None:
         self.host.request("PUT", f"{INSTANCES}/{name}/status", {"status": "draining"})
 
-    def die(self, name: str) -> None:
-        """Let its lease run out: nobody sends a heartbeat; it returns when DNS does not know it any more."""
+    def expire(self, name: str) -> None:
+        """Let the instance's lease expire, and wait until it has left DNS."""
         self.register(name, ttl=TTL_S)
-        eventually(lambda: ADDRESSES[name] not in self.host.addresses("web.default"), PATIENCE_S, "the eviction")
+        eventually(lambda: ADDRESSES[name] not in self.host.addresses("web.default"), TIMEOUT_S, "the eviction")
 
     def remove(self, name: str) -> None:
         self.host.request("DELETE", f"{INSTANCES}/{name}")
 
-    def restart(self, away_s: float) -> None:
-        """End the node in order, and start it again after a while in which nobody answers."""
-        ended = time.monotonic()
+    def restart(self, downtime_s: float) -> None:
+        """Stop the node gracefully, and start it again after ``downtime_s``."""
+        stopped_at = time.monotonic()
         assert self.host.node.terminate() == 0
-        eventually(lambda: time.monotonic() - ended >= away_s)
-        self.host.node.start().wait_ready(PATIENCE_S)
+        eventually(lambda: time.monotonic() - stopped_at >= downtime_s)
+        self.host.node.start().wait_ready(TIMEOUT_S)
 
 
-def found(need: Callable[[], str]) -> str:
-    """Where a program is; empty when it is not there."""
+def find_program(need: Callable[[], str]) -> str:
+    """Return the path of a program, or an empty string if it is not installed."""
     with contextlib.suppress(SkipTest):
         return need()
     return ""
 
 
 @pytest.fixture(scope="module")
-def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
+def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Environment]:
     folder = tmp_path_factory.mktemp("proxies")
     with contextlib.ExitStack() as stack:
         host = stack.enter_context(container(folder / "host", "--dns-ttl", str(TTL_S), "--xds", XDS))
         stack.enter_context(host.inside())
         stack.enter_context(backends(PORT))
-        yield Stage(host, folder, stack)
+        yield Environment(host, folder, stack)
 
 
 @pytest.fixture(scope="module")
-def story(stage: Stage) -> Story:
+def scenario(environment: Environment) -> Scenario:
     for name in "ab":
-        stage.register(name)
-    paths = {client.program: found(client.need) for client in CLIENTS.values()}
-    paths["prometheus"] = found(prometheus)
+        environment.register(name)
+    paths = {client.program: find_program(client.need) for client in CLIENTS.values()}
+    paths["prometheus"] = find_program(prometheus)
     for program, path in paths.items():
         if path:
-            stage.start(program, path)
-    told = Story({name: stage.traffic(name) for name, client in CLIENTS.items() if paths[client.program]})
-    play(told, stage)
-    return told
+            environment.start(program, path)
+    result = Scenario({name: environment.traffic(name) for name, client in CLIENTS.items() if paths[client.program]})
+    run_scenario(result, environment)
+    return result
 
 
-def play(story: Story, stage: Stage) -> None:
-    """The story. It goes on when all have noticed what happened, or will not."""
+def run_scenario(scenario: Scenario, environment: Environment) -> None:
+    """Run the scenario. Each step waits until all clients have reacted or timed out."""
 
-    def meets(*names: str) -> Callable[[str, Traffic], bool]:
-        return lambda _, traffic: all(first_request_at(traffic, ADDRESSES[who]) < math.inf for who in names)
+    def reaches(*names: str) -> Callable[[str, Traffic], bool]:
+        return lambda _, traffic: all(first_request_at(traffic, ADDRESSES[instance]) < math.inf for instance in names)
 
-    def leaves(who: str) -> Callable[[str, Traffic], bool]:
-        return lambda _, traffic: idle_for(traffic, ADDRESSES[who], QUIET_S)
+    def avoids(instance: str) -> Callable[[str, Traffic], bool]:
+        return lambda _, traffic: idle_for(traffic, ADDRESSES[instance], QUIET_S)
 
-    story.all_do("meet the first", meets("a", "b"))
-    story.note("c came")
-    stage.register("c")
-    story.all_do("meet c", meets("c"))
+    scenario.wait_for_all("reach a and b", reaches("a", "b"))
+    scenario.record("c added")
+    environment.register("c")
+    scenario.wait_for_all("reach c", reaches("c"))
 
-    stage.drain("b")
-    story.note("b left")
-    story.all_do("leave b", leaves("b"), LATE_S_MAX)
-    story.note("c silent")
-    stage.die("c")
-    story.note("c left")
-    story.all_do("leave c", leaves("c"), LATE_S_MAX)
-    story.note("a left")
-    stage.remove("a")
-    story.all_do("leave a", lambda name, traffic: name in KEEPS_THE_LAST or leaves("a")(name, traffic), LATE_S_MAX)
+    environment.drain("b")
+    scenario.record("b left")
+    scenario.wait_for_all("avoid b", avoids("b"), LATE_S_MAX)
+    scenario.record("c last heartbeat")
+    environment.expire("c")
+    scenario.record("c left")
+    scenario.wait_for_all("avoid c", avoids("c"), LATE_S_MAX)
+    scenario.record("a left")
+    environment.remove("a")
+    scenario.wait_for_all(
+        "avoid a", lambda name, traffic: name in KEEPS_LAST_ADDRESS or avoids("a")(name, traffic), LATE_S_MAX
+    )
 
-    story.note("d came")
-    stage.register("d")
-    story.all_do("meet d", meets("d"))
-    story.note("node ended")
-    stage.restart(AWAY_S)
-    story.note("e came")
-    stage.register("e")
-    story.all_do("meet e", meets("e"))
+    scenario.record("d added")
+    environment.register("d")
+    scenario.wait_for_all("reach d", reaches("d"))
+    scenario.record("node stopped")
+    environment.restart(DOWNTIME_S)
+    scenario.record("e added")
+    environment.register("e")
+    scenario.wait_for_all("reach e", reaches("e"))
 
 
 @pytest.fixture
-def traffic(story: Story, name: str) -> Traffic:
-    """Of the client that the test is about; skips when that is not installed."""
+def traffic(scenario: Scenario, name: str) -> Traffic:
+    """Return the traffic of the client under test. Skip the test if that client is not installed."""
     CLIENTS[name].need()
-    return story.traffic[name]
+    return scenario.traffic[name]
 
 
 each_client = pytest.mark.parametrize("name", CLIENTS)
 
 
 @each_client
-def test_instances_that_come_are_asked_soon(story: Story, traffic: Traffic, name: str) -> None:
-    assert name not in story.never["meet the first"], traffic.calls[-1]
-    assert name not in story.never["meet c"], traffic.calls[-1]
-    took_s = first_request_at(traffic, ADDRESSES["c"]) - story.times["c came"]
-    print(f"{name}: asked {took_s:.2f} s after it was registered")
+def test_new_instance_receives_requests(scenario: Scenario, traffic: Traffic, name: str) -> None:
+    assert name not in scenario.missed["reach a and b"], traffic.calls[-1]
+    assert name not in scenario.missed["reach c"], traffic.calls[-1]
+    took_s = first_request_at(traffic, ADDRESSES["c"]) - scenario.times["c added"]
+    print(f"{name}: first request {took_s:.2f} s after the registration")
     assert took_s <= LATE_S_MAX
 
 
 @each_client
-@pytest.mark.parametrize(("who", "how"), [("b", "drained"), ("c", "dead"), ("a", "the last and gone")])
-def test_whoever_left_is_asked_no_more(story: Story, traffic: Traffic, name: str, who: str, how: str) -> None:
-    if who == "a" and name in KEEPS_THE_LAST:
+@pytest.mark.parametrize(("instance", "how"), [("b", "drained"), ("c", "dead"), ("a", "last instance removed")])
+def test_removed_instance_stops_receiving_requests(
+    scenario: Scenario, traffic: Traffic, name: str, instance: str, how: str
+) -> None:
+    if instance == "a" and name in KEEPS_LAST_ADDRESS:
         assert last_request_at(traffic, ADDRESSES["a"]) < first_request_at(
             traffic, ADDRESSES["e"]
         )  # but not once there are others
         return
-    assert name not in story.never[f"leave {who}"]
-    late_s = max(0.0, last_request_at(traffic, ADDRESSES[who]) - story.times[f"{who} left"])
-    print(f"{name}: {how}, last asked {late_s:.2f} s after it left")
+    assert name not in scenario.missed[f"avoid {instance}"]
+    late_s = max(0.0, last_request_at(traffic, ADDRESSES[instance]) - scenario.times[f"{instance} left"])
+    print(f"{name}: {how}, last request {late_s:.2f} s after it left")
     assert late_s <= LATE_S_MAX
 
 
 @each_client
-def test_the_dead_are_asked_no_longer_than_a_second_beyond_their_ttl(story: Story, traffic: Traffic, name: str) -> None:
-    """From the last sign of life on; the goal is printed beside what was measured."""
-    last_s = last_request_at(traffic, ADDRESSES["c"]) - story.times["c silent"]
-    print(f"{name}: last asked {last_s:.2f} s after its last heartbeat, goal {GOAL_S:.0f} s")
+def test_expired_instance_stops_receiving_requests(scenario: Scenario, traffic: Traffic, name: str) -> None:
+    """Measure from the last heartbeat. The target, one second beyond the TTL, is printed next to the result."""
+    last_s = last_request_at(traffic, ADDRESSES["c"]) - scenario.times["c last heartbeat"]
+    print(f"{name}: last request {last_s:.2f} s after its last heartbeat, goal {GOAL_S:.0f} s")
     assert last_s <= LATE_S_MAX
 
 
 @each_client
-def test_service_goes_on_when_instances_come_back(story: Story, traffic: Traffic, name: str) -> None:
-    assert name not in story.never["meet d"], traffic.calls[-1]
-    took_s = first_request_at(traffic, ADDRESSES["d"]) - story.times["d came"]
-    print(f"{name}: back {took_s:.2f} s after the next one came")
+def test_traffic_resumes_after_service_was_empty(scenario: Scenario, traffic: Traffic, name: str) -> None:
+    assert name not in scenario.missed["reach d"], traffic.calls[-1]
+    took_s = first_request_at(traffic, ADDRESSES["d"]) - scenario.times["d added"]
+    print(f"{name}: traffic resumed {took_s:.2f} s after the next registration")
 
 
 @each_client
-def test_service_goes_on_while_the_node_is_away(story: Story, traffic: Traffic, name: str) -> None:
-    assert failures(traffic, since=story.times["node ended"]) == []
-    asked = [call for call in traffic.calls if call.sent >= story.times["node ended"]]
-    assert name not in story.never["meet e"], asked[-1]
-    waits_s = max(call.done - call.sent for call in asked)
-    took_s = first_request_at(traffic, ADDRESSES["e"]) - story.times["e came"]
-    print(f"{name}: the longest request took {waits_s:.2f} s; asked the next one {took_s:.2f} s after it came")
+def test_no_request_fails_while_node_is_down(scenario: Scenario, traffic: Traffic, name: str) -> None:
+    assert failures(traffic, since=scenario.times["node stopped"]) == []
+    calls = [call for call in traffic.calls if call.sent >= scenario.times["node stopped"]]
+    assert name not in scenario.missed["reach e"], calls[-1]
+    waits_s = max(call.done - call.sent for call in calls)
+    took_s = first_request_at(traffic, ADDRESSES["e"]) - scenario.times["e added"]
+    print(f"{name}: the longest request took {waits_s:.2f} s; the next instance was reached after {took_s:.2f} s")
 
 
 @each_client
-def test_while_others_are_there_every_request_is_answered(story: Story, traffic: Traffic, name: str) -> None:
-    """Coming, draining and dying cost nobody a request."""
-    times = story.times
-    assert [call for call in failures(traffic, since=times["c came"]) if call.done < times["a left"]] == []
+def test_no_request_fails_while_instances_change(scenario: Scenario, traffic: Traffic, name: str) -> None:
+    """Adding, draining and expiring instances fails no request while another instance is ready."""
+    times = scenario.times
+    assert [call for call in failures(traffic, since=times["c added"]) if call.done < times["a left"]] == []
 
 
 def targets() -> dict[str, Any]:
-    """What Prometheus scrapes, by address: the labels."""
-    answer = request("http://127.0.0.1:9090", "GET", "/api/v1/targets?state=active")
+    """Return the labels of Prometheus's targets by address."""
+    response = request("http://127.0.0.1:9090", "GET", "/api/v1/targets?state=active")
     return {
-        found["discoveredLabels"]["__address__"]: found["labels"] for found in answer.json()["data"]["activeTargets"]
+        target["discoveredLabels"]["__address__"]: target["labels"]
+        for target in response.json()["data"]["activeTargets"]
     }
 
 
-def test_prometheus_follows_by_dns_sd(story: Story, stage: Stage) -> None:
+def test_prometheus_discovers_targets_by_dns_sd(scenario: Scenario, environment: Environment) -> None:
     prometheus()
 
-    def follow(*names: str) -> None:
-        """Its targets are these, by the unique name and the port that SRV gives."""
-        wanted = {f"{name}.web.default.svc.cluster.local:{PORT}": name for name in names}
+    def expect_targets(*names: str) -> None:
+        """Wait until the targets are these instances, with the names and the port from their SRV records."""
+        expected = {f"{name}.web.default.svc.cluster.local:{PORT}": name for name in names}
         eventually(
-            lambda: {at: labels["instance_name"] for at, labels in targets().items()} == wanted, PATIENCE_S, "targets"
+            lambda: {address: labels["instance_name"] for address, labels in targets().items()} == expected,
+            TIMEOUT_S,
+            "targets",
         )
 
-    follow("d", "e")
-    stage.register("a")
-    stage.drain("e")
-    stage.remove("d")
-    follow("a")
-    stage.die("a")
-    follow()
+    expect_targets("d", "e")
+    environment.register("a")
+    environment.drain("e")
+    environment.remove("d")
+    expect_targets("a")
+    environment.expire("a")
+    expect_targets()
 
 
 @pytest.fixture(scope="module")
-def crowd(story: Story, stage: Stage) -> None:
-    """A hundred instances, more than a datagram holds; all clients are asked quickly."""
-    for number, address in enumerate(CROWD):
-        stage.host.register("web", f"i{number}", address=address, ports={"http": PORT})
-    for traffic in story.traffic.values():
+def many_instances(scenario: Scenario, environment: Environment) -> None:
+    """Register a hundred instances, more than fit into a UDP response, and speed up the traffic."""
+    for number, address in enumerate(MANY_ADDRESSES):
+        environment.host.register("web", f"i{number}", address=address, ports={"http": PORT})
+    for traffic in scenario.traffic.values():
         if isinstance(traffic, HttpTraffic):
             traffic.pause_s = 0.005
 
 
 @pytest.mark.parametrize("name", [name for name, client in CLIENTS.items() if client.port])
-def test_a_hundred_instances_are_all_asked(crowd: None, traffic: Traffic, name: str) -> None:
-    wanted = BY_CHANCE.get(name, len(CROWD))
+def test_requests_reach_all_of_a_hundred_instances(many_instances: None, traffic: Traffic, name: str) -> None:
+    expected = RANDOM_COVERAGE.get(name, len(MANY_ADDRESSES))
 
-    def asked() -> bool:
-        return len({call.backend for call in traffic.calls} & set(CROWD)) >= wanted
+    def reached() -> bool:
+        return len({call.backend for call in traffic.calls} & set(MANY_ADDRESSES)) >= expected
 
-    eventually(asked, PATIENCE_S, f"a request for each of {wanted}")
+    eventually(reached, TIMEOUT_S, f"a request for each of {expected}")

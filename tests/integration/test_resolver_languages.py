@@ -1,7 +1,7 @@
-"""What programs find by the resolver of their language, with one nameserver line: names inside and outside the zone.
+"""Name resolution in several languages with one nameserver line, for names inside and outside the zone.
 
-Go has a resolver of its own (netgo), Java one for SRV (JNDI), Node one in c-ares (`resolve*`); Python and Rust ask the
-C library. Each program looks all its names up in one run and says what came, by which kind of error, and how fast.
+Go has its own resolver (netgo), Java has one for SRV (JNDI), and Node has c-ares (`resolve*`). Python and Rust use the
+C library. Each program looks up all names in one run, and prints the records, the error and the time for each.
 """
 
 from __future__ import annotations
@@ -21,31 +21,31 @@ from harness.cluster.nodes import eventually
 from harness.cluster.requirements import require_tool
 from harness.containers.netns import OUTSIDE_ADDRESSES, OUTSIDE_NAME, Container, forwarding_container
 
-pytestmark = pytest.mark.timeout(300)  # the first build of a Go program on a machine compiles Go's library
+pytestmark = pytest.mark.timeout(300)  # the first Go build on a machine compiles the standard library
 
 PROBES = Path(__file__).with_name("probes")
 ZONE = "svc.cluster.local"
 MANY = [f"10.2.0.{number}" for number in range(1, 101)]
-SOON_S = 4.0  # what is asked at another server, or waited for in vain, takes 5 s and more; seen: at most 0.1
-HERE = [f"web.default.{ZONE}.", "web", "web.default", f"web.default.{ZONE}", "WeB"]
-NOWHERE = ["absent", "absent.default", f"absent.default.{ZONE}", "absent.example.com", "a.invalid"]
+LOOKUP_S_MAX = 4.0  # a resolver timeout takes at least 5 s; measured lookups take at most 0.1 s
+KNOWN_NAMES = [f"web.default.{ZONE}.", "web", "web.default", f"web.default.{ZONE}", "WeB"]
+UNKNOWN_NAMES = ["absent", "absent.default", f"absent.default.{ZONE}", "absent.example.com", "a.invalid"]
 EXAMPLE = Path(__file__).parents[2] / "docs" / "examples" / "java.security"
-JAVA_KEEPS_S, JAVA_DENIES_S = 30.0, 10.0  # how long Java goes on with an answer unless told otherwise
-# Resolvers that go by the search list of resolv.conf, each with what else it can.
+JAVA_TTL_S, JAVA_NEGATIVE_TTL_S = 30.0, 10.0  # Java's default positive and negative cache times
+# These resolvers use the search list of resolv.conf.
 LANGUAGES = ["go", "java", "node", "python", "rust"]
 SRV = ["go", "java", "node"]
 
 
 @dataclass(frozen=True)
-class Found:
-    """What a program said about one name."""
+class Lookup:
+    """The result of one lookup."""
 
     records: list[str]
     error: str
     seconds: float
 
 
-Find = Callable[[str, str], Found]
+Find = Callable[[str, str], Lookup]
 
 
 def go() -> list[str]:
@@ -77,95 +77,106 @@ COMMANDS: Mapping[str, Callable[[], list[str]]] = {"go": go, "java": java, "node
 
 @pytest.fixture(scope="module")
 def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Container]:
-    with forwarding_container(tmp_path_factory.mktemp("languages")) as made:
-        made.register("web", "a", address="10.1.2.3", ports={"http": 8080})
-        made.register("web", "b", address="10.1.2.4", ports={"http": 8081})
-        made.register("dual", "a", addresses=["10.1.2.5", "fd00::7"])
-        made.register("six", "a", address="fd00::8")
-        made.register("down", "a", address="10.1.2.9", status="not_ready")
-        made.configure_service("default", "door", type="external", external_name=OUTSIDE_NAME)
+    with forwarding_container(tmp_path_factory.mktemp("languages")) as host:
+        host.register("web", "a", address="10.1.2.3", ports={"http": 8080})
+        host.register("web", "b", address="10.1.2.4", ports={"http": 8081})
+        host.register("dual", "a", addresses=["10.1.2.5", "fd00::7"])
+        host.register("six", "a", address="fd00::8")
+        host.register("down", "a", address="10.1.2.9", status="not_ready")
+        host.configure_service("default", "door", type="external", external_name=OUTSIDE_NAME)
         for number, address in enumerate(MANY):
-            made.register("many", f"i{number}", address=address, ports={"http": 9000 + number})
-        yield made
+            host.register("many", f"i{number}", address=address, ports={"http": 9000 + number})
+        yield host
 
 
 @pytest.fixture(scope="module")
 def find(host: Container) -> Find:
-    """What a language's program found for a name; each runs once, with all names that any test asks for."""
-    names = [*HERE, *NOWHERE, "dual", "six", "down", "many", OUTSIDE_NAME, "WWW.Example.com.", "door", "localhost"]
+    """Return a lookup function. Each language's program runs once, with the names of all tests."""
+    names = [
+        *KNOWN_NAMES,
+        *UNKNOWN_NAMES,
+        "dual",
+        "six",
+        "down",
+        "many",
+        OUTSIDE_NAME,
+        "WWW.Example.com.",
+        "door",
+        "localhost",
+    ]
     services = [f"srv:_http._tcp.{name}.default.{ZONE}" for name in ("web", "many", "absent")]
-    cares = [f"{way}:{name}.default.{ZONE}" for name in ("web", "dual", "many", "absent") for way in ("a", "aaaa")]
-    cares += [f"{way}:{name}" for name in (OUTSIDE_NAME, "absent.example.com") for way in ("a", "aaaa")]
+    cares = [f"{kind}:{name}.default.{ZONE}" for name in ("web", "dual", "many", "absent") for kind in ("a", "aaaa")]
+    cares += [f"{kind}:{name}" for name in (OUTSIDE_NAME, "absent.example.com") for kind in ("a", "aaaa")]
 
     @functools.cache
-    def run(language: str) -> dict[str, Found]:
-        asked = [*names, *(services if language in SRV else []), *(cares if language == "node" else [])]
-        done = host.run(*COMMANDS[language](), *asked)
-        assert done.returncode == 0, done.stderr
-        lines: list[dict[str, Any]] = [json.loads(line) for line in done.stdout.splitlines()]
-        return {line["name"]: Found(sorted(line["records"] or []), line["error"], line["seconds"]) for line in lines}
+    def run(language: str) -> dict[str, Lookup]:
+        queries = [*names, *(services if language in SRV else []), *(cares if language == "node" else [])]
+        result = host.run(*COMMANDS[language](), *queries)
+        assert result.returncode == 0, result.stderr
+        lines: list[dict[str, Any]] = [json.loads(line) for line in result.stdout.splitlines()]
+        return {line["name"]: Lookup(sorted(line["records"] or []), line["error"], line["seconds"]) for line in lines}
 
     return lambda language, name: run(language)[name]
 
 
 @pytest.mark.parametrize("language", LANGUAGES)
-@pytest.mark.parametrize("name", HERE)
-def test_a_service_is_found_by_every_form_of_its_name(find: Find, language: str, name: str) -> None:
-    found = find(language, name)
-    assert set(found.records) == {"10.1.2.3", "10.1.2.4"}, found
-    assert found.seconds < SOON_S
+@pytest.mark.parametrize("name", KNOWN_NAMES)
+def test_service_resolves_by_every_form_of_its_name(find: Find, language: str, name: str) -> None:
+    result = find(language, name)
+    assert set(result.records) == {"10.1.2.3", "10.1.2.4"}, result
+    assert result.seconds < LOOKUP_S_MAX
 
 
 @pytest.mark.parametrize("language", LANGUAGES)
-def test_both_families_are_found_and_the_one_that_is_there(find: Find, language: str) -> None:
-    assert {plain(text) for text in find(language, "dual").records} == {"10.1.2.5", "fd00::7"}
-    assert {plain(text) for text in find(language, "six").records} == {"fd00::8"}
+def test_dual_stack_and_ipv6_only_services_resolve(find: Find, language: str) -> None:
+    assert {compress(text) for text in find(language, "dual").records} == {"10.1.2.5", "fd00::7"}
+    assert {compress(text) for text in find(language, "six").records} == {"fd00::8"}
 
 
-def plain(address: str) -> str:
-    """Java writes IPv6 addresses without ``::``."""
+def compress(address: str) -> str:
+    """Compress an IPv6 address, which Java prints without ``::``."""
     return address.replace(":0:0:0:0:0:0:", "::")
 
 
 @pytest.mark.parametrize("language", LANGUAGES)
-@pytest.mark.parametrize("name", [*NOWHERE, "down"])
-def test_what_is_nowhere_is_not_found_at_once_and_no_temporary_failure(find: Find, language: str, name: str) -> None:
-    found = find(language, name)
-    assert found.error == "not found", found
-    assert found.seconds < SOON_S
+@pytest.mark.parametrize("name", [*UNKNOWN_NAMES, "down"])
+def test_unknown_name_fails_fast_with_not_found(find: Find, language: str, name: str) -> None:
+    result = find(language, name)
+    assert result.error == "not found", result
+    assert result.seconds < LOOKUP_S_MAX
 
 
 @pytest.mark.parametrize("language", LANGUAGES)
-def test_names_outside_are_found_by_the_same_nameserver_line(find: Find, language: str) -> None:
+def test_external_names_resolve_through_same_nameserver(find: Find, language: str) -> None:
     for name in (OUTSIDE_NAME, "WWW.Example.com.", "door"):
-        found = find(language, name)
-        assert {plain_outside(text) for text in found.records} == set(OUTSIDE_ADDRESSES), (name, found)
-        assert found.seconds < SOON_S
+        result = find(language, name)
+        assert {compress_external(text) for text in result.records} == set(OUTSIDE_ADDRESSES), (name, result)
+        assert result.seconds < LOOKUP_S_MAX
     assert "127.0.0.1" in find(language, "localhost").records
 
 
-def plain_outside(address: str) -> str:
+def compress_external(address: str) -> str:
     return address.replace(":0:0:0:0:0:7", "::7")
 
 
 @pytest.mark.parametrize("language", LANGUAGES)
-def test_a_hundred_instances_are_all_found_by_tcp(find: Find, language: str) -> None:
+def test_hundred_instances_resolve_over_tcp(find: Find, language: str) -> None:
     assert set(find(language, "many").records) == set(MANY)
 
 
 @pytest.mark.parametrize("language", SRV)
-def test_ports_are_found_by_srv(find: Find, language: str) -> None:
-    found = find(language, f"srv:_http._tcp.web.default.{ZONE}").records
-    ports = {record.rpartition(":")[2] for record in found}
+def test_srv_lookup_returns_ports(find: Find, language: str) -> None:
+    result = find(language, f"srv:_http._tcp.web.default.{ZONE}").records
+    ports = {record.rpartition(":")[2] for record in result}
     assert ports == {"8080", "8081"}
-    assert all(record.split(":")[0].endswith(f".web.default.{ZONE}") for record in found), found
+    assert all(record.split(":")[0].endswith(f".web.default.{ZONE}") for record in result), result
     many = find(language, f"srv:_http._tcp.many.default.{ZONE}").records
     assert {int(record.rpartition(":")[2]) for record in many} == set(range(9000, 9100))
     assert find(language, f"srv:_http._tcp.absent.default.{ZONE}").error == "not found"
 
 
-def test_cares_in_node_finds_each_family_alone_inside_and_outside(find: Find) -> None:
-    for asked, records in (
+def test_cares_resolves_each_family_inside_and_outside_zone(find: Find) -> None:
+    for query, records in (
         (f"a:web.default.{ZONE}", ["10.1.2.3", "10.1.2.4"]),
         (f"a:dual.default.{ZONE}", ["10.1.2.5"]),
         (f"aaaa:dual.default.{ZONE}", ["fd00::7"]),
@@ -173,25 +184,25 @@ def test_cares_in_node_finds_each_family_alone_inside_and_outside(find: Find) ->
         (f"a:{OUTSIDE_NAME}", [OUTSIDE_ADDRESSES[0]]),
         (f"aaaa:{OUTSIDE_NAME}", [OUTSIDE_ADDRESSES[1]]),
     ):
-        assert find("node", asked).records == records, asked
+        assert find("node", query).records == records, query
 
 
-def test_cares_in_node_tells_a_name_that_lacks_a_family_from_one_that_is_nowhere(find: Find) -> None:
+def test_cares_distinguishes_nodata_from_nxdomain(find: Find) -> None:
     assert find("node", f"aaaa:web.default.{ZONE}").error == "ENODATA"
     for name in (f"absent.default.{ZONE}", "absent.example.com"):
-        assert {find("node", f"{way}:{name}").error for way in ("a", "aaaa")} == {"not found"}
+        assert {find("node", f"{kind}:{name}").error for kind in ("a", "aaaa")} == {"not found"}
 
 
-def test_java_follows_changes_with_the_settings_of_the_example(host: Container, tmp_path: Path) -> None:
+def test_java_sees_changes_with_example_cache_settings(host: Container, tmp_path: Path) -> None:
     program, *rest = java()
     out = tmp_path / "out"
 
-    def says(what: str) -> Callable[[], bool]:
-        return lambda: out.read_text().splitlines()[-1:] == [what]
+    def last_line_is(text: str) -> Callable[[], bool]:
+        return lambda: out.read_text().splitlines()[-1:] == [text]
 
     with host.running(program, f"-Djava.security.properties={EXAMPLE}", *rest, "follow:moving", out=out):
-        eventually(says("not found"), 60, "Java's first words")
+        eventually(last_line_is("not found"), 60, "Java's first lookup")
         host.register("moving", "a", address="10.1.2.6")
-        eventually(says("10.1.2.6"), JAVA_DENIES_S - 1, "the first instance")
+        eventually(last_line_is("10.1.2.6"), JAVA_NEGATIVE_TTL_S - 1, "the first instance")
         host.register("moving", "a", address="10.1.2.7")
-        eventually(says("10.1.2.7"), JAVA_KEEPS_S - 1, "its new address")
+        eventually(last_line_is("10.1.2.7"), JAVA_TTL_S - 1, "its new address")

@@ -1,7 +1,7 @@
-"""Unmodified resolvers as users: a network namespace whose resolv.conf names a node, and nothing else.
+"""Unmodified resolvers in a network namespace whose resolv.conf lists only a node.
 
-Inside it the node listens on 127.0.0.53:53, as a container's nameserver would; short names go by the search list with
-``ndots:4``. What glibc and musl do with each answer is what containers get.
+The node listens on 127.0.0.53:53, like a container's nameserver. Short names use the search list with ``ndots:4``. The
+behavior of glibc and musl here is what containers get.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ PROBE = """
 #include <stdio.h>
 #include <arpa/inet.h>
 int main(int argc, char **argv) {
-    struct addrinfo hints = {.ai_socktype = SOCK_STREAM}, *found, *a;
-    int code = getaddrinfo(argv[1], "80", &hints, &found);
+    struct addrinfo hints = {.ai_socktype = SOCK_STREAM}, *result, *a;
+    int code = getaddrinfo(argv[1], "80", &hints, &result);
     if (code) { printf("%s\\n", gai_strerror(code)); return 1; }
-    for (a = found; a; a = a->ai_next) {
+    for (a = result; a; a = a->ai_next) {
         char text[INET6_ADDRSTRLEN];
         void *address = a->ai_family == AF_INET ? (void *)&((struct sockaddr_in *)a->ai_addr)->sin_addr
                                                 : (void *)&((struct sockaddr_in6 *)a->ai_addr)->sin6_addr;
@@ -42,29 +42,29 @@ int main(int argc, char **argv) {
 
 @pytest.fixture(scope="module")
 def programs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """The same few lines of C by both libraries."""
+    """Compile the probe against glibc and musl, and return the paths by library."""
     folder = tmp_path_factory.mktemp("programs")
     source = folder / "probe.c"
     source.write_text(PROBE)
-    found = {}
+    paths = {}
     for name, compiler in (("glibc", ["cc"]), ("musl", ["musl-gcc", "-static"])):
         if shutil.which(compiler[0]):
-            found[name] = str(folder / name)
-            subprocess.run([*compiler, "-o", found[name], str(source)], check=True)
-    return found
+            paths[name] = str(folder / name)
+            subprocess.run([*compiler, "-o", paths[name], str(source)], check=True)
+    return paths
 
 
 @pytest.fixture(scope="module")
 def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Container]:
-    with container(tmp_path_factory.mktemp("host")) as made:
-        yield made
+    with container(tmp_path_factory.mktemp("host")) as host:
+        yield host
 
 
 @pytest.fixture(scope="module")
 def forwarding_host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Container]:
-    """A node that sends names outside its zone on to a server that knows one of them."""
-    with forwarding_container(tmp_path_factory.mktemp("host")) as made:
-        yield made
+    """A node that forwards external names to an upstream server, which knows one of them."""
+    with forwarding_container(tmp_path_factory.mktemp("host")) as host:
+        yield host
 
 
 def lookup(host: Container, program: str, name: str) -> list[str]:
@@ -78,7 +78,7 @@ def library(programs: dict[str, str], require_tool: Callable[[str, str], str], n
 
 @pytest.mark.parametrize("libc", ["glibc", "musl"])
 @pytest.mark.parametrize("name", ["twin", "twin.default", "twin.default.svc", "twin.default.svc.cluster.local", "TwiN"])
-def test_getaddrinfo_finds_a_service_by_every_form_of_its_name(
+def test_getaddrinfo_resolves_every_form_of_service_name(
     host: Container, programs: dict[str, str], require_tool: Callable[[str, str], str], libc: str, name: str
 ) -> None:
     host.register("twin", "a", address="10.1.2.3")
@@ -87,7 +87,7 @@ def test_getaddrinfo_finds_a_service_by_every_form_of_its_name(
 
 
 @pytest.mark.parametrize("libc", ["glibc", "musl"])
-def test_a_nameserver_that_is_gone_is_waited_for_once_for_a_whole_name(
+def test_dead_nameserver_is_queried_once_for_full_name(
     host: Container, programs: dict[str, str], require_tool: Callable[[str, str], str], libc: str
 ) -> None:
     assert f"options {OPTIONS}\n" in PAGE.read_text()
@@ -96,20 +96,20 @@ def test_a_nameserver_that_is_gone_is_waited_for_once_for_a_whole_name(
     config = host.etc / "resolv.conf"
     before = config.read_text()
     with host.inside():
-        gone = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    with gone:
-        gone.settimeout(10)
-        gone.bind(("127.0.0.99", 53))
+        dead_server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    with dead_server:
+        dead_server.settimeout(10)
+        dead_server.bind(("127.0.0.99", 53))
         config.write_text(f"nameserver 127.0.0.99\n{before}options timeout:1 attempts:2\n")
         try:
             assert lookup(host, program, name) == ["10.1.2.3"]
         finally:
             config.write_text(before)
-        assert {str(dnslib.DNSRecord.parse(gone.recv(512)).q.qname) for _ in "46"} == {f"{name}."}
+        assert {str(dnslib.DNSRecord.parse(dead_server.recv(512)).q.qname) for _ in "46"} == {f"{name}."}
 
 
 @pytest.mark.parametrize("libc", ["glibc", "musl"])
-def test_getaddrinfo_follows_instances_aliases_and_virtual_services(
+def test_getaddrinfo_resolves_instances_aliases_and_virtual_services(
     host: Container, programs: dict[str, str], require_tool: Callable[[str, str], str], libc: str
 ) -> None:
     host.register("web", "web-1", address="10.1.2.3")
@@ -128,7 +128,7 @@ def test_getaddrinfo_follows_instances_aliases_and_virtual_services(
 
 
 @pytest.mark.parametrize("libc", ["glibc", "musl"])
-def test_getaddrinfo_takes_both_families_and_the_one_that_is_there(
+def test_getaddrinfo_resolves_dual_stack_and_ipv6_only_services(
     host: Container, programs: dict[str, str], require_tool: Callable[[str, str], str], libc: str
 ) -> None:
     host.register("dual", "a", addresses=["10.1.2.3", "fd00::7"])
@@ -140,26 +140,26 @@ def test_getaddrinfo_takes_both_families_and_the_one_that_is_there(
 
 @pytest.mark.parametrize("libc", ["glibc", "musl"])
 @pytest.mark.parametrize("name", ["absent", "absent.default.svc.cluster.local", "not-in-any-zone"])
-def test_an_unknown_short_name_is_not_found_and_no_temporary_failure(
+def test_unknown_name_is_not_found_rather_than_temporary_failure(
     host: Container, programs: dict[str, str], require_tool: Callable[[str, str], str], libc: str, name: str
 ) -> None:
-    answer = host.run(library(programs, require_tool, libc), name)
-    assert answer.returncode == 1
-    assert answer.stdout.strip() in NOT_FOUND
+    result = host.run(library(programs, require_tool, libc), name)
+    assert result.returncode == 1
+    assert result.stdout.strip() in NOT_FOUND
 
 
 @pytest.mark.parametrize("libc", ["glibc", "musl"])
-def test_a_service_of_sixty_instances_resolves_with_and_without_tcp(
+def test_sixty_instances_resolve_with_and_without_tcp(
     host: Container, programs: dict[str, str], require_tool: Callable[[str, str], str], libc: str
 ) -> None:
     for number in range(60):
         host.register("many", f"i{number}", address=f"10.2.0.{number + 1}")
-    found = lookup(host, library(programs, require_tool, libc), "many")
-    # musl 1.2.3 has no TCP and takes what the truncated UDP answer holds; glibc asks again over TCP.
-    assert len(found) == 60 if libc == "glibc" else len(found) >= 20
+    addresses = lookup(host, library(programs, require_tool, libc), "many")
+    # musl 1.2.3 has no TCP fallback and uses the truncated UDP response; glibc retries over TCP.
+    assert len(addresses) == 60 if libc == "glibc" else len(addresses) >= 20
 
 
-def test_musl_finds_all_of_sixty_instances_within_a_few_questions(
+def test_musl_sees_all_sixty_instances_within_a_few_queries(
     host: Container, programs: dict[str, str], require_tool: Callable[[str, str], str]
 ) -> None:
     program = library(programs, require_tool, "musl")
@@ -172,7 +172,7 @@ def test_musl_finds_all_of_sixty_instances_within_a_few_questions(
 
 
 @pytest.mark.parametrize("libc", ["glibc", "musl"])
-def test_one_nameserver_line_resolves_names_inside_and_outside(
+def test_one_nameserver_resolves_internal_and_external_names(
     forwarding_host: Container, programs: dict[str, str], require_tool: Callable[[str, str], str], libc: str
 ) -> None:
     host, program = forwarding_host, library(programs, require_tool, libc)
@@ -192,7 +192,7 @@ def test_one_nameserver_line_resolves_names_inside_and_outside(
         assert host.run(program, name).stdout.strip() in NOT_FOUND, name
 
 
-def test_curl_reaches_a_service_by_its_short_name(
+def test_curl_reaches_service_by_short_name(
     host: Container, tmp_path: Path, require_tool: Callable[[str, str], str]
 ) -> None:
     require_tool("curl", "curl")
@@ -202,8 +202,8 @@ def test_curl_reaches_a_service_by_its_short_name(
     )
     try:
         host.register("page", "a", address="127.0.0.1", ports={"http": 8088})
-        ask = ("curl", "-sS", "-o", "/dev/null", "-w", "%{http_code}", "http://page:8088/")
-        assert eventually(lambda: "200" in host.run(*ask).stdout, 30, "an answer of the page")
+        curl = ("curl", "-sS", "-o", "/dev/null", "-w", "%{http_code}", "http://page:8088/")
+        assert eventually(lambda: "200" in host.run(*curl).stdout, 30, "a response from the service")
     finally:
         process.kill()
         process.wait()

@@ -1,6 +1,6 @@
-"""Real programs that follow the registry: Prometheus and VictoriaMetrics by http_sd, Envoy by EDS and by xDS.
+"""Real programs that use the registry: Prometheus and VictoriaMetrics through http_sd, Envoy through EDS and xDS.
 
-Each is configured by its file of docs/examples, with the addresses of the test in it.
+Each is configured by its file in docs/examples, with the test's addresses substituted.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 
 
 @contextlib.contextmanager
-def running(line: Sequence[str], log: Path) -> Iterator[None]:
-    """A program that is ended, at last by force, when the block is left."""
+def running(command: Sequence[str], log: Path) -> Iterator[None]:
+    """Run a program during the block, and kill it afterwards. A timeout in the block includes the program's log."""
     with log.open("wb") as output:
-        process = subprocess.Popen(line, stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=log.parent)
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=log.parent)
     try:
         yield
     except TimeoutError as error:
@@ -47,11 +47,11 @@ def running(line: Sequence[str], log: Path) -> Iterator[None]:
         process.wait()
 
 
-def example(name: str, folder: Path, **words: str) -> Path:
-    """An example file with its words replaced; each must be in it."""
+def example(name: str, folder: Path, **replacements: str) -> Path:
+    """Copy an example file with the given :data:`PLACEHOLDERS` replaced. Each must occur in the file."""
     text = (EXAMPLES / name).read_text()
-    for old, new in words.items():
-        old = WORDS[old]
+    for old, new in replacements.items():
+        old = PLACEHOLDERS[old]
         assert old in text, f"{name} lacks {old}"
         text = text.replace(old, new)
     file = folder / name
@@ -59,7 +59,7 @@ def example(name: str, folder: Path, **words: str) -> Path:
     return file
 
 
-WORDS = {
+PLACEHOLDERS = {
     "api": "127.0.0.1:8500",
     "listener": "port_value: 8004",
     "api_port": "port_value: 8500",
@@ -69,19 +69,19 @@ WORDS = {
 
 
 class Backend:
-    """An HTTP server that says its name."""
+    """An HTTP server that responds with its name."""
 
     def __init__(self, name: str) -> None:
-        said = name.encode()
+        body = name.encode()
 
         class Handler(BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
 
             def do_GET(self) -> None:
                 self.send_response(200)
-                self.send_header("Content-Length", str(len(said)))
+                self.send_header("Content-Length", str(len(body)))
                 self.end_headers()
-                self.wfile.write(said)
+                self.wfile.write(body)
 
             def log_message(self, format: str, *args: Any) -> None:
                 pass
@@ -97,14 +97,14 @@ class Backend:
 
 
 @pytest.mark.parametrize("program", ["prometheus", pytest.param("victoria-metrics", marks=pytest.mark.long)])
-def test_a_scraper_follows_registration_drain_and_eviction(node: Node, tmp_path: Path, program: str) -> None:
+def test_scraper_tracks_registration_drain_and_eviction(node: Node, tmp_path: Path, program: str) -> None:
     binary = require_tool(program, program)
     port = free_port()
     file = example(
         "prometheus-http-sd.yml", tmp_path, api=f"{HOST}:{node.http_port}", refresh="refresh_interval: 1s",
         scrape="scrape_interval: 1s",
     )  # fmt: skip
-    line = {
+    command = {
         "prometheus": [binary, f"--config.file={file}", f"--web.listen-address={HOST}:{port}",
                        f"--storage.tsdb.path={tmp_path}/data"],
         "victoria-metrics": [binary, f"-promscrape.config={file}", "-promscrape.httpSDCheckInterval=1s",
@@ -112,58 +112,58 @@ def test_a_scraper_follows_registration_drain_and_eviction(node: Node, tmp_path:
                              f"-httpListenAddr={HOST}:{port}", f"-storageDataPath={tmp_path}/data"],
     }[program]  # fmt: skip
 
-    def told(path: str) -> Any:
-        answer = request(f"http://{HOST}:{port}", "GET", path)
-        return answer.json()["data"] if answer.status == 200 else {}
+    def query(path: str) -> Any:
+        response = request(f"http://{HOST}:{port}", "GET", path)
+        return response.json()["data"] if response.status == 200 else {}
 
     def targets() -> list[str]:
-        found = told("/api/v1/targets").get("activeTargets", ())
-        return sorted(f"{one['discoveredLabels']['__address__']} {one['labels']['id']}" for one in found)
+        active = query("/api/v1/targets").get("activeTargets", ())
+        return sorted(f"{item['discoveredLabels']['__address__']} {item['labels']['id']}" for item in active)
 
-    def scraped() -> bool:  # what our own /metrics says is scraped, as a stranger's would be
-        return [one["value"][1] for one in told("/api/v1/query?query=up%7Bid%3D%22kept%22%7D")["result"]] == ["1"]
+    def scraped() -> bool:  # the target is the node's own /metrics
+        return [item["value"][1] for item in query("/api/v1/query?query=up%7Bid%3D%22stable%22%7D")["result"]] == ["1"]
 
-    kept, mortal, dead = (f"127.0.0.1:{node.http_port} {name}" for name in ("kept", "mortal", "dead"))
-    with running(line, tmp_path / "log"):
-        node.register("app", "kept", "127.0.0.1", ports={"metrics": node.http_port}, ttl=None)
-        node.register("app", "mortal", "127.0.0.1", ports={"metrics": node.http_port, "http": 1}, ttl=None)
+    stable, drained, dead = (f"127.0.0.1:{node.http_port} {name}" for name in ("stable", "drained", "dead"))
+    with running(command, tmp_path / "log"):
+        node.register("app", "stable", "127.0.0.1", ports={"metrics": node.http_port}, ttl=None)
+        node.register("app", "drained", "127.0.0.1", ports={"metrics": node.http_port, "http": 1}, ttl=None)
         node.register("app", "dead", "127.0.0.1", ports={"metrics": node.http_port}, ttl=60)
-        eventually(lambda: targets() == [dead, kept, mortal], WAIT_S, "three targets")
-        node.request("PUT", "namespaces/default/services/app/instances/mortal/status", {"status": "draining"})
-        node.register("app", "dead", "127.0.0.1", ports={"metrics": node.http_port}, ttl=1)  # its last sign of life
-        eventually(lambda: targets() == [kept], WAIT_S, "the drained and the dead one gone")
+        eventually(lambda: targets() == [dead, stable, drained], WAIT_S, "three targets")
+        node.request("PUT", "namespaces/default/services/app/instances/drained/status", {"status": "draining"})
+        node.register("app", "dead", "127.0.0.1", ports={"metrics": node.http_port}, ttl=1)  # its last heartbeat
+        eventually(lambda: targets() == [stable], WAIT_S, "removal of the drained and expired targets")
         eventually(scraped, WAIT_S, "a scrape")
-    for id in ("kept", "mortal"):
+    for id in ("stable", "drained"):
         node.request("DELETE", f"namespaces/default/services/app/instances/{id}")
 
 
-def test_envoy_follows_by_eds_and_lets_the_dead_go_though_it_was_the_last(node: Node, tmp_path: Path) -> None:
+def test_envoy_eds_tracks_drain_and_expiry_of_last_instance(node: Node, tmp_path: Path) -> None:
     binary = require_client("envoy")
     port = free_port()
     file = example("envoy-eds.yaml", tmp_path, listener=f"port_value: {port}", api_port=f"port_value: {node.http_port}")
     backends = [Backend("one"), Backend("two")]
 
-    def said(count: int = 12) -> set[str]:
-        answers: list[HttpResponse] = [request(f"http://{HOST}:{port}", "GET", "/") for _ in range(count)]
-        return {one.body.decode() if one.status == 200 else str(one.status) for one in answers}
+    def responders(count: int = 12) -> set[str]:
+        responses: list[HttpResponse] = [request(f"http://{HOST}:{port}", "GET", "/") for _ in range(count)]
+        return {response.body.decode() if response.status == 200 else str(response.status) for response in responses}
 
-    line = [binary, "-c", str(file), "--use-dynamic-base-id", "--concurrency", "1", "--log-level", "warning"]
-    with running(line, tmp_path / "log"):
+    command = [binary, "-c", str(file), "--use-dynamic-base-id", "--concurrency", "1", "--log-level", "warning"]
+    with running(command, tmp_path / "log"):
         for name, backend in zip(("one", "two"), backends, strict=True):
             node.register("web", name, HOST, ports={"http": backend.port}, ttl=None)
-        eventually(lambda: said() == {"one", "two"}, WAIT_S, "both")
+        eventually(lambda: responders() == {"one", "two"}, WAIT_S, "both backends")
         node.request("PUT", "namespaces/default/services/web/instances/one/status", {"status": "draining"})
-        eventually(lambda: said() == {"two"}, WAIT_S, "the drained one unasked")
+        eventually(lambda: responders() == {"two"}, WAIT_S, "no requests to the drained backend")
         node.request("DELETE", "namespaces/default/services/web/instances/one")
-        node.register("web", "two", HOST, ports={"http": backends[1].port}, ttl=1)  # its last sign of life
-        eventually(lambda: said() == {"503"}, WAIT_S, "no endpoint left")
+        node.register("web", "two", HOST, ports={"http": backends[1].port}, ttl=1)  # its last heartbeat
+        eventually(lambda: responders() == {"503"}, WAIT_S, "no endpoint left")
         node.register("web", "two", HOST, ports={"http": backends[1].port}, ttl=None)
-        eventually(lambda: said() == {"two"}, WAIT_S, "it back")
+        eventually(lambda: responders() == {"two"}, WAIT_S, "the backend's return")
     for backend in backends:
         backend.close()
 
 
-def test_envoy_goes_on_at_another_node_when_the_one_that_it_follows_is_killed(tmp_path: Path) -> None:
+def test_envoy_xds_fails_over_when_its_node_is_killed(tmp_path: Path) -> None:
     binary, port = require_client("envoy"), free_port()
     with contextlib.ExitStack() as stack:
         cluster = stack.enter_context(running_cluster(tmp_path, options=("--xds", f"{HOST}:0")))
@@ -175,8 +175,8 @@ def test_envoy_goes_on_at_another_node_when_the_one_that_it_follows_is_killed(tm
             return node.register("web", name, HOST, ports={"http": backends[name].port}, ttl=None).status < 300
 
         def serves() -> set[str]:
-            answers = [request(f"http://{HOST}:{port}", "GET", "/") for _ in range(6)]
-            return {one.body.decode() if one.status == 200 else str(one.status) for one in answers}
+            responses = [request(f"http://{HOST}:{port}", "GET", "/") for _ in range(6)]
+            return {item.body.decode() if item.status == 200 else str(item.status) for item in responses}
 
         def streams(node: Node) -> bool:
             return "discovery_xds_streams 1.0" in request(node.url, "GET", "/metrics").body.decode()
@@ -185,23 +185,23 @@ def test_envoy_goes_on_at_another_node_when_the_one_that_it_follows_is_killed(tm
         [line] = [line for line in text.splitlines() if "8502" in line and "endpoint:" in line]
         ports = [node.output().split("xds=127.0.0.1:")[1].split()[0] for node in cluster]
         config = tmp_path / "envoy.yaml"
-        config.write_text(text.replace(line, "\n".join(line.replace("8502", one) for one in ports)))
+        config.write_text(text.replace(line, "\n".join(line.replace("8502", item) for item in ports)))
         assert register(cluster.nodes[0], "one")
         command = [binary, "-c", str(config), "--use-dynamic-base-id", "--concurrency", "1", "--log-level", "warning"]
         stack.enter_context(running(command, tmp_path / "log"))
-        eventually(lambda: serves() == {"one"}, WAIT_S, "the first")
-        [followed] = [node for node in cluster if streams(node)]
-        followed.kill()
+        eventually(lambda: serves() == {"one"}, WAIT_S, "the first backend")
+        [connected] = [node for node in cluster if streams(node)]
+        connected.kill()
         assert serves() == {"one"}
         for name in ("two", "three"):
             eventually(lambda name=name: register(cluster.running[0], name), WAIT_S, "a leader")
-        eventually(lambda: serves() == {"one", "two", "three"}, WAIT_S, "the others, told by another node")
+        eventually(lambda: serves() == {"one", "two", "three"}, WAIT_S, "the new backends, from another node")
 
 
-def test_the_examples_say_what_the_api_takes(node: Node) -> None:
+def test_example_endpoints_return_expected_data(node: Node) -> None:
     node.register("api", "a", "10.0.0.7", ports={"metrics": 9100})
-    answer = node.request("GET", "/api/v1/sd/prometheus?port=metrics&service=api")
-    assert json.loads(answer.body)[0]["targets"] == ["10.0.0.7:9100"]
+    response = node.request("GET", "/api/v1/sd/prometheus?port=metrics&service=api")
+    assert json.loads(response.body)[0]["targets"] == ["10.0.0.7:9100"]
     with contextlib.closing(http.client.HTTPConnection(HOST, node.http_port, timeout=10)) as connection:
         connection.request("POST", "/v3/discovery:endpoints", b'{"resource_names": ["api.default"]}')
         assert json.loads(connection.getresponse().read())["resources"][0]["cluster_name"] == "api.default"

@@ -1,4 +1,4 @@
-"""xDS judged by others: protobuf's library on the codec, and Envoy when the node that it follows ends."""
+"""The xDS codec compared with the protobuf library."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from discovery.api.xds.messages import ENDPOINTS
 from discovery.api.xds.resource_cache import cluster
 from harness.cluster.requirements import require_client
 
-Judge = Callable[..., Any]
-words = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
+Reference = Callable[..., Any]
+strings = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
 endpoints = st.fixed_dictionaries(
     {
         "endpoint": st.fixed_dictionaries(
@@ -28,14 +28,14 @@ endpoints = st.fixed_dictionaries(
                     {
                         "socket_address": st.fixed_dictionaries(
                             {
-                                "address": words,
+                                "address": strings,
                                 "port_value": st.integers(1, 65_535),
                                 "protocol": st.sampled_from(["TCP", "UDP"]),
                             }
                         )
                     }
                 ),
-                "hostname": words,
+                "hostname": strings,
             }
         ),
         "health_status": st.sampled_from(["HEALTHY", "UNHEALTHY", "DRAINING"]),
@@ -46,53 +46,53 @@ groups = st.fixed_dictionaries({"priority": st.integers(0, 128), "lb_endpoints":
 
 
 @pytest.fixture(scope="module")
-def judge() -> Iterator[Judge]:
-    """Protobuf's library, in the Python that has it."""
-    line = [require_client(), str(Path(__file__).parent / "probes" / "protobuf_judge.py")]
-    with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+def reference() -> Iterator[Reference]:
+    """Return a function that calls the protobuf library, in the client environment where it is installed."""
+    command = [require_client(), str(Path(__file__).parent / "probes" / "protobuf_reference.py")]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdin
         assert process.stdout
-        given, said = process.stdin, process.stdout
+        stdin, stdout = process.stdin, process.stdout
 
-        def ask(*what: Any) -> Any:
-            given.write(json.dumps(what) + "\n")
-            given.flush()
-            return json.loads(said.readline())
+        def call(*arguments: Any) -> Any:
+            stdin.write(json.dumps(arguments) + "\n")
+            stdin.flush()
+            return json.loads(stdout.readline())
 
-        yield ask
-        given.close()
+        yield call
+        stdin.close()
 
 
-def as_sent(judge: Judge, resource: dict[str, Any]) -> str:
-    """The body of a resource, out of a whole response that the library reads."""
+def as_sent(reference: Reference, resource: dict[str, Any]) -> str:
+    """Encode a response with one resource, decode it with the library, and return the resource's body."""
     data = messages.envelope(resource["@type"], "v", "7", "n1") + messages.encode_resource(resource).data
-    found = judge("read", base64.b64encode(data).decode())
-    [[type_url, body]] = found.pop("resources")
+    response = reference("read", base64.b64encode(data).decode())
+    [[type_url, body]] = response.pop("resources")
     assert type_url == resource["@type"]
-    assert found == {"version_info": "v", "type_url": type_url, "nonce": "7", "node": "n1"}
+    assert response == {"version_info": "v", "type_url": type_url, "nonce": "7", "node": "n1"}
     return str(body)
 
 
-@given(words, st.lists(groups, max_size=3))
-def test_endpoints_are_the_message_that_rest_tells_as_json(
-    judge: Judge, name: str, groups: list[dict[str, Any]]
-) -> None:
-    shown = {"@type": ENDPOINTS, "cluster_name": name, "endpoints": groups}
-    made = [group | {"lb_endpoints": list(map(messages.endpoint, group["lb_endpoints"]))} for group in groups]
-    assert judge("same", shown, as_sent(judge, shown | {"endpoints": made})) is True
+@given(strings, st.lists(groups, max_size=3))
+def test_encoded_endpoints_match_their_json_form(reference: Reference, name: str, groups: list[dict[str, Any]]) -> None:
+    resource = {"@type": ENDPOINTS, "cluster_name": name, "endpoints": groups}
+    encoded = [group | {"lb_endpoints": list(map(messages.endpoint, group["lb_endpoints"]))} for group in groups]
+    assert reference("same", resource, as_sent(reference, resource | {"endpoints": encoded})) is True
 
 
 @pytest.mark.parametrize("source", ["", "discovery"])
-def test_clusters_are_the_message_that_is_meant(judge: Judge, source: str) -> None:
-    shown = cluster("web.default", source)
-    assert judge("same", shown, as_sent(judge, shown)) is True
+def test_encoded_cluster_matches_its_json_form(reference: Reference, source: str) -> None:
+    resource = cluster("web.default", source)
+    assert reference("same", resource, as_sent(reference, resource)) is True
 
 
-@given(words, st.lists(words, max_size=5), words, words)
-def test_requests_are_read_as_they_were_made(
-    judge: Judge, version: str, names: list[str], nonce: str, why: str
+@given(strings, st.lists(strings, max_size=5), strings, strings)
+def test_request_encoded_by_library_is_decoded(
+    reference: Reference, version: str, names: list[str], nonce: str, error: str
 ) -> None:
     node = {"id": "edge-7", "cluster": "edge", "extensions": [{"name": "x", "type_urls": ["a", "b"]}] * 20}
     fields = {"version_info": version, "resource_names": names, "response_nonce": nonce, "type_url": ENDPOINTS}
-    data = base64.b64decode(judge("request", fields | {"node": node, "error_detail": {"code": 13, "message": why}}))
-    assert messages.decode_request(data) == messages.Request(version, "edge-7", tuple(names), ENDPOINTS, nonce, why)
+    data = base64.b64decode(
+        reference("request", fields | {"node": node, "error_detail": {"code": 13, "message": error}})
+    )
+    assert messages.decode_request(data) == messages.Request(version, "edge-7", tuple(names), ENDPOINTS, nonce, error)

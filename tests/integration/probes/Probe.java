@@ -1,5 +1,5 @@
-// Looks names up as Java programs do (InetAddress; JNDI for SRV), and prints what was found, a line of JSON for each.
-// With `follow:NAME` it looks one up for ever, and prints what was found each time that it is something else.
+// Look up names as Java programs do (InetAddress; JNDI for SRV), and print one line of JSON for each.
+// With `follow:NAME`, look up one name forever and print the result whenever it changes.
 
 import java.net.InetAddress;
 import java.net.UnknownHostException;
@@ -53,7 +53,7 @@ public class Probe {
             if (name.startsWith("follow:")) {
                 follow(name.substring(7));
             }
-            long began = System.nanoTime();
+            long start = System.nanoTime();
             List<String> records = List.of();
             String error = "";
             try {
@@ -65,7 +65,7 @@ public class Probe {
             } catch (NamingException e) {
                 error = e.toString();
             }
-            double seconds = (System.nanoTime() - began) / 1e9;
+            double seconds = (System.nanoTime() - start) / 1e9;
             StringBuilder quoted = new StringBuilder();
             for (String record : records) {
                 quoted.append(quoted.length() == 0 ? "" : ", ").append('"').append(record).append('"');

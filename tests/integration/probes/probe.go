@@ -1,4 +1,4 @@
-// Looks names up as Go programs do, and prints what was found, a line of JSON for each.
+// Look up names as Go programs do, and print one line of JSON for each.
 package main
 
 import (
@@ -12,14 +12,14 @@ import (
 	"time"
 )
 
-type found struct {
+type result struct {
 	Name    string   `json:"name"`
 	Records []string `json:"records"`
 	Error   string   `json:"error"`
 	Seconds float64  `json:"seconds"`
 }
 
-func look(name string) ([]string, error) {
+func lookup(name string) ([]string, error) {
 	if !strings.HasPrefix(name, "srv:") {
 		return net.DefaultResolver.LookupHost(context.Background(), name)
 	}
@@ -33,11 +33,11 @@ func look(name string) ([]string, error) {
 
 func main() {
 	for _, name := range os.Args[1:] {
-		began := time.Now()
-		records, err := look(name)
-		line := found{Name: name, Records: records, Seconds: time.Since(began).Seconds()}
-		var refusal *net.DNSError
-		if errors.As(err, &refusal) && refusal.IsNotFound {
+		start := time.Now()
+		records, err := lookup(name)
+		line := result{Name: name, Records: records, Seconds: time.Since(start).Seconds()}
+		var dnsError *net.DNSError
+		if errors.As(err, &dnsError) && dnsError.IsNotFound {
 			line.Error = "not found"
 		} else if err != nil {
 			line.Error = err.Error()

@@ -1,4 +1,4 @@
-"""Looks names up as Python programs do, and prints what was found, a line of JSON for each."""
+"""Look up names as Python programs do, and print one line of JSON for each."""
 
 import json
 import socket
@@ -8,14 +8,14 @@ import time
 
 def main() -> None:
     for name in sys.argv[1:]:
-        began = time.monotonic()
+        start = time.monotonic()
         line = {"name": name, "records": [], "error": ""}
         try:
-            found = socket.getaddrinfo(name, 80, type=socket.SOCK_STREAM)
-            line["records"] = [address[0] for *_, address in found]
+            results = socket.getaddrinfo(name, 80, type=socket.SOCK_STREAM)
+            line["records"] = [address[0] for *_, address in results]
         except socket.gaierror as error:
             line["error"] = "not found" if error.errno == socket.EAI_NONAME else error.strerror
-        print(json.dumps({**line, "seconds": time.monotonic() - began}))
+        print(json.dumps({**line, "seconds": time.monotonic() - start}))
 
 
 main()

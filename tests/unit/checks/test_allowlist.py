@@ -1,4 +1,4 @@
-"""Where checks may go: private networks by default, and never where something trusts whoever reaches it."""
+"""Allowed check targets: private networks by default, and never metadata or other special addresses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def test_private_networks_are_allowed_by_default(address):
 
 
 @pytest.mark.parametrize("address", ["8.8.8.8", "172.32.0.1", "100.64.0.1", "2001:db8::1"])
-def test_others_must_be_named(address):
+def test_other_networks_require_configuration(address):
     assert "checks.allow" in Allowlist().violation(address)
     assert Allowlist(EVERYWHERE).violation(address) is None
 
@@ -29,12 +29,12 @@ def test_others_must_be_named(address):
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("loopback", [False, True])
-def test_nobody_can_allow_where_secrets_are_given_to_whoever_asks(address, loopback):
+def test_metadata_and_special_addresses_can_never_be_allowed(address, loopback):
     assert "must not be checked" in Allowlist((*EVERYWHERE, "169.254.0.0/16"), loopback=loopback).violation(address)
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "127.8.8.8", "::1"])
-def test_loopback_is_for_nodes_that_are_on_loopback_themselves(address):
+def test_loopback_is_allowed_only_on_loopback_nodes(address):
     assert "loopback" in Allowlist(EVERYWHERE).violation(address)
     assert Allowlist(loopback=True).violation(address) is None
     assert "checks.allow" in Allowlist(("10.0.0.0/8",), loopback=True).violation(address)

@@ -1,4 +1,4 @@
-"""Who lives: told by the leader, believed for a moment."""
+"""The leader broadcasts the list of live nodes, and each node trusts it for a limited time."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def member(id, alive=True, contact_ms=10):
 
 
 class Node:
-    """A registry as :class:`LiveNodes` sees it: its Raft carries messages to the other nodes at once."""
+    """A fake registry for :class:`LiveNodes` that delivers RPCs immediately."""
 
     def __init__(self, node_id, net):
         self.node_id, self.net, self.now = node_id, net, 100.0
@@ -24,7 +24,7 @@ class Node:
         self.members = [member("n1", contact_ms=None), member("n2"), member("n3")]
         self.changes = 0
         net[node_id] = self
-        self.living = LiveNodes(self, lambda: True, self.changed, lambda: self.now)
+        self.live_nodes = LiveNodes(self, lambda: True, self.changed, lambda: self.now)
 
     def changed(self):
         self.changes += 1
@@ -40,41 +40,41 @@ class Node:
         self.handler = handler
 
     def request(self, peer, kind, payload, timeout_s):
-        answer = asyncio.get_running_loop().create_future()
-        answer.set_result(self.net[peer].handler(self.node_id, payload))
-        return answer
+        response = asyncio.get_running_loop().create_future()
+        response.set_result(self.net[peer].handler(self.node_id, payload))
+        return response
 
 
 @pytest.fixture
 async def nodes():
     net = {}
-    found = [Node(f"n{number}", net) for number in (1, 2, 3)]
-    found[0].lead.ready = True
-    tasks = [asyncio.create_task(node.living.run()) for node in found]
+    cluster = [Node(f"n{number}", net) for number in (1, 2, 3)]
+    cluster[0].lead.ready = True
+    tasks = [asyncio.create_task(node.live_nodes.run()) for node in cluster]
     await asyncio.sleep(0)
-    yield found
+    yield cluster
     for task in tasks:
         task.cancel()
 
 
-async def test_all_believe_what_the_leader_tells_and_nothing_before(nodes):
-    assert [node.living.nodes() for node in nodes] == [{"n1", "n2", "n3"}] * 3
+async def test_all_nodes_adopt_leader_list_and_start_empty(nodes):
+    assert [node.live_nodes.nodes() for node in nodes] == [{"n1", "n2", "n3"}] * 3
     assert [node.changes for node in nodes] == [1, 1, 1]
-    assert Node("n4", {}).living.nodes() == frozenset()
+    assert Node("n4", {}).live_nodes.nodes() == frozenset()
 
 
-async def test_who_is_gone_or_silent_does_not_live(nodes):
+async def test_dead_or_silent_member_is_omitted(nodes):
     nodes[0].members = [member("n1"), member("n2", alive=False), member("n3", contact_ms=CONTACT_TIMEOUT_S * 1000 + 1)]
-    nodes[0].living._tell()
-    assert nodes[0].living.nodes() == {"n1"}
+    nodes[0].live_nodes._broadcast()
+    assert nodes[0].live_nodes.nodes() == {"n1"}
 
 
-async def test_who_hears_nothing_believes_in_nobody_for_itself_too(nodes):
+async def test_expired_list_is_empty(nodes):
     nodes[2].now += LIST_TTL_S + 0.1
-    assert nodes[2].living.nodes() == frozenset()
+    assert nodes[2].live_nodes.nodes() == frozenset()
 
 
-async def test_only_the_leader_is_believed_and_only_what_can_be_read(nodes):
+async def test_list_from_follower_or_malformed_list_is_ignored(nodes):
     nodes[1].handler("n3", msgspec.msgpack.encode(["n3"]))
     nodes[1].handler("n1", b"\xc1")
-    assert nodes[1].living.nodes() == {"n1", "n2", "n3"}
+    assert nodes[1].live_nodes.nodes() == {"n1", "n2", "n3"}

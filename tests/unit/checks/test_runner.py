@@ -1,4 +1,4 @@
-"""What the runner takes from the state: whose leases are the nodes' to renew."""
+"""The check runner renews an instance's own lease, but not a separately granted one."""
 
 from __future__ import annotations
 
@@ -7,22 +7,23 @@ from types import SimpleNamespace
 
 import pytest
 
+from discovery.checks.allowlist import Allowlist
 from discovery.checks.runner import Runner
 from discovery.command import Grant, Meta, Put, Register, encode
 from discovery.model import Check, Checks, Instance
 from discovery.store import Store
 
-CHECKS = Checks("n1", (Check("tcp", 80, interval_ms=3_600_000),))  # not tried while the test runs
+CHECKS = Checks("n1", (Check("tcp", 80, interval_ms=3_600_000),))
 OWN, GRANTED = 7, 8
 
 
 class Node:
-    """A cluster of one: what it is told of heartbeats is kept."""
+    """A fake single-node registry that records heartbeats."""
 
     def __init__(self):
         self.node_id, self.store, self.index = "n1", Store(), 0
         self.lead = SimpleNamespace(ready=True, leader="n1")
-        self.waiting = SimpleNamespace(followers=[])
+        self.waiting = SimpleNamespace(listeners=[])
         self.renewed = asyncio.Queue()
 
     def status(self):
@@ -38,8 +39,8 @@ class Node:
     def apply(self, command):
         self.index += 1
         group = self.store.apply(encode(command, None, "tester"), Meta(self.index, 1, 1_700_000_000_000)).group
-        for follower in self.waiting.followers if group else ():
-            follower.applied(group)
+        for listener in self.waiting.listeners if group else ():
+            listener.applied(group)
 
     def register(self, id, join=0, holder=0, tags=()):
         spec = Instance("default", "web", id, ("10.0.0.7",), tags=tags, checks=CHECKS)
@@ -49,13 +50,14 @@ class Node:
 @pytest.fixture
 async def node():
     node = Node()
-    runner = Runner(node, SimpleNamespace(rule=lambda address: None), lambda name, error: None)
+    # The empty allowlist keeps probes off the network. One failed probe stays below the failure threshold.
+    runner = Runner(node, Allowlist(()), lambda name, error: None)
     await runner.start()
     yield node
     await runner.stop()
 
 
-async def test_the_lease_of_a_checked_instance_is_renewed_whatever_else_hangs_on_it(node):
+async def test_own_lease_is_renewed_even_with_attached_keys(node):
     node.register("a")
     node.apply(Put("config/a", b"x", lease=OWN))
     node.register("a", holder=OWN, tags=("changed",))
@@ -63,7 +65,7 @@ async def test_the_lease_of_a_checked_instance_is_renewed_whatever_else_hangs_on
         assert await node.renewed.get() == ("default", "web", "a", OWN)
 
 
-async def test_a_lease_that_was_granted_apart_is_left_to_its_holder(node):
+async def test_separately_granted_lease_is_not_renewed(node):
     node.apply(Grant(GRANTED, 1_000))
     node.register("joined", join=GRANTED)
     node.register("own")

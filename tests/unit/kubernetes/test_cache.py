@@ -1,4 +1,4 @@
-"""The store of what a cluster holds: which Services are looked at again after which news."""
+"""The Kubernetes object cache: which changes queue which Services."""
 
 from __future__ import annotations
 
@@ -21,68 +21,68 @@ def slice_of(name: str, service: str, namespace: str = "default") -> EndpointSli
     return msgspec.convert({"metadata": {"name": name, "namespace": namespace, "labels": labels}}, EndpointSlice)
 
 
-def dirty(store: ObjectCache) -> set[str]:
-    found = set()
-    while (key := store.pop_dirty(0)) is not None:
-        found.add(key[1])
-    return found
+def dirty(cache: ObjectCache) -> set[str]:
+    names = set()
+    while (key := cache.pop_dirty(0)) is not None:
+        names.add(key[1])
+    return names
 
 
-def test_it_is_synced_once_both_resources_of_every_scope_were_listed() -> None:
-    store = ObjectCache(("a", "b"))
+def test_synced_after_both_resources_are_listed_in_every_scope() -> None:
+    cache = ObjectCache(("a", "b"))
     for resource, scope in (("services", "a"), ("endpointslices", "a"), ("services", "b")):
-        store.replace(resource, scope, [])  # type: ignore[arg-type]
-        assert not store.synced(0)
-    store.replace("endpointslices", "b", [])
-    assert store.synced(0)
+        cache.replace(resource, scope, [])  # type: ignore[arg-type]
+        assert not cache.synced(0)
+    cache.replace("endpointslices", "b", [])
+    assert cache.synced(0)
 
 
-def test_what_a_new_list_does_not_name_is_gone() -> None:
-    store = ObjectCache()
-    store.replace("services", "", [service("web"), service("db")])
-    store.replace("endpointslices", "", [slice_of("web-1", "web")])
-    dirty(store)
-    store.replace("endpointslices", "", [])
-    assert dirty(store) == {"web"}
-    store.replace("services", "", [service("db")])
-    assert store.get(("default", "web")) == (None, [])
+def test_relist_removes_unlisted_objects() -> None:
+    cache = ObjectCache()
+    cache.replace("services", "", [service("web"), service("db")])
+    cache.replace("endpointslices", "", [slice_of("web-1", "web")])
+    dirty(cache)
+    cache.replace("endpointslices", "", [])
+    assert dirty(cache) == {"web"}
+    cache.replace("services", "", [service("db")])
+    assert cache.get(("default", "web")) == (None, [])
 
 
-def test_a_list_of_one_namespace_says_nothing_of_another() -> None:
-    store = ObjectCache(("a", "b"))
-    store.put(service("web", "a"))
-    store.replace("services", "b", [])
-    assert store.get(("a", "web"))[0] is not None
+def test_relist_affects_only_its_namespace() -> None:
+    cache = ObjectCache(("a", "b"))
+    cache.put(service("web", "a"))
+    cache.replace("services", "b", [])
+    assert cache.get(("a", "web"))[0] is not None
 
 
-def test_a_slice_that_moves_to_another_service_touches_both() -> None:
-    store = ObjectCache()
-    store.put(slice_of("x", "web"))
-    dirty(store)
-    store.put(slice_of("x", "db"))
-    assert dirty(store) == {"web", "db"}
-    assert store.get(("default", "web"))[1] == []
+def test_moved_slice_queues_both_services() -> None:
+    cache = ObjectCache()
+    cache.put(slice_of("x", "web"))
+    dirty(cache)
+    cache.put(slice_of("x", "db"))
+    assert dirty(cache) == {"web", "db"}
+    assert cache.get(("default", "web"))[1] == []
 
 
-def test_an_excluded_namespace_is_passed_over() -> None:
-    store = ObjectCache((""), {"kube-system"})
-    store.put(service("dns", "kube-system"))
-    assert dirty(store) == set()
+def test_excluded_namespace_is_ignored() -> None:
+    cache = ObjectCache((""), {"kube-system"})
+    cache.put(service("dns", "kube-system"))
+    assert dirty(cache) == set()
 
 
 steps = st.lists(st.tuples(st.sampled_from("pd"), st.sampled_from("xyz"), st.sampled_from(["web", "db", ""])))
 
 
 @given(steps)
-def test_slices_are_found_by_the_service_they_name_last(steps: list[tuple[str, str, str]]) -> None:
-    store = ObjectCache()
-    there: dict[str, str] = {}
-    for kind, name, of in steps:
+def test_slices_are_indexed_by_their_latest_service(steps: list[tuple[str, str, str]]) -> None:
+    cache = ObjectCache()
+    owners: dict[str, str] = {}
+    for kind, name, owner in steps:
         if kind == "p":
-            store.put(slice_of(name, of))
-            there[name] = of
+            cache.put(slice_of(name, owner))
+            owners[name] = owner
         else:
-            store.delete(slice_of(name, there.pop(name, "")))
-    for of in ("web", "db"):
-        found: list[Any] = [one.metadata.name for one in store.get(("default", of))[1]]
-        assert found == sorted(name for name, service in there.items() if service == of)
+            cache.delete(slice_of(name, owners.pop(name, "")))
+    for owner in ("web", "db"):
+        names: list[Any] = [endpoint_slice.metadata.name for endpoint_slice in cache.get(("default", owner))[1]]
+        assert names == sorted(name for name, service in owners.items() if service == owner)

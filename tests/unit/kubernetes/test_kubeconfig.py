@@ -1,4 +1,4 @@
-"""Which API server, and what it is shown: from a pod's files, a kubeconfig, or options."""
+"""Finding the API server and its credentials from a service account, a kubeconfig or options."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from typing import Any
 
 import pytest
 
-from discovery.kubernetes import kubeconfig as access
+from discovery.kubernetes import kubeconfig
 from discovery.kubernetes.kubeconfig import KubeconfigError
-from discovery.security import ca as authority
+from discovery.security import ca
 
 
 @pytest.fixture
 def certificate() -> tuple[bytes, bytes, bytes]:
-    """CA, certificate and key, as a kubeconfig holds them."""
-    ca = authority.new_authority("cluster", 10, time.time())
-    own = authority.issue(ca, authority.Subject("n1", addresses=("127.0.0.1",)), 5, time.time())
-    return ca.cert, own.cert, own.key
+    """Return a CA certificate, a client certificate and its key."""
+    authority = ca.new_authority("cluster", 10, time.time())
+    own = ca.issue(authority, ca.Subject("n1", addresses=("127.0.0.1",)), 5, time.time())
+    return authority.cert, own.cert, own.key
 
 
-def kubeconfig(folder: Path, cluster: dict[str, Any], user: dict[str, Any]) -> Path:
+def write_kubeconfig(folder: Path, cluster: dict[str, Any], user: dict[str, Any]) -> Path:
     text = {
         "current-context": "c",
         "contexts": [{"name": "c", "context": {"cluster": "blue", "user": "me"}}],
@@ -35,31 +35,33 @@ def kubeconfig(folder: Path, cluster: dict[str, Any], user: dict[str, Any]) -> P
     return file
 
 
-def test_a_pod_shows_its_service_account(tmp_path: Path, certificate: tuple[bytes, bytes, bytes]) -> None:
+def test_service_account_token_is_read_for_each_request(
+    tmp_path: Path, certificate: tuple[bytes, bytes, bytes]
+) -> None:
     (tmp_path / "token").write_text("one\n")
     (tmp_path / "ca.crt").write_bytes(certificate[0])
     env = {"KUBERNETES_SERVICE_HOST": "fd00::1", "KUBERNETES_SERVICE_PORT": "6443"}
-    found = access.find(None, None, None, None, env, tmp_path)
-    assert found.url == "https://[fd00::1]:6443"
-    assert found.headers()["Authorization"] == "Bearer one"
+    config = kubeconfig.find(None, None, None, None, env, tmp_path)
+    assert config.url == "https://[fd00::1]:6443"
+    assert config.headers()["Authorization"] == "Bearer one"
     (tmp_path / "token").write_text("two\n")
-    assert found.headers()["Authorization"] == "Bearer two"
+    assert config.headers()["Authorization"] == "Bearer two"
 
 
-def test_outside_a_pod_the_way_out_is_told(tmp_path: Path) -> None:
+def test_missing_configuration_error_gives_remedy(tmp_path: Path) -> None:
     with pytest.raises(KubeconfigError, match="kubectl config view --raw --minify --flatten -o json"):
-        access.find(None, None, None, None, {}, tmp_path)
+        kubeconfig.find(None, None, None, None, {}, tmp_path)
 
 
-def test_a_kubeconfig_names_server_ca_and_certificate(tmp_path: Path, certificate: tuple[bytes, bytes, bytes]) -> None:
-    ca, own, key = (base64.b64encode(part).decode() for part in certificate)
-    cluster = {"server": "https://10.0.0.1:6443", "certificate-authority-data": ca}
-    file = kubeconfig(tmp_path, cluster, {"client-certificate-data": own, "client-key-data": key, "token": "t"})
-    found = access.find(None, file, None, None, {}, tmp_path)
-    assert found.url == "https://10.0.0.1:6443"
-    assert found.tls is not None
-    assert len(found.tls.get_ca_certs()) == 1
-    assert found.headers()["Authorization"] == "Bearer t"
+def test_kubeconfig_provides_server_ca_and_credentials(tmp_path: Path, certificate: tuple[bytes, bytes, bytes]) -> None:
+    ca_cert, own, key = (base64.b64encode(part).decode() for part in certificate)
+    cluster = {"server": "https://10.0.0.1:6443", "certificate-authority-data": ca_cert}
+    file = write_kubeconfig(tmp_path, cluster, {"client-certificate-data": own, "client-key-data": key, "token": "t"})
+    config = kubeconfig.find(None, file, None, None, {}, tmp_path)
+    assert config.url == "https://10.0.0.1:6443"
+    assert config.tls is not None
+    assert len(config.tls.get_ca_certs()) == 1
+    assert config.headers()["Authorization"] == "Bearer t"
 
 
 @pytest.mark.parametrize(
@@ -67,21 +69,21 @@ def test_a_kubeconfig_names_server_ca_and_certificate(tmp_path: Path, certificat
     [
         ({"server": "https://x"}, {"exec": {}}, "users\\[\\].user.exec is not supported"),
         ({"server": "https://x", "insecure-skip-tls-verify": True}, {}, "insecure-skip-tls-verify is not supported"),
-        ({"server": "nonsense"}, {}, "write https://HOST:PORT"),
+        ({"server": "nonsense"}, {}, "use https://HOST:PORT"),
         ({}, {}, "'server'"),
         ({"server": "https://x", "certificate-authority-data": "%"}, {}, "not base64"),
-        ({"server": "https://x", "certificate-authority": "/nowhere"}, {}, "/nowhere cannot be used"),
+        ({"server": "https://x", "certificate-authority": "/nowhere"}, {}, "CA certificate from /nowhere"),
     ],
 )
-def test_what_a_kubeconfig_lacks_is_named(
+def test_invalid_kubeconfig_error_names_the_problem(
     tmp_path: Path, cluster: dict[str, Any], user: dict[str, Any], text: str
 ) -> None:
     with pytest.raises(KubeconfigError, match=text):
-        access.from_kubeconfig(kubeconfig(tmp_path, cluster, user))
+        kubeconfig.from_kubeconfig(write_kubeconfig(tmp_path, cluster, user))
 
 
-def test_a_context_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_missing_context_error_names_it(tmp_path: Path) -> None:
     file = tmp_path / "config.json"
     file.write_text('{"current-context": "c", "contexts": []}')
-    with pytest.raises(KubeconfigError, match="nothing is named 'c'"):
-        access.from_kubeconfig(file)
+    with pytest.raises(KubeconfigError, match="no entry is named 'c'"):
+        kubeconfig.from_kubeconfig(file)

@@ -1,4 +1,4 @@
-"""A follower of an API server whose token cannot be used for a moment."""
+"""A reflector whose token file is temporarily invalid."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ WAIT_S = 30.0
 
 
 @pytest.mark.parametrize("text", [b"\xff\xfe", b"two\nlines", b""])
-def test_a_token_that_is_none_for_a_moment_does_not_end_it(tmp_path: Path, text: bytes) -> None:
-    api, store, said = ApiServer(), ObjectCache(), SimpleQueue[str]()
+def test_reflector_recovers_from_invalid_token_file(tmp_path: Path, text: bytes) -> None:
+    api, cache, messages = ApiServer(), ObjectCache(), SimpleQueue[str]()
     api.token = "secret"
     token = tmp_path / "token"
     token.write_bytes(text)
-    access = ApiConfig(api.url, token_file=token)
-    followers = [Reflector(access, resource, store, said.put) for resource in ("services", "endpointslices")]
-    for one in followers:
-        one.start()
-    assert "lines" not in said.get(timeout=WAIT_S)
+    config = ApiConfig(api.url, token_file=token)
+    reflectors = [Reflector(config, resource, cache, messages.put) for resource in ("services", "endpointslices")]
+    for reflector in reflectors:
+        reflector.start()
+    assert "lines" not in messages.get(timeout=WAIT_S)
     token.write_text("secret\n")
-    assert store.synced(WAIT_S)
-    for one in followers:
-        one.stop()
+    assert cache.synced(WAIT_S)
+    for reflector in reflectors:
+        reflector.stop()
     api.close()
-    for one in followers:
-        one.join(WAIT_S)
+    for reflector in reflectors:
+        reflector.join(WAIT_S)

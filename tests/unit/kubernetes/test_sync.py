@@ -1,4 +1,4 @@
-"""A cluster carried over into a registry of a few lines, in virtual time: whatever that refuses or forgets."""
+"""The Kubernetes sync against a small fake registry in virtual time, which can reject requests and lose leases."""
 
 from __future__ import annotations
 
@@ -17,52 +17,52 @@ from discovery.kubernetes.sync import Sync
 from harness.fakes.kubernetes import pod
 
 TTL_S = 60.0
-PAGE = 2  # smaller than any client asks for, so that every list has pages
+PAGE = 2  # smaller than any client's limit, so that lists are paginated
 
 
-class Reply:
-    """An answer of the registry."""
+class Response:
+    """A response of the fake registry."""
 
-    def __init__(self, status: int, told: Any = None, body: bytes = b"") -> None:
+    def __init__(self, status: int, document: Any = None, body: bytes = b"") -> None:
         self.status = status
         self.ok = status < 300
-        self.body = body or json.dumps(told).encode()
+        self.body = body or json.dumps(document).encode()
 
     def json(self) -> Any:
         return json.loads(self.body)
 
 
 class Registry:
-    """Instances and keys under leases that run out, as the API keeps them.
+    """A fake registry with instances and keys on expiring leases.
 
     Attributes:
-        refuse: a status by the beginning of what is asked (``PUT /api/v1/leases``).
-        write_s: what it takes to write an instance.
-        read_s: what it takes to read the settings of a service.
+        failures: the status to return, by request prefix (``PUT /api/v1/leases``).
+        write_s: the time that writing an instance takes.
+        read_s: the time that reading service settings takes.
     """
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.refuse: dict[str, int] = {}
+        self.failures: dict[str, int] = {}
         self.write_s = self.read_s = 0.0
         self.settings: dict[str, dict[str, Any]] = {}
-        self.leases: dict[str, tuple[float, float]] = {}  # TTL and end
+        self.leases: dict[str, tuple[float, float]] = {}  # TTL and expiry time
         self.keys: dict[str, tuple[bytes, str]] = {}
         self.instances: dict[str, tuple[dict[str, Any], str]] = {}
-        self._made = 0
+        self._lease_count = 0
 
     def clock(self) -> float:
         return self.now
 
     def lose(self, lease: str) -> None:
-        """It ends, and all that hangs on it."""
+        """Expire a lease and everything attached to it."""
         del self.leases[lease]
-        for hung in (self.keys, self.instances):
-            for name in [name for name, (_, holder) in hung.items() if holder == lease]:
-                del hung[name]  # type: ignore[attr-defined]
+        for table in (self.keys, self.instances):
+            for name in [name for name, (_, holder) in table.items() if holder == lease]:
+                del table[name]  # type: ignore[attr-defined]
 
     def pods(self) -> list[str]:
-        """Whom DNS names."""
+        """Expire overdue leases, and return the names of the registered pods."""
         for lease in [lease for lease, (_, end) in self.leases.items() if end <= self.now]:
             self.lose(lease)
         return sorted(path.rpartition(":")[2] for path in self.instances)
@@ -70,65 +70,67 @@ class Registry:
     def send(
         self, method: str, path: str, body: bytes | None = None, headers: Mapping[str, str] | None = None, *,
         timeout_s: float | None = None,
-    ) -> Reply:  # fmt: skip
+    ) -> Response:  # fmt: skip
         self.pods()
-        for begin, status in self.refuse.items():
-            if f"{method} {path}".startswith(begin):
-                return Reply(status, {"detail": "no"})
+        for prefix, status in self.failures.items():
+            if f"{method} {path}".startswith(prefix):
+                return Response(status, {"detail": "no"})
         parts = urlsplit(path.removeprefix("/api/v1/"))
         kind, _, name = parts.path.partition("/")
-        what = "instance" if "/instances/" in name else kind
-        answer: Reply = getattr(self, f"{method.lower()}_{what}")(unquote(name), dict(parse_qsl(parts.query)), body)
-        return answer
+        resource = "instance" if "/instances/" in name else kind
+        response: Response = getattr(self, f"{method.lower()}_{resource}")(
+            unquote(name), dict(parse_qsl(parts.query)), body
+        )
+        return response
 
-    def post_leases(self, name: str, query: Any, body: bytes) -> Reply:
-        self._made += 1
+    def post_leases(self, name: str, query: Any, body: bytes) -> Response:
+        self._lease_count += 1
         ttl_s = json.loads(body)["ttl"]
-        self.leases[f"L{self._made}"] = (ttl_s, self.now + ttl_s)
-        return Reply(201, {"id": f"L{self._made}", "ttl": ttl_s})
+        self.leases[f"L{self._lease_count}"] = (ttl_s, self.now + ttl_s)
+        return Response(201, {"id": f"L{self._lease_count}", "ttl": ttl_s})
 
-    def put_leases(self, name: str, query: Any, body: Any) -> Reply:
+    def put_leases(self, name: str, query: Any, body: Any) -> Response:
         if name not in self.leases:
-            return Reply(404, {})
+            return Response(404, {})
         ttl_s = self.leases[name][0]
         self.leases[name] = (ttl_s, self.now + ttl_s)
-        return Reply(200, {"id": name, "ttl": ttl_s})
+        return Response(200, {"id": name, "ttl": ttl_s})
 
-    def get_kv(self, name: str, query: Any, body: Any) -> Reply:
+    def get_kv(self, name: str, query: Any, body: Any) -> Response:
         if "prefix" in query:
-            found = sorted(key for key in self.keys if key.startswith(name) and key > query.get("after", ""))
-            items = [{"key": key, "value_base64": base64.b64encode(self.keys[key][0]).decode()} for key in found[:PAGE]]
-            return Reply(200, {"items": items} | ({"next": found[PAGE - 1]} if len(found) > PAGE else {}))
-        return Reply(200, body=self.keys[name][0]) if name in self.keys else Reply(404, {})
+            keys = sorted(key for key in self.keys if key.startswith(name) and key > query.get("after", ""))
+            items = [{"key": key, "value_base64": base64.b64encode(self.keys[key][0]).decode()} for key in keys[:PAGE]]
+            return Response(200, {"items": items} | ({"next": keys[PAGE - 1]} if len(keys) > PAGE else {}))
+        return Response(200, body=self.keys[name][0]) if name in self.keys else Response(404, {})
 
-    def put_kv(self, name: str, query: Any, body: bytes) -> Reply:
+    def put_kv(self, name: str, query: Any, body: bytes) -> Response:
         self.keys[name] = (body, query.get("lease", ""))
-        return Reply(200, {})
+        return Response(200, {})
 
-    def get_namespaces(self, name: str, query: Any, body: Any) -> Reply:
+    def get_namespaces(self, name: str, query: Any, body: Any) -> Response:
         self.now += self.read_s
-        return Reply(200, self.settings[name]) if name in self.settings else Reply(404, {})
+        return Response(200, self.settings[name]) if name in self.settings else Response(404, {})
 
-    def put_namespaces(self, name: str, query: Any, body: bytes) -> Reply:
+    def put_namespaces(self, name: str, query: Any, body: bytes) -> Response:
         self.settings[name] = json.loads(body)
-        return Reply(200, self.settings[name])
+        return Response(200, self.settings[name])
 
-    def get_instances(self, name: str, query: Any, body: Any) -> Reply:
-        return Reply(200, {"instances": [one for one, _ in self.instances.values()]})
+    def get_instances(self, name: str, query: Any, body: Any) -> Response:
+        return Response(200, {"instances": [instance for instance, _ in self.instances.values()]})
 
-    def put_instance(self, name: str, query: Any, body: bytes) -> Reply:
+    def put_instance(self, name: str, query: Any, body: bytes) -> Response:
         self.now += self.write_s
         self.pods()
         if query["lease"] not in self.leases:
-            return Reply(404, {"detail": "no such lease"})
+            return Response(404, {"detail": "no such lease"})
         _, namespace, _, service, _, id = f"/{name}".split("/")
-        told = {"namespace": namespace, "service": service, "id": id, "hostname": None, **json.loads(body)}
-        self.instances[name] = (told, query["lease"])
-        return Reply(200, told)
+        instance = {"namespace": namespace, "service": service, "id": id, "hostname": None, **json.loads(body)}
+        self.instances[name] = (instance, query["lease"])
+        return Response(200, instance)
 
-    def delete_instance(self, name: str, query: Any, body: Any) -> Reply:
+    def delete_instance(self, name: str, query: Any, body: Any) -> Response:
         self.now += self.write_s
-        return Reply(204) if self.instances.pop(name, None) else Reply(409, {})
+        return Response(204) if self.instances.pop(name, None) else Response(409, {})
 
 
 @pytest.fixture
@@ -137,116 +139,117 @@ def registry() -> Registry:
 
 
 def cluster(*pods: str) -> ObjectCache:
-    """What one process knows of a cluster with a Service of these pods."""
-    store = ObjectCache()
+    """Return a cache that holds one Service with these pods."""
+    cache = ObjectCache()
     meta = {"name": "web", "namespace": "default"}
-    store.replace("services", "", [msgspec.convert({"metadata": meta, "spec": {"clusterIP": "None"}}, Service)])
-    change(store, *pods)
-    return store
+    cache.replace("services", "", [msgspec.convert({"metadata": meta, "spec": {"clusterIP": "None"}}, Service)])
+    set_pods(cache, *pods)
+    return cache
 
 
-def change(store: ObjectCache, *pods: str) -> None:
-    """Its pods are others now."""
+def set_pods(cache: ObjectCache, *pods: str) -> None:
+    """Replace the pods of the Service."""
     meta = {"name": "web-1", "namespace": "default", "labels": {SERVICE_NAME_LABEL: "web"}}
     endpoints = [pod(name, f"10.1.0.{number}") for number, name in enumerate(pods, 1)]
-    found = {"metadata": meta, "addressType": "IPv4", "endpoints": endpoints, "ports": []}
-    store.replace("endpointslices", "", [msgspec.convert(found, EndpointSlice)])
+    endpoint_slice = {"metadata": meta, "addressType": "IPv4", "endpoints": endpoints, "ports": []}
+    cache.replace("endpointslices", "", [msgspec.convert(endpoint_slice, EndpointSlice)])
 
 
-def process(registry: Registry, store: ObjectCache, ttl_s: float = TTL_S) -> Sync:
+def new_sync(registry: Registry, cache: ObjectCache, ttl_s: float = TTL_S) -> Sync:
     return Sync(
-        registry, store, "kubernetes", "endpoints", ttl_s, lambda text: None,
+        registry, cache, "kubernetes", "endpoints", ttl_s, lambda text: None,
         unreachable=ConnectionError, clock=registry.clock,
     )  # fmt: skip
 
 
-def work(registry: Registry, *running: Sync, until: float) -> list[list[str]]:
-    """Let processes run; whom DNS named after each second."""
-    seen = []
+def run_syncs(registry: Registry, *syncs: Sync, until: float) -> list[list[str]]:
+    """Run the syncs, and return the registered pods after each second."""
+    history = []
     while registry.now < until:
-        for one in running:
+        for sync in syncs:
             rounds = iter([False] * 5 + [True])
-            one.run(lambda rounds=rounds: next(rounds))  # type: ignore[misc]
+            sync.run(lambda rounds=rounds: next(rounds))  # type: ignore[misc]
         registry.now += 1.0
-        seen.append(registry.pods())
-    return seen
+        history.append(registry.pods())
+    return history
 
 
 @pytest.fixture(autouse=True)
-def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody waits: neither for Services that changed nor after failures."""
+def no_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Remove the waits for changed Services and after failures."""
     take = ObjectCache.pop_dirty
     monkeypatch.setattr(ObjectCache, "pop_dirty", lambda self, timeout_s: take(self, 0))
     monkeypatch.setattr("discovery.kubernetes.sync.RETRY_S_MAX", 0.0)
 
 
 @pytest.mark.parametrize("ttl_s", [TTL_S, 10 * TTL_S])
-def test_who_is_started_again_goes_on_with_the_leases_that_it_finds(registry: Registry, ttl_s: float) -> None:
-    work(registry, process(registry, cluster("a", "b")), until=50)
-    assert work(registry, process(registry, cluster("a", "b"), ttl_s), until=700) == [["a", "b"]] * 650
+def test_restarted_sync_renews_existing_leases(registry: Registry, ttl_s: float) -> None:
+    """A restarted process finds everything written, but must still renew the leases or all pods would leave DNS."""
+    run_syncs(registry, new_sync(registry, cluster("a", "b")), until=50)
+    assert run_syncs(registry, new_sync(registry, cluster("a", "b"), ttl_s), until=700) == [["a", "b"]] * 650
     assert len(registry.leases) == 1
 
 
-def test_when_one_of_two_dies_the_other_keeps_all_that_both_registered(registry: Registry) -> None:
-    first, second = process(registry, cluster("a")), process(registry, cluster("a"))
-    work(registry, first, until=10)
-    work(registry, first, second, until=500)
-    assert work(registry, second, until=900) == [["a"]] * 400
+def test_surviving_sync_keeps_instances_of_both(registry: Registry) -> None:
+    first, second = new_sync(registry, cluster("a")), new_sync(registry, cluster("a"))
+    run_syncs(registry, first, until=10)
+    run_syncs(registry, first, second, until=500)
+    assert run_syncs(registry, second, until=900) == [["a"]] * 400
 
 
-def test_while_the_api_server_cannot_tell_what_lives_leases_are_renewed_also_after_a_restart(
+def test_leases_are_renewed_after_restart_while_api_server_is_down(
     registry: Registry,
 ) -> None:
-    work(registry, process(registry, cluster("a")), until=10)
-    assert work(registry, process(registry, Unlisted()), until=200) == [["a"]] * 190
+    run_syncs(registry, new_sync(registry, cluster("a")), until=10)
+    assert run_syncs(registry, new_sync(registry, Unlisted()), until=200) == [["a"]] * 190
 
 
 class Unlisted(ObjectCache):
-    """Of an API server that does not answer."""
+    """The cache of a process whose API server does not respond."""
 
     def synced(self, timeout_s: float) -> bool:
         return False
 
 
-def test_what_was_written_when_its_lease_had_gone_is_written_again_at_once(registry: Registry) -> None:
-    store = cluster("a")
-    running = process(registry, store)
-    work(registry, running, until=30)
+def test_instances_are_registered_again_after_lease_is_lost(registry: Registry) -> None:
+    cache = cluster("a")
+    sync = new_sync(registry, cache)
+    run_syncs(registry, sync, until=30)
     registry.lose("L1")  # as when the registry was restored from a backup
-    change(store, "a", "b")
-    assert work(registry, running, until=300) == [["a", "b"]] * 270
+    set_pods(cache, "a", "b")
+    assert run_syncs(registry, sync, until=300) == [["a", "b"]] * 270
 
 
-def test_who_was_refused_in_part_comes_back_with_the_rest_when_the_lease_has_gone(registry: Registry) -> None:
-    registry.refuse["PUT /api/v1/namespaces/default/services/web/instances/kubernetes%3Ab"] = 400
-    running = process(registry, cluster("a", "b"))
-    assert work(registry, running, until=30)[-1] == ["a"]
+def test_partly_rejected_service_is_restored_after_lease_is_lost(registry: Registry) -> None:
+    registry.failures["PUT /api/v1/namespaces/default/services/web/instances/kubernetes%3Ab"] = 400
+    sync = new_sync(registry, cluster("a", "b"))
+    assert run_syncs(registry, sync, until=30)[-1] == ["a"]
     registry.lose("L1")
-    assert work(registry, running, until=100)[-50:] == [["a"]] * 50
+    assert run_syncs(registry, sync, until=100)[-50:] == [["a"]] * 50
 
 
-def test_a_service_that_takes_longer_than_a_lease_is_written_and_removed_nevertheless(registry: Registry) -> None:
+def test_leases_are_renewed_while_writing_a_large_service(registry: Registry) -> None:
     names = [f"p{number:02}" for number in range(30)]
     registry.write_s = 4.0
-    store = cluster(*names)
-    running = process(registry, store)
-    assert work(registry, running, until=200)[-1] == names
-    change(store, names[0])
-    assert work(registry, running, until=400)[-1] == names[:1]
+    cache = cluster(*names)
+    sync = new_sync(registry, cache)
+    assert run_syncs(registry, sync, until=200)[-1] == names
+    set_pods(cache, names[0])
+    assert run_syncs(registry, sync, until=400)[-1] == names[:1]
     assert list(registry.leases) == ["L1"]
 
 
 @pytest.mark.parametrize("status", [401, 403, 429, 503])
-@pytest.mark.parametrize("asked", ["PUT", "GET", ""])
-def test_a_refusal_for_a_while_ends_nothing_and_is_made_up_for(registry: Registry, asked: str, status: int) -> None:
-    store = cluster("a")
-    running = process(registry, store)
-    work(registry, running, until=30)
-    registry.refuse[asked] = status
-    change(store, "a", "b")
-    work(registry, running, until=60)
-    registry.refuse.clear()
-    assert work(registry, running, until=400)[-50:] == [["a", "b"]] * 50
+@pytest.mark.parametrize("prefix", ["PUT", "GET", ""])
+def test_sync_recovers_from_temporary_rejections(registry: Registry, prefix: str, status: int) -> None:
+    cache = cluster("a")
+    sync = new_sync(registry, cache)
+    run_syncs(registry, sync, until=30)
+    registry.failures[prefix] = status
+    set_pods(cache, "a", "b")
+    run_syncs(registry, sync, until=60)
+    registry.failures.clear()
+    assert run_syncs(registry, sync, until=400)[-50:] == [["a", "b"]] * 50
 
 
 def external(name: str, to: str) -> Service:
@@ -254,16 +257,16 @@ def external(name: str, to: str) -> Service:
     return msgspec.convert({"metadata": meta, "spec": {"type": "ExternalName", "externalName": to}}, Service)
 
 
-def test_settings_stay_ours_when_they_are_more_than_a_page_and_take_longer_to_read_than_a_lease(
+def test_settings_ownership_survives_slow_paginated_resync(
     registry: Registry,
 ) -> None:
-    store, names = cluster("a"), [f"s{number:02}" for number in range(20)]
+    cache, names = cluster("a"), [f"s{number:02}" for number in range(20)]
     for name in names:
-        store.put(external(name, "old.example.com"))
-    work(registry, process(registry, store), until=50)
+        cache.put(external(name, "old.example.com"))
+    run_syncs(registry, new_sync(registry, cache), until=50)
     registry.read_s = 4.0
     for name in names:
-        store.put(external(name, "new.example.com"))
-    assert work(registry, process(registry, store), until=400)[-1] == ["a"]
-    assert {told["external_name"] for told in registry.settings.values()} == {"new.example.com"}
+        cache.put(external(name, "new.example.com"))
+    assert run_syncs(registry, new_sync(registry, cache), until=400)[-1] == ["a"]
+    assert {settings["external_name"] for settings in registry.settings.values()} == {"new.example.com"}
     assert list(registry.leases) == ["L1"]

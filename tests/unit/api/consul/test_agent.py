@@ -1,4 +1,4 @@
-"""Services and checks as Consul's clients register, report and remove them; what is refused, what moves no index."""
+"""Registering, reporting and removing services and checks through ``/v1/agent``."""
 
 from __future__ import annotations
 
@@ -17,172 +17,170 @@ NATIVE = "/api/v1/namespaces/default/services/web/instances"
 
 
 async def register(client: Any, **fields: Any) -> Any:
-    return await client.ask("PUT", "/v1/agent/service/register", {**WEB, **fields})
+    return await client.request("PUT", "/v1/agent/service/register", {**WEB, **fields})
 
 
 async def health(client: Any, name: str = "web", query: str = "") -> Any:
-    return (await client.ask("GET", f"/v1/health/service/{name}{query}")).json
+    return (await client.request("GET", f"/v1/health/service/{name}{query}")).json
 
 
 async def status(client: Any, id: str = "web-1") -> Any:
-    return (await client.ask("GET", f"{NATIVE}/{id}")).json["status"]
+    return (await client.request("GET", f"{NATIVE}/{id}")).json["status"]
 
 
 @pytest.fixture
 def waiters(client: Any) -> Callable[[int], Awaitable[None]]:
-    """Waits until so many requests wait for changes."""
+    """Return a function that waits until this many blocking queries are open."""
 
-    async def waited(count: int) -> None:
+    async def wait_for(count: int) -> None:
         async with asyncio.timeout(30):
-            while client.server.errors.followers.count != count:
+            while client.server.app.long_polls.count != count:
                 await asyncio.sleep(0.002)
 
-    return waited
+    return wait_for
 
 
-async def test_a_registered_service_is_an_instance_and_seen_by_every_list(client: Any) -> None:
-    answer = await register(client)
-    assert (answer.status, answer.body) == (200, b"")
-    native = (await client.ask("GET", f"{NATIVE}/web-1")).json
+async def test_registered_service_is_a_native_instance_and_in_every_list(client: Any) -> None:
+    response = await register(client)
+    assert (response.status, response.body) == (200, b"")
+    native = (await client.request("GET", f"{NATIVE}/web-1")).json
     assert (native["addresses"], native["ports"][0]["port"], native["status"]) == (["10.0.0.7"], 8080, "ready")
     assert (native["tags"], native["meta"], native["lease"]) == (["v1"], {"version": "2"}, None)
-    assert (await client.ask("GET", "/v1/catalog/services")).json == {"consul": [], "web": ["v1"]}
-    [one] = (await client.ask("GET", "/v1/catalog/service/web")).json
-    assert (one["ServiceID"], one["ServiceName"], one["ServiceTags"]) == ("web-1", "web", ["v1"])
-    assert (one["ServiceAddress"], one["ServicePort"], one["ServiceMeta"]) == ("10.0.0.7", 8080, {"version": "2"})
-    assert one["ServiceWeights"] == {"Passing": 1, "Warning": 1}
-    assert (one["Datacenter"], one["Node"]) == ("dc1", "discovery")
-    own = (await client.ask("GET", "/v1/agent/services")).json
-    assert list(own) == ["web-1"]
-    assert own["web-1"]["Service"] == "web"
-    [found] = await health(client)
-    assert found["Service"]["Port"] == 8080
-    assert [check["CheckID"] for check in found["Checks"]] == ["serfHealth"]
+    assert (await client.request("GET", "/v1/catalog/services")).json == {"consul": [], "web": ["v1"]}
+    [entry] = (await client.request("GET", "/v1/catalog/service/web")).json
+    assert (entry["ServiceID"], entry["ServiceName"], entry["ServiceTags"]) == ("web-1", "web", ["v1"])
+    assert (entry["ServiceAddress"], entry["ServicePort"], entry["ServiceMeta"]) == ("10.0.0.7", 8080, {"version": "2"})
+    assert entry["ServiceWeights"] == {"Passing": 1, "Warning": 1}
+    assert (entry["Datacenter"], entry["Node"]) == ("dc1", "discovery")
+    services = (await client.request("GET", "/v1/agent/services")).json
+    assert list(services) == ["web-1"]
+    assert services["web-1"]["Service"] == "web"
+    [instance] = await health(client)
+    assert instance["Service"]["Port"] == 8080
+    assert [check["CheckID"] for check in instance["Checks"]] == ["serfHealth"]
 
 
-async def test_names_may_be_written_in_any_case_and_an_id_may_be_left_out(client: Any) -> None:
+async def test_field_names_ignore_case_and_service_id_is_optional(client: Any) -> None:
     body = {"name": "db", "port": 5432, "address": "10.0.0.9", "enable_tag_override": True, "unknown": 1}
-    await client.ask("PUT", "/v1/agent/service/register", body)
-    one = (await client.ask("GET", "/v1/agent/services")).json["db"]
-    assert (one["EnableTagOverride"], one["Port"]) == (True, 5432)
+    await client.request("PUT", "/v1/agent/service/register", body)
+    item = (await client.request("GET", "/v1/agent/services")).json["db"]
+    assert (item["EnableTagOverride"], item["Port"]) == (True, 5432)
 
 
-async def test_a_name_that_is_no_label_is_kept_for_clients(client: Any) -> None:
+async def test_service_name_that_is_not_a_label_is_preserved(client: Any) -> None:
     await register(client, Name="My_Service", ID="a#b/c")
-    assert "My_Service" in (await client.ask("GET", "/v1/catalog/services")).json
-    assert [one["Service"]["ID"] for one in await health(client, "My_Service")] == ["a#b/c"]
-    assert (await client.ask("PUT", "/v1/agent/service/deregister/a%23b%2Fc")).status == 200
+    assert "My_Service" in (await client.request("GET", "/v1/catalog/services")).json
+    assert [item["Service"]["ID"] for item in await health(client, "My_Service")] == ["a#b/c"]
+    assert (await client.request("PUT", "/v1/agent/service/deregister/a%23b%2Fc")).status == 200
     assert await health(client, "My_Service") == []
 
 
-async def test_a_service_without_an_address_is_at_the_address_of_who_registers(client: Any) -> None:
+async def test_service_address_defaults_to_client_address(client: Any) -> None:
     await register(client, Address="")
     assert (await health(client))[0]["Service"]["Address"] == "127.0.0.1"
 
 
-async def test_a_ttl_check_begins_critical_is_passed_fails_and_is_passed_again(client: Any) -> None:
+async def test_ttl_check_starts_critical_and_follows_reports(client: Any) -> None:
     await register(client, Check={"TTL": "10s"})
     assert await status(client) == "not_ready"
-    for verb, said, shown in (
+    for verb, check_status, instance_status in (
         ("pass", "passing", "ready"),
         ("warn", "warning", "ready"),
         ("fail", "critical", "not_ready"),
     ):
-        assert (await client.ask("PUT", f"/v1/agent/check/{verb}/service%3Aweb-1?note=n-{verb}")).status == 200
-        check = (await client.ask("GET", "/v1/agent/checks")).json["service:web-1"]
-        assert (check["Status"], check["Output"], await status(client)) == (said, f"n-{verb}", shown)
+        assert (await client.request("PUT", f"/v1/agent/check/{verb}/service%3Aweb-1?note=n-{verb}")).status == 200
+        check = (await client.request("GET", "/v1/agent/checks")).json["service:web-1"]
+        assert (check["Status"], check["Output"], await status(client)) == (check_status, f"n-{verb}", instance_status)
     body = {"Status": "passing", "Output": "fine"}
-    await client.ask("PUT", "/v1/agent/check/update/service:web-1", body)
-    [check] = (await client.ask("GET", "/v1/health/checks/web")).json
+    await client.request("PUT", "/v1/agent/check/update/service:web-1", body)
+    [check] = (await client.request("GET", "/v1/health/checks/web")).json
     assert (check["Status"], check["Output"], check["ServiceTags"]) == ("passing", "fine", ["v1"])
 
 
-async def test_an_image_on_a_foreign_page_reports_no_check(client: Any) -> None:
-    """A browser sends a GET for it, to a node that is not on loopback without a word of where it comes from."""
+async def test_check_report_by_get_is_rejected(client: Any) -> None:
+    """An image on a foreign web page makes a browser send a GET, which may have no header that reveals its origin."""
     await register(client, Check={"TTL": "10s"})
     for verb in ("pass", "warn", "fail"):
-        refused = await client.ask("GET", f"/v1/agent/check/{verb}/service:web-1")
+        refused = await client.request("GET", f"/v1/agent/check/{verb}/service:web-1")
         assert (refused.status, refused.headers["Allow"]) == (405, "OPTIONS, PUT")
-    assert (await client.ask("GET", "/v1/agent/checks")).json["service:web-1"]["Status"] == "critical"
+    assert (await client.request("GET", "/v1/agent/checks")).json["service:web-1"]["Status"] == "critical"
 
 
-async def test_passing_again_moves_no_index_and_writes_nothing(client: Any, registry: Any) -> None:
+async def test_repeated_pass_writes_nothing_and_keeps_index(client: Any, registry: Any) -> None:
     await register(client, Check={"TTL": "10s"})
-    await client.ask("PUT", "/v1/agent/check/pass/service:web-1")
-    before = (await client.ask("GET", "/v1/health/service/web")).headers["X-Consul-Index"]
-    written = registry.index
+    await client.request("PUT", "/v1/agent/check/pass/service:web-1")
+    before = (await client.request("GET", "/v1/health/service/web")).headers["X-Consul-Index"]
+    index_before = registry.index
     for _ in range(3):
-        await client.ask("PUT", "/v1/agent/check/pass/service:web-1")
-    assert registry.index == written
-    assert (await client.ask("GET", "/v1/health/service/web")).headers["X-Consul-Index"] == before
+        await client.request("PUT", "/v1/agent/check/pass/service:web-1")
+    assert registry.index == index_before
+    assert (await client.request("GET", "/v1/health/service/web")).headers["X-Consul-Index"] == before
 
 
 @pytest.mark.parametrize("verb", ["pass", "warn", "fail"])
-@pytest.mark.parametrize("of", [{"ServiceID": "web-1"}, {}])
-async def test_a_heartbeat_that_says_something_else_each_time_wakes_nobody(
-    client: Any, registry: Any, of: Any, verb: str
-) -> None:
+@pytest.mark.parametrize("owner", [{"ServiceID": "web-1"}, {}])
+async def test_new_check_output_alone_does_not_change_index(client: Any, registry: Any, owner: Any, verb: str) -> None:
     await register(client)
-    await client.ask("PUT", "/v1/agent/check/register", {"Name": "c", "TTL": "10s", **of})
-    await client.ask("PUT", f"/v1/agent/check/{verb}/c?note=first")
-    before = (await client.ask("GET", "/v1/health/service/web")).headers["X-Consul-Index"]
+    await client.request("PUT", "/v1/agent/check/register", {"Name": "c", "TTL": "10s", **owner})
+    await client.request("PUT", f"/v1/agent/check/{verb}/c?note=first")
+    before = (await client.request("GET", "/v1/health/service/web")).headers["X-Consul-Index"]
     for note in ("12:01", "12:02", ""):
-        await client.ask("PUT", f"/v1/agent/check/{verb}/c?note={note}")
-        assert (await client.ask("GET", "/v1/agent/checks")).json["c"]["Output"] == note
-        await client.ask("PUT", "/v1/agent/check/register", {"Name": "c", "TTL": "10s", **of})
-        assert (await client.ask("GET", "/v1/agent/checks")).json["c"]["Output"] == note
-    assert (await client.ask("GET", "/v1/health/service/web")).headers["X-Consul-Index"] == before
+        await client.request("PUT", f"/v1/agent/check/{verb}/c?note={note}")
+        assert (await client.request("GET", "/v1/agent/checks")).json["c"]["Output"] == note
+        await client.request("PUT", "/v1/agent/check/register", {"Name": "c", "TTL": "10s", **owner})
+        assert (await client.request("GET", "/v1/agent/checks")).json["c"]["Output"] == note
+    assert (await client.request("GET", "/v1/health/service/web")).headers["X-Consul-Index"] == before
     other = "warn" if verb == "pass" else "pass"
-    await client.ask("PUT", f"/v1/agent/check/{other}/c?note=new")
-    assert (await client.ask("GET", "/v1/agent/checks")).json["c"]["Output"] == "new"
-    await client.ask("PUT", "/v1/agent/check/deregister/c")
+    await client.request("PUT", f"/v1/agent/check/{other}/c?note=new")
+    assert (await client.request("GET", "/v1/agent/checks")).json["c"]["Output"] == "new"
+    await client.request("PUT", "/v1/agent/check/deregister/c")
     assert registry.store.keys("consul/check/") == registry.store.keys("consul/says/") == []
 
 
-async def test_registering_again_keeps_how_it_is_and_moves_no_index(client: Any) -> None:
+async def test_reregistration_keeps_check_status_and_index(client: Any) -> None:
     await register(client, Check={"TTL": "10s"})
-    await client.ask("PUT", "/v1/agent/check/pass/service:web-1")
-    before = (await client.ask("GET", "/v1/health/service/web")).headers["X-Consul-Index"]
+    await client.request("PUT", "/v1/agent/check/pass/service:web-1")
+    before = (await client.request("GET", "/v1/health/service/web")).headers["X-Consul-Index"]
     await register(client, Check={"TTL": "10s"})
-    after = await client.ask("GET", "/v1/health/service/web?passing")
+    after = await client.request("GET", "/v1/health/service/web?passing")
     assert (len(after.json), after.headers["X-Consul-Index"]) == (1, before)
 
 
-@pytest.mark.parametrize("alone", [False, True])
-async def test_registering_a_check_again_revives_none_that_failed(client: Any, registry: Any, alone: bool) -> None:
-    """Clients register every few seconds, with the status to begin with."""
+@pytest.mark.parametrize("separately", [False, True])
+async def test_reregistration_does_not_revive_failed_check(client: Any, registry: Any, separately: bool) -> None:
+    """Some clients register every few seconds, always with the initial status."""
 
-    async def again() -> None:
-        if alone:
+    async def reregister() -> None:
+        if separately:
             body = {"CheckID": "c", "Name": "c", "ServiceID": "web-1", "TTL": "10s", "Status": "passing"}
-            await client.ask("PUT", "/v1/agent/check/register", body)
+            await client.request("PUT", "/v1/agent/check/register", body)
         else:
             await register(client, Check={"CheckID": "c", "TTL": "10s", "Status": "passing"})
 
     await register(client)
-    await again()
+    await reregister()
     assert await status(client) == "ready"
     before, leases = registry.store.revision, list(registry.store.leases())
-    await again()
+    await reregister()
     assert (registry.store.revision, list(registry.store.leases())) == (before, leases)
-    await client.ask("PUT", "/v1/agent/check/fail/c?note=disk")
+    await client.request("PUT", "/v1/agent/check/fail/c?note=disk")
     before = registry.store.revision
-    await again()
-    check = (await client.ask("GET", "/v1/agent/checks")).json["c"]
+    await reregister()
+    check = (await client.request("GET", "/v1/agent/checks")).json["c"]
     assert (check["Status"], check["Output"], await status(client)) == ("critical", "disk", "not_ready")
     assert registry.store.revision == before
 
 
-async def test_registering_again_is_a_sign_of_life(client: Any, registry: Any) -> None:
-    """Consul begins the time of its checks anew, and there are clients that never pass them."""
+async def test_reregistration_renews_check_ttl(client: Any, registry: Any) -> None:
+    """Consul restarts the TTL too, and some clients never report a pass."""
     renewed = []
     renew = registry.renew_lease
 
-    async def noted(id: int) -> Any:
+    async def record_renewal(id: int) -> Any:
         renewed.append(id)
         return await renew(id)
 
-    registry.renew_lease = noted
+    registry.renew_lease = record_renewal
     for _ in range(2):
         await register(client, Check={"TTL": "10s", "Status": "passing"})
     assert renewed == [lease.id for lease in registry.store.leases()]
@@ -191,135 +189,135 @@ async def test_registering_again_is_a_sign_of_life(client: Any, registry: Any) -
 MAINTENANCE = "_service_maintenance:web-1"
 
 
-async def test_registering_a_service_again_leaves_it_the_checks_that_it_does_not_name(client: Any) -> None:
+async def test_reregistration_keeps_unlisted_checks_and_maintenance(client: Any) -> None:
     await register(client, Check={"TTL": "10s", "Status": "passing"})
     body = {"CheckID": "extra", "Name": "extra", "ServiceID": "web-1", "TTL": "5s", "Status": "passing"}
-    await client.ask("PUT", "/v1/agent/check/register", body)
-    await client.ask("PUT", "/v1/agent/service/maintenance/web-1?enable=true")
-    session = (await client.ask("PUT", "/v1/session/create", {"Checks": ["extra"]})).json["ID"]
+    await client.request("PUT", "/v1/agent/check/register", body)
+    await client.request("PUT", "/v1/agent/service/maintenance/web-1?enable=true")
+    session = (await client.request("PUT", "/v1/session/create", {"Checks": ["extra"]})).json["ID"]
     await register(client, Tags=["v2"])
     assert await status(client) == "maintenance"
-    assert (await client.ask("PUT", "/v1/agent/check/pass/extra")).status == 200
-    assert len((await client.ask("GET", f"/v1/session/info/{session}")).json) == 1
-    again = "/v1/agent/service/register?replace-existing-checks=true"
-    assert (await client.ask("PUT", again, {**WEB, "Check": {"TTL": "10s"}})).status == 200
-    assert set((await client.ask("GET", "/v1/agent/checks")).json) == {MAINTENANCE, "service:web-1"}
+    assert (await client.request("PUT", "/v1/agent/check/pass/extra")).status == 200
+    assert len((await client.request("GET", f"/v1/session/info/{session}")).json) == 1
+    replace_path = "/v1/agent/service/register?replace-existing-checks=true"
+    assert (await client.request("PUT", replace_path, {**WEB, "Check": {"TTL": "10s"}})).status == 200
+    assert set((await client.request("GET", "/v1/agent/checks")).json) == {MAINTENANCE, "service:web-1"}
     assert await status(client) == "maintenance"
-    await client.ask("PUT", "/v1/agent/service/maintenance/web-1?enable=false")
+    await client.request("PUT", "/v1/agent/service/maintenance/web-1?enable=false")
     assert await status(client) == "ready"
 
 
-async def test_a_service_goes_with_however_many_checks_it_has(client: Any, registry: Any) -> None:
+async def test_deregistration_removes_many_checks(client: Any, registry: Any) -> None:
     await register(client)
     for number in range(45):
         body = {"Name": f"c{number}", "ServiceID": "web-1", "TTL": "5s"}
-        assert (await client.ask("PUT", "/v1/agent/check/register", body)).status == 200
-    assert (await client.ask("PUT", "/v1/agent/service/deregister/web-1")).status == 200
+        assert (await client.request("PUT", "/v1/agent/check/register", body)).status == 200
+    assert (await client.request("PUT", "/v1/agent/service/deregister/web-1")).status == 200
     assert registry.store.keys("consul/") == []
 
 
-async def test_registering_an_id_under_another_name_replaces_it_and_its_checks(client: Any) -> None:
+async def test_registration_under_new_name_replaces_service_and_checks(client: Any) -> None:
     await register(client, Checks=[{"TTL": "10s"}, {"TTL": "20s", "Name": "second"}])
-    assert list((await client.ask("GET", "/v1/agent/checks")).json) == ["service:web-1:1", "service:web-1:2"]
+    assert list((await client.request("GET", "/v1/agent/checks")).json) == ["service:web-1:1", "service:web-1:2"]
     await register(client, Name="api", Check={"TTL": "10s", "CheckID": "mine", "Status": "passing"})
-    assert list((await client.ask("GET", "/v1/agent/checks")).json) == ["mine"]
+    assert list((await client.request("GET", "/v1/agent/checks")).json) == ["mine"]
     assert await health(client) == []
     assert len(await health(client, "api", "?passing=1")) == 1
 
 
-async def test_what_is_deregistered_leaves_nothing_behind(client: Any, registry: Any) -> None:
+async def test_deregistration_leaves_no_keys(client: Any, registry: Any) -> None:
     await register(client, Check={"TTL": "10s", "Status": "passing"})
-    await client.ask("PUT", "/v1/agent/service/deregister/web-1")
+    await client.request("PUT", "/v1/agent/service/deregister/web-1")
     assert registry.store.keys("consul/") == []
-    assert (await client.ask("PUT", "/v1/agent/service/deregister/web-1")).status == 404
-    assert (await client.ask("PUT", "/v1/agent/check/pass/service:web-1")).status == 404
+    assert (await client.request("PUT", "/v1/agent/service/deregister/web-1")).status == 404
+    assert (await client.request("PUT", "/v1/agent/check/pass/service:web-1")).status == 404
 
 
-async def test_maintenance_takes_it_out_of_dns_and_says_why(client: Any) -> None:
+async def test_maintenance_removes_service_from_dns_and_shows_reason(client: Any) -> None:
     await register(client)
-    await client.ask("PUT", "/v1/agent/service/maintenance/web-1?enable=True&reason=disk")
+    await client.request("PUT", "/v1/agent/service/maintenance/web-1?enable=True&reason=disk")
     assert await status(client) == "maintenance"
-    check = (await client.ask("GET", "/v1/agent/checks")).json["_service_maintenance:web-1"]
+    check = (await client.request("GET", "/v1/agent/checks")).json["_service_maintenance:web-1"]
     assert (check["Status"], check["Notes"]) == ("critical", "disk")
     assert await health(client, query="?passing") == []
-    await client.ask("PUT", "/v1/agent/service/maintenance/web-1?enable=false")
+    await client.request("PUT", "/v1/agent/service/maintenance/web-1?enable=false")
     assert await status(client) == "ready"
 
 
-async def test_a_check_of_its_own_counts_for_its_service(client: Any) -> None:
+async def test_separately_registered_check_affects_its_service(client: Any) -> None:
     await register(client)
     body = {"Name": "extra", "ServiceID": "web-1", "TTL": "5s", "Notes": "n"}
-    await client.ask("PUT", "/v1/agent/check/register", body)
+    await client.request("PUT", "/v1/agent/check/register", body)
     assert await status(client) == "not_ready"
-    await client.ask("PUT", "/v1/agent/check/deregister/extra")
+    await client.request("PUT", "/v1/agent/check/deregister/extra")
     assert await status(client) == "ready"
 
 
-async def test_a_check_of_the_agent_is_listed_and_takes_no_service_with_it(client: Any) -> None:
+async def test_agent_check_is_listed_but_affects_no_service(client: Any) -> None:
     await register(client)
-    await client.ask("PUT", "/v1/agent/check/register", {"Name": "host", "TTL": "5s"})
-    assert "host" in (await client.ask("GET", "/v1/agent/checks")).json
+    await client.request("PUT", "/v1/agent/check/register", {"Name": "host", "TTL": "5s"})
+    assert "host" in (await client.request("GET", "/v1/agent/checks")).json
     assert len(await health(client, query="?passing")) == 1
 
 
-async def test_the_times_of_a_check_are_shown_as_durations_of_go(client: Any) -> None:
-    """A client in Go refuses the whole list for one that is none."""
+async def test_check_interval_and_timeout_are_go_durations(client: Any) -> None:
+    """A Go client rejects the whole list if one duration is invalid."""
     await register(client, Checks=[{"TTL": "10s", "Interval": None, "Timeout": 1_500_000_000}])
-    assert (await client.ask("GET", "/v1/agent/checks")).json["service:web-1"]["Definition"] == {
+    assert (await client.request("GET", "/v1/agent/checks")).json["service:web-1"]["Definition"] == {
         "ttl": "10s",
         "timeout": "1500ms",
     }
     await register(client, Checks=[{"TTL": "10s", "Interval": "1m30s"}])
-    [check] = (await client.ask("GET", "/v1/health/checks/web")).json
+    [check] = (await client.request("GET", "/v1/health/checks/web")).json
     assert check["Definition"] == {"ttl": "10s", "interval": "90000ms"}
 
 
-async def test_who_knows_a_service_by_its_hash_hears_when_it_is_another(client: Any, waiters: Any) -> None:
-    """As ``consul watch -type=agent_service`` asks."""
+async def test_hash_blocking_query_returns_when_service_changes(client: Any, waiters: Any) -> None:
+    """``consul watch -type=agent_service`` blocks by hash, and would poll in a tight loop if it were ignored."""
     await register(client, Check={"TTL": "10s"})
     path = "/v1/agent/service/web-1"
-    first = await client.ask("GET", path)
-    known = first.json["ContentHash"]
-    assert first.headers["X-Consul-ContentHash"] == known
-    assert (await client.ask("GET", f"{path}?hash={known}&wait=10ms")).json == first.json
-    waiting = asyncio.create_task(client.ask("GET", f"{path}?hash={known}&wait=60s"))
+    first = await client.request("GET", path)
+    content_hash = first.json["ContentHash"]
+    assert first.headers["X-Consul-ContentHash"] == content_hash
+    assert (await client.request("GET", f"{path}?hash={content_hash}&wait=10ms")).json == first.json
+    waiting = asyncio.create_task(client.request("GET", f"{path}?hash={content_hash}&wait=60s"))
     await waiters(1)
-    await client.ask("PUT", "/v1/agent/check/pass/service:web-1")
+    await client.request("PUT", "/v1/agent/check/pass/service:web-1")
     await register(client, ID="web-2")
     await waiters(1)
     assert not waiting.done()
     await register(client, Port=9090)
-    answer = (await waiting).json
-    assert (answer["Port"], answer["ContentHash"] == known) == (9090, False)
-    waiting = asyncio.create_task(client.ask("GET", f"{path}?hash={answer['ContentHash']}&wait=60s"))
+    response = (await waiting).json
+    assert (response["Port"], response["ContentHash"] == content_hash) == (9090, False)
+    waiting = asyncio.create_task(client.request("GET", f"{path}?hash={response['ContentHash']}&wait=60s"))
     await waiters(1)
-    await client.ask("PUT", "/v1/agent/service/deregister/web-1")
+    await client.request("PUT", "/v1/agent/service/deregister/web-1")
     assert (await waiting).status == 404
 
 
-async def test_who_knows_a_service_by_its_index_waits_for_a_change_of_it(client: Any, waiters: Any) -> None:
+async def test_index_blocking_query_returns_when_service_changes(client: Any, waiters: Any) -> None:
     await register(client)
     await register(client, Name="db", ID="db")
-    index = (await client.ask("GET", "/v1/agent/service/web-1")).headers["X-Consul-Index"]
-    waiting = asyncio.create_task(client.ask("GET", f"/v1/agent/service/web-1?index={index}&wait=60s"))
+    index = (await client.request("GET", "/v1/agent/service/web-1")).headers["X-Consul-Index"]
+    waiting = asyncio.create_task(client.request("GET", f"/v1/agent/service/web-1?index={index}&wait=60s"))
     await waiters(1)
     await register(client, Port=9090)
     assert (await waiting).json["Port"] == 9090
 
 
-async def test_a_script_is_listed_and_never_run(client: Any) -> None:
+async def test_script_check_is_listed_but_never_run(client: Any) -> None:
     await register(client, Check={"Args": ["touch", "/tmp/x"], "Interval": "1s", "Status": "passing"})
-    check = (await client.ask("GET", "/v1/agent/checks")).json["service:web-1"]
+    check = (await client.request("GET", "/v1/agent/checks")).json["service:web-1"]
     assert (check["Type"], check["Status"]) == ("script", "passing")
-    assert (await client.ask("PUT", "/v1/agent/check/pass/service:web-1")).status == 400
+    assert (await client.request("PUT", "/v1/agent/check/pass/service:web-1")).status == 400
 
 
-async def test_a_service_says_by_its_status_code_how_it_is(client: Any) -> None:
+async def test_agent_health_endpoints_report_status_in_http_code(client: Any) -> None:
     await register(client, Check={"TTL": "10s"})
     for verb, code in (("pass", 200), ("warn", 429), ("fail", 503)):
-        await client.ask("PUT", f"/v1/agent/check/{verb}/service:web-1")
-        assert (await client.ask("GET", "/v1/agent/health/service/id/web-1")).status == code
-        assert (await client.ask("GET", "/v1/agent/health/service/name/web")).status == code
+        await client.request("PUT", f"/v1/agent/check/{verb}/service:web-1")
+        assert (await client.request("GET", "/v1/agent/health/service/id/web-1")).status == code
+        assert (await client.request("GET", "/v1/agent/health/service/name/web")).status == code
 
 
 @pytest.mark.parametrize(
@@ -329,24 +327,24 @@ async def test_a_service_says_by_its_status_code_how_it_is(client: Any) -> None:
         (b"[]", 400, "must be a JSON object"),
         (b'{"Name": ', 400, "Request decode failed"),
         (b'{"Name": [' + b"{}," * 200_000 + b"{}]}", 400, "more than 50000 values"),
-        ({"Name": "web", "Port": 70000}, 400, "Port: must be a whole number 0..65535"),
-        ({"Name": "web", "Port": "80"}, 400, "Port: must be a whole number"),
+        ({"Name": "web", "Port": 70000}, 400, "Port: must be an integer from 0 to 65535"),
+        ({"Name": "web", "Port": "80"}, 400, "Port: must be an integer"),
         ({"Name": "web", "Tags": "v1"}, 400, "Tags must be a list"),
-        ({"Name": "web", "Tags": [1]}, 400, "Tags: must hold strings"),
-        ({"Name": "web", "Meta": {"a": 1}}, 400, "Meta must hold strings"),
+        ({"Name": "web", "Tags": [1]}, 400, "Tags: must contain strings"),
+        ({"Name": "web", "Meta": {"a": 1}}, 400, "Meta must contain strings"),
         ({"Name": "web", "Meta": {"a": "x" * 2000}}, 400, "Meta: must be at most 1024"),
-        ({"Name": "web", "Address": "web.example.com"}, 400, "is no IP address"),
+        ({"Name": "web", "Address": "web.example.com"}, 400, "is not an IP address"),
         ({"Name": "web", "Address": "0.0.0.0"}, 400, "unspecified"),
         ({"Name": "w" * 200}, 400, "must be 1..128"),
         ({"Name": "web\n"}, 400, "printable"),
-        ({"Name": "web", "Check": {"HTTP": "http://10.0.0.7", "Interval": "10s"}}, 400, "kind http is not run here"),
+        ({"Name": "web", "Check": {"HTTP": "http://10.0.0.7", "Interval": "10s"}}, 400, "http is not supported"),
         ({"Name": "web", "Check": {"TTL": "soon"}}, 400, "Invalid TTL"),
         ({"Name": "web", "Check": {"TTL": "1s", "Interval": ""}}, 400, "Invalid Interval"),
         ({"Name": "web", "Check": {"TTL": "1s", "Timeout": "10"}}, 400, "Invalid Timeout"),
         ({"Name": "web", "Check": {"TTL": "1s", "Timeout": "3000000h"}}, 400, "Invalid Timeout"),
         ({"Name": "web", "Check": {"TTL": "48h"}}, 400, "Invalid TTL: must be at most 24h"),
         ({"Name": "web", "Check": {"TTL": "1s", "Status": "fine"}}, 400, "Invalid check status"),
-        ({"Name": "web", "Checks": [{"TTL": "1s", "CheckID": "a"}] * 2}, 400, "stands twice"),
+        ({"Name": "web", "Checks": [{"TTL": "1s", "CheckID": "a"}] * 2}, 400, "duplicate check ID"),
         ({"Name": "web", "Checks": [{"TTL": "1s"}] * 40}, 400, "at most 32"),
         ({"Name": "web", "Kind": "connect-proxy"}, 400, "kind is not supported"),
         ({"Name": "web", "Connect": {"Native": True}}, 400, "connect is not supported"),
@@ -354,14 +352,14 @@ async def test_a_service_says_by_its_status_code_how_it_is(client: Any) -> None:
         ({"Name": "web", "Weights": {"Passing": -1}}, 400, "Weights.Passing"),
     ],
 )
-async def test_what_cannot_be_honoured_is_refused_and_changes_nothing(
+async def test_invalid_registration_is_rejected_and_writes_nothing(
     client: Any, registry: Any, body: Any, status: int, text: str
 ) -> None:
-    written = registry.index
-    answer = await client.ask("PUT", "/v1/agent/service/register", body)
-    assert (answer.status, answer.headers["Content-Type"]) == (status, "text/plain; charset=utf-8")
-    assert text in answer.body.decode()
-    assert registry.index == written
+    index_before = registry.index
+    response = await client.request("PUT", "/v1/agent/service/register", body)
+    assert (response.status, response.headers["Content-Type"]) == (status, "text/plain; charset=utf-8")
+    assert text in response.body.decode()
+    assert registry.index == index_before
 
 
 @pytest.mark.parametrize(
@@ -380,34 +378,34 @@ async def test_what_cannot_be_honoured_is_refused_and_changes_nothing(
         ("GET", "/v1/agent/health/service/id/none", 404),
     ],
 )
-async def test_what_is_not_there_or_makes_no_sense(client: Any, method: str, path: str, status: int) -> None:
-    assert (await client.ask(method, path)).status == status
+async def test_unknown_id_or_invalid_parameter_is_rejected(client: Any, method: str, path: str, status: int) -> None:
+    assert (await client.request(method, path)).status == status
 
 
-async def test_an_unknown_service_of_a_check_is_404_and_nothing_is_made(client: Any, registry: Any) -> None:
-    answer = await client.ask("PUT", "/v1/agent/check/register", {"Name": "x", "ServiceID": "none", "TTL": "1s"})
-    assert (answer.status, registry.store.keys("consul/")) == (404, [])
+async def test_check_for_unknown_service_is_404_and_writes_nothing(client: Any, registry: Any) -> None:
+    response = await client.request("PUT", "/v1/agent/check/register", {"Name": "x", "ServiceID": "none", "TTL": "1s"})
+    assert (response.status, registry.store.keys("consul/")) == (404, [])
 
 
-async def test_a_pass_whose_lease_has_just_ended_gets_another(client: Any, registry: Any) -> None:
+async def test_pass_after_lease_expiry_grants_new_lease(client: Any, registry: Any) -> None:
     await register(client, Check={"TTL": "10s"})
-    await client.ask("PUT", "/v1/agent/check/pass/service:web-1")
+    await client.request("PUT", "/v1/agent/check/pass/service:web-1")
     [lease] = registry.store.leases()
     registry._apply(encode(Evict(1, ((lease.id, lease.version, None),))))
-    assert (await client.ask("PUT", "/v1/agent/check/pass/service:web-1")).status == 200
+    assert (await client.request("PUT", "/v1/agent/check/pass/service:web-1")).status == 200
     assert len(list(registry.store.leases())) == 1
 
 
-async def test_two_who_write_the_same_check_at_once_both_come_through(client: Any, registry: Any) -> None:
+async def test_concurrent_reports_of_one_check_both_succeed(client: Any, registry: Any) -> None:
     await register(client, Check={"TTL": "10s"})
     write, others = registry.write, []
 
-    async def interrupted(command: Any, **more: Any) -> Any:
+    async def interrupted(command: Any, **options: Any) -> Any:
         if isinstance(command, Txn) and command.compare and not others:
             others.append(1)
-            await client.ask("PUT", "/v1/agent/check/warn/service:web-1?note=other")
-        return await write(command, **more)
+            await client.request("PUT", "/v1/agent/check/warn/service:web-1?note=other")
+        return await write(command, **options)
 
     registry.write = interrupted
-    assert (await client.ask("PUT", "/v1/agent/check/pass/service:web-1?note=one")).status == 200
-    assert (await client.ask("GET", "/v1/agent/checks")).json["service:web-1"]["Output"] == "one"
+    assert (await client.request("PUT", "/v1/agent/check/pass/service:web-1?note=one")).status == 200
+    assert (await client.request("GET", "/v1/agent/checks")).json["service:web-1"]["Output"] == "one"

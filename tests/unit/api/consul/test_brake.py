@@ -12,13 +12,13 @@ from discovery.command import Evict, encode
 async def expire(request, client, registry):
     """Set the brake, and return a function that expires all leases."""
     registry.lead = SimpleNamespace(ready=True, term=1)
-    warden = CheckReaper(registry)
-    assert (await client.ask("PUT", f"/api/v1/namespaces/{request.param}", {"min_healthy": 0.5})).status == 201
+    reaper = CheckReaper(registry)
+    assert (await client.request("PUT", f"/api/v1/namespaces/{request.param}", {"min_healthy": 0.5})).status == 201
 
     async def expire(overdue=False):
         for lease in list(registry.store.leases()):
             registry._apply(encode(Evict(1, ((lease.id, lease.version, None),), (lease.id,) if overdue else ())))
-        assert await warden._process_due()
+        assert await reaper._process_due()
 
     return expire
 
@@ -27,12 +27,12 @@ async def register(client, checks=1):
     for number in range(6):
         definitions = [{"CheckID": f"c{number}-{n}", "TTL": "3s", "Status": "passing"} for n in range(checks)]
         body = {"Name": "web", "ID": f"web-{number}", "Address": "10.0.0.7", "Checks": definitions}
-        assert (await client.ask("PUT", "/v1/agent/service/register", body)).status == 200
+        assert (await client.request("PUT", "/v1/agent/service/register", body)).status == 200
 
 
 async def healthy(client, registry):
     """Count the passing instances, and check that the registry, which feeds DNS, agrees."""
-    passing = len((await client.ask("GET", "/v1/health/service/web?passing")).json)
+    passing = len((await client.request("GET", "/v1/health/service/web?passing")).json)
     assert registry.store.counts("default", "web") == (6, passing)
     return passing
 
@@ -50,7 +50,7 @@ async def test_expired_ttl_checks_are_held_until_the_timeout(client, registry, e
 async def test_explicit_failure_bypasses_the_brake(client, registry, expire):
     await register(client)
     await expire()
-    assert (await client.ask("PUT", "/v1/agent/check/fail/c5-0")).status == 200
+    assert (await client.request("PUT", "/v1/agent/check/fail/c5-0")).status == 200
     assert await healthy(client, registry) == 2
     assert registry.store.braked("default", "web") == 2
 
@@ -59,6 +59,6 @@ async def test_recovered_instance_releases_one_held_check(client, registry, expi
     await register(client)
     await expire()
     assert registry.store.unbraked_leases() == []
-    assert (await client.ask("PUT", "/v1/agent/check/pass/c0-0")).status == 200
+    assert (await client.request("PUT", "/v1/agent/check/pass/c0-0")).status == 200
     assert await healthy(client, registry) == 4
     assert len(registry.store.unbraked_leases()) == 1

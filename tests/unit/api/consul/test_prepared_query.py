@@ -1,4 +1,4 @@
-"""Prepared queries: kept under an id and a name, executed by either, refused where they ask for what is not here."""
+"""Prepared queries: storage, execution by ID or name, and rejection of unsupported features."""
 
 from __future__ import annotations
 
@@ -9,47 +9,47 @@ import pytest
 
 
 async def create(client: Any, **fields: Any) -> Any:
-    return await client.ask("POST", "/v1/query", {"Name": "near", "Service": {"Service": "web"}, **fields})
+    return await client.request("POST", "/v1/query", {"Name": "near", "Service": {"Service": "web"}, **fields})
 
 
 async def register(client: Any, id: str, **fields: Any) -> None:
     body = {"Name": "web", "ID": id, "Address": "10.0.0.7", "Port": 8080, **fields}
-    assert (await client.ask("PUT", "/v1/agent/service/register", body)).status == 200
+    assert (await client.request("PUT", "/v1/agent/service/register", body)).status == 200
 
 
-async def found(client: Any, query: str, more: str = "") -> list[str]:
-    told = (await client.ask("GET", f"/v1/query/{query}/execute{more}")).json
-    return [one["Service"]["ID"] for one in told["Nodes"]]
+async def execute(client: Any, query: str, extra: str = "") -> list[str]:
+    result = (await client.request("GET", f"/v1/query/{query}/execute{extra}")).json
+    return [item["Service"]["ID"] for item in result["Nodes"]]
 
 
-async def test_a_query_is_kept_changed_and_deleted(client: Any) -> None:
+async def test_create_update_and_delete_query(client: Any) -> None:
     id = (await create(client, DNS={"TTL": "10s"})).json["ID"]
-    [shown] = (await client.ask("GET", f"/v1/query/{id}")).json
-    assert (shown["ID"], shown["Name"], shown["Service"]["Service"], shown["DNS"]) == (
+    [query] = (await client.request("GET", f"/v1/query/{id}")).json
+    assert (query["ID"], query["Name"], query["Service"]["Service"], query["DNS"]) == (
         id,
         "near",
         "web",
         {"TTL": "10s"},
     )
     body = {"Name": "other", "Service": {"Service": "db", "OnlyPassing": True, "Tags": ["a"]}}
-    assert (await client.ask("PUT", f"/v1/query/{id}", body)).status == 200
-    [listed] = (await client.ask("GET", "/v1/query")).json
+    assert (await client.request("PUT", f"/v1/query/{id}", body)).status == 200
+    [listed] = (await client.request("GET", "/v1/query")).json
     assert (listed["Name"], listed["Service"]["OnlyPassing"], listed["Service"]["Tags"]) == ("other", True, ["a"])
-    assert (await client.ask("DELETE", f"/v1/query/{id}")).status == 200
-    assert (await client.ask("GET", f"/v1/query/{id}")).status == 404
-    assert (await client.ask("GET", "/v1/query")).json == []
+    assert (await client.request("DELETE", f"/v1/query/{id}")).status == 200
+    assert (await client.request("GET", f"/v1/query/{id}")).status == 404
+    assert (await client.request("GET", "/v1/query")).json == []
 
 
-async def test_it_is_executed_by_id_and_by_name(client: Any) -> None:
+async def test_query_is_executed_by_id_and_by_name(client: Any) -> None:
     await register(client, "web-1")
     id = (await create(client)).json["ID"]
-    answer = await client.ask("GET", f"/v1/query/{id}/execute")
-    assert (answer.json["Service"], answer.json["Datacenter"], answer.json["Failovers"]) == ("web", "dc1", 0)
-    assert [check["CheckID"] for check in answer.json["Nodes"][0]["Checks"]] == ["serfHealth"]
-    assert await found(client, "near") == ["web-1"]
+    response = await client.request("GET", f"/v1/query/{id}/execute")
+    assert (response.json["Service"], response.json["Datacenter"], response.json["Failovers"]) == ("web", "dc1", 0)
+    assert [check["CheckID"] for check in response.json["Nodes"][0]["Checks"]] == ["serfHealth"]
+    assert await execute(client, "near") == ["web-1"]
     await register(client, "web-2")
-    assert len(await found(client, "near", "?limit=1")) == 1
-    explained = (await client.ask("GET", "/v1/query/near/explain")).json
+    assert len(await execute(client, "near", "?limit=1")) == 1
+    explained = (await client.request("GET", "/v1/query/near/explain")).json
     assert explained["Query"]["ID"] == id
 
 
@@ -67,17 +67,19 @@ async def test_it_is_executed_by_id_and_by_name(client: Any) -> None:
         ({"OnlyPassing": True, "IgnoreCheckIDs": ["service:warning", "service:critical"]}, None),
     ],
 )
-async def test_what_it_names_is_what_it_finds(client: Any, service: dict[str, Any], ids: list[str] | None) -> None:
-    for status, more in (
+async def test_query_filters_by_tags_meta_and_health(
+    client: Any, service: dict[str, Any], ids: list[str] | None
+) -> None:
+    for status, extra in (
         ("passing", {"Tags": ["v1"]}),
         ("warning", {"Meta": {"zone": "b"}, "Tags": ["V2"]}),
         ("critical", {}),
     ):
-        await register(client, status, Check={"TTL": "20s", "Status": status}, **more)
+        await register(client, status, Check={"TTL": "20s", "Status": status}, **extra)
     await register(client, "bare")
     await create(client, Service={"Service": "web", **service})
     expected = ["bare", "critical", "passing", "warning"] if ids is None else ids
-    assert sorted(await found(client, "near")) == expected
+    assert sorted(await execute(client, "near")) == expected
 
 
 @pytest.mark.parametrize(
@@ -95,30 +97,32 @@ async def test_what_it_names_is_what_it_finds(client: Any, service: dict[str, An
         (b"[]", 400, "must be a JSON object"),
     ],
 )
-async def test_what_cannot_be_is_refused_and_changes_nothing(
+async def test_invalid_query_is_rejected_and_writes_nothing(
     client: Any, registry: Any, body: Any, status: int, text: str
 ) -> None:
-    written = registry.index
-    answer = await client.ask("POST", "/v1/query", body)
-    assert (answer.status, text in answer.body.decode(), registry.index) == (status, True, written), answer.body
+    index_before = registry.index
+    response = await client.request("POST", "/v1/query", body)
+    assert (response.status, text in response.body.decode(), registry.index) == (status, True, index_before), (
+        response.body
+    )
 
 
-async def test_what_says_nothing_is_no_reason_to_refuse(client: Any) -> None:
+async def test_unsupported_fields_with_zero_values_are_accepted(client: Any) -> None:
     empty = {"Service": "web", "Failover": {"NearestN": 0, "Datacenters": None}, "Tags": None}
     body = {"Name": "", "Session": "", "Template": {"Type": "", "Regexp": ""}, "Service": empty}
-    assert (await client.ask("POST", "/v1/query", body)).status == 200
+    assert (await client.request("POST", "/v1/query", body)).status == 200
 
 
-async def test_a_name_is_taken_once_also_by_two_at_once(client: Any) -> None:
-    answers = await asyncio.gather(*(create(client) for _ in range(3)))
-    assert sorted(one.status for one in answers) == [200, 500, 500]
+async def test_query_name_is_unique_under_concurrent_creation(client: Any) -> None:
+    responses = await asyncio.gather(*(create(client) for _ in range(3)))
+    assert sorted(item.status for item in responses) == [200, 500, 500]
 
 
 @pytest.mark.parametrize("path", ["none", "none/execute", "none/explain"])
-async def test_an_unknown_query_is_404(client: Any, path: str) -> None:
-    assert (await client.ask("GET", f"/v1/query/{path}")).status == 404
+async def test_unknown_query_is_404(client: Any, path: str) -> None:
+    assert (await client.request("GET", f"/v1/query/{path}")).status == 404
 
 
-async def test_an_unknown_query_is_not_made_by_an_update(client: Any) -> None:
-    answer = await client.ask("PUT", "/v1/query/none", {"Service": {"Service": "web"}})
-    assert (answer.status, (await client.ask("GET", "/v1/query")).json) == (404, [])
+async def test_update_does_not_create_unknown_query(client: Any) -> None:
+    response = await client.request("PUT", "/v1/query/none", {"Service": {"Service": "web"}})
+    assert (response.status, (await client.request("GET", "/v1/query")).json) == (404, [])

@@ -34,9 +34,9 @@ async def put(registry, node):
     async with node(registry, "none", tokens.generate("operator@n1", ("operate",))[1]) as client:
 
         async def put(path, body=None, status=200):
-            answer = await client.ask("PUT", f"/v1/{path}", body, {"Authorization": f"Bearer {secret}"})
-            assert answer.status == status, answer.body
-            return answer
+            response = await client.request("PUT", f"/v1/{path}", body, {"Authorization": f"Bearer {secret}"})
+            assert response.status == status, response.body
+            return response
 
         for number in range(8):
             await put(REGISTER, {"Name": "web", "ID": f"w{number}", "Check": {"TTL": "30s", "Status": "passing"}})
@@ -87,9 +87,9 @@ async def test_lock_is_released_with_its_delay_when_leases_are_full(registry, pu
     await put(f"kv/lock?acquire={session}", b"v")
     if by_leader:
         fill(1)
-        ending = SessionInvalidator(lambda: registry.store, registry.write, lambda: registry.status().level)
-        await ending.end(session)
-        await ending.release_locks(session)
+        invalidator = SessionInvalidator(lambda: registry.store, registry.write, lambda: registry.status().level)
+        await invalidator.end(session)
+        await invalidator.release_locks(session)
     else:
         fill()
         await put(f"session/destroy/{session}")

@@ -16,11 +16,11 @@ pytestmark = pytest.mark.usefixtures("level")
 
 
 async def create(client, **fields) -> str:
-    return (await client.ask("PUT", "/v1/session/create", fields)).json["ID"]
+    return (await client.request("PUT", "/v1/session/create", fields)).json["ID"]
 
 
 async def acquire(client, session: str) -> bool:
-    return (await client.ask("PUT", f"/v1/kv/leader?acquire={session}")).json
+    return (await client.request("PUT", f"/v1/kv/leader?acquire={session}")).json
 
 
 def lifetime_ms(store, session: str) -> int:
@@ -47,7 +47,7 @@ async def test_session_lives_for_twice_its_ttl(client, registry, ttl: str, expec
     session = await create(client, TTL=ttl)
     assert lifetime_ms(registry.store, session) == expected_ms
     index = registry.index
-    assert (await client.ask("PUT", f"/v1/session/renew/{session}")).json[0]["TTL"] == ttl
+    assert (await client.request("PUT", f"/v1/session/renew/{session}")).json[0]["TTL"] == ttl
     assert registry.index == index
 
 
@@ -64,15 +64,15 @@ async def test_longest_session_is_doubled_and_restorable_once_all_members_allow_
 
 async def test_renewal_extends_an_old_session(client, registry, old_session: str) -> None:
     assert await acquire(client, old_session)
-    assert (await client.ask("PUT", f"/v1/session/renew/{old_session}")).status == 200
+    assert (await client.request("PUT", f"/v1/session/renew/{old_session}")).status == 200
     assert lifetime_ms(registry.store, old_session) == 30_000
     await registry.write(Revoke(7))
-    assert (await client.ask("GET", "/v1/kv/leader")).json[0]["Session"] == old_session
+    assert (await client.request("GET", "/v1/kv/leader")).json[0]["Session"] == old_session
 
 
 async def test_old_session_is_renewed_in_a_full_store(client, old_session: str, monkeypatch) -> None:
     monkeypatch.setattr(limits, "LEASES_MAX", 1)
-    assert (await client.ask("PUT", f"/v1/session/renew/{old_session}")).status == 200
+    assert (await client.request("PUT", f"/v1/session/renew/{old_session}")).status == 200
 
 
 @pytest.mark.parametrize("behavior", ["release", "delete"])
@@ -80,7 +80,7 @@ async def test_old_session_is_renewed_in_a_full_store(client, old_session: str, 
 async def test_lock_delay_ends_to_the_millisecond(client, registry, delay_ms: int, behavior: str) -> None:
     first, second = await create(client, LockDelay=f"{delay_ms}ms", Behavior=behavior), await create(client)
     assert await acquire(client, first)
-    await client.ask("PUT", f"/v1/session/destroy/{first}")
+    await client.request("PUT", f"/v1/session/destroy/{first}")
     registry.remaining_known = False
     assert not await acquire(client, second)
     set_lease_age(registry, delay_ms - 1)

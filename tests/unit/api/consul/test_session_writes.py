@@ -14,9 +14,9 @@ pytestmark = pytest.mark.usefixtures("level")
 
 
 async def holder(client, *keys: str, value: bytes = b"v", **fields) -> str:
-    session = (await client.ask("PUT", "/v1/session/create", fields)).json["ID"]
+    session = (await client.request("PUT", "/v1/session/create", fields)).json["ID"]
     for key in keys:
-        assert (await client.ask("PUT", f"/v1/kv/{key}?acquire={session}", value)).json
+        assert (await client.request("PUT", f"/v1/kv/{key}?acquire={session}", value)).json
     return session
 
 
@@ -25,7 +25,7 @@ async def test_create_and_destroy_are_one_command_each(client, registry) -> None
     index = registry.index
     session = await holder(client, "a", "b", TTL="10s")
     assert registry.index == index + 3
-    assert (await client.ask("PUT", f"/v1/session/destroy/{session}")).json
+    assert (await client.request("PUT", f"/v1/session/destroy/{session}")).json
     assert registry.index == index + 4
     assert registry.store.keys(names.LOCKS) == registry.store.keys(names.SESSIONS) == []
     assert [lease.ttl_ms for lease in registry.store.leases()] == [15_000, 15_000]
@@ -34,20 +34,20 @@ async def test_create_and_destroy_are_one_command_each(client, registry) -> None
 async def test_refused_create_leaves_no_lease(client, registry, monkeypatch) -> None:
     monkeypatch.setattr(limits, "KEYS_MAX", 0)
     monkeypatch.setattr(limits, "CONSUL_RECORDS_MAX", 0)
-    assert (await client.ask("PUT", "/v1/session/create", {"TTL": "10s"})).status >= 400
+    assert (await client.request("PUT", "/v1/session/create", {"TTL": "10s"})).status >= 400
     assert list(registry.store.leases()) == []
 
 
 async def test_destroy_succeeds_in_a_full_store(client, registry, monkeypatch) -> None:
     session = await holder(client, "a")
     monkeypatch.setattr(limits, "LEASES_MAX", 0)
-    assert (await client.ask("PUT", f"/v1/session/destroy/{session}")).status == 200
+    assert (await client.request("PUT", f"/v1/session/destroy/{session}")).status == 200
     assert registry.store.keys(names.SESSIONS) == []
 
 
 async def test_destroy_releases_more_than_fits_one_command(client, registry) -> None:
     session = await holder(client, *"abcde", value=bytes(limits.CONSUL_VALUE_BYTES_MAX))
-    assert (await client.ask("PUT", f"/v1/session/destroy/{session}")).json
+    assert (await client.request("PUT", f"/v1/session/destroy/{session}")).json
     assert registry.store.keys(names.LOCKS) == []
 
 
@@ -55,15 +55,15 @@ async def test_expired_session_fails_check_session_before_its_locks_are_released
     session = await holder(client, "a", TTL="10s")
     await registry.write(Revoke(registry.store.key(names.SESSIONS + session).lease))
     ops = [{"KV": {"Verb": "check-session", "Key": "a", "Session": session}}, {"KV": {"Verb": "set", "Key": "b"}}]
-    assert (await client.ask("PUT", "/v1/txn", ops)).status == 409
+    assert (await client.request("PUT", "/v1/txn", ops)).status == 409
 
 
 async def test_tree_with_a_dot_prefix_is_deleted_in_one_command(client, registry) -> None:
     ops = [{"KV": {"Verb": "set", "Key": key}} for key in ("t/.", "t/.hidden", "t/other")]
-    await client.ask("PUT", "/v1/txn", ops)
+    await client.request("PUT", "/v1/txn", ops)
     index = registry.index
-    assert (await client.ask("DELETE", "/v1/kv/t/%2E?recurse")).json
-    assert (registry.index, (await client.ask("GET", "/v1/kv/?keys")).json) == (index + 1, ["t/other"])
+    assert (await client.request("DELETE", "/v1/kv/t/%2E?recurse")).json
+    assert (registry.index, (await client.request("GET", "/v1/kv/?keys")).json) == (index + 1, ["t/other"])
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ async def test_lagging_node_decides_on_current_state(client, registry, missed, r
 
     async def send(line: str):
         method, path = line.format(session=session).split()
-        return await client.ask(method, f"/v1/{path}")
+        return await client.request(method, f"/v1/{path}")
 
     stale = Store.load(registry.store.snapshot().chunks())
     assert (await send(missed)).status == 200
@@ -96,5 +96,5 @@ async def test_lagging_node_decides_on_current_state(client, registry, missed, r
         return await write(command, **options)
 
     registry.store, registry.barrier, registry.write = stale, catch_up, write_after_catching_up
-    answer = await send(request_line)
-    assert (answer.status, body in answer.body) == (status, True)
+    response = await send(request_line)
+    assert (response.status, body in response.body) == (status, True)

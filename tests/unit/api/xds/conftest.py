@@ -1,4 +1,4 @@
-"""A node's xDS over the stand-in registry of the API's tests, and an Envoy as small as a test needs it."""
+"""An xDS server on the fake registry of the API tests, and a minimal Envoy client."""
 
 from __future__ import annotations
 
@@ -38,7 +38,10 @@ request = message(
 
 
 class Response(msgspec.Struct):
-    """A DiscoveryResponse; resources by name: the endpoints as (priority, host, port, health), nothing of clusters."""
+    """A decoded DiscoveryResponse.
+
+    ``resources`` maps each name to its endpoints as (priority, host, port, health), or to ``None`` for a cluster.
+    """
 
     version: str = ""
     nonce: str = ""
@@ -48,7 +51,7 @@ class Response(msgspec.Struct):
 
 
 def parts(data: Any, number: int) -> Iterator[Any]:
-    return (value for found, value in fields(data, 1_000_000) if found == number)
+    return (value for field, value in fields(data, 1_000_000) if field == number)
 
 
 def part(data: Any, *path: int, default: Any = b"") -> Any:
@@ -58,21 +61,21 @@ def part(data: Any, *path: int, default: Any = b"") -> Any:
 
 
 def read(data: bytes) -> Response:
-    found = Response(*(decode_string(part(data, number)) for number in (1, 5, 4)), decode_string(part(data, 6, 1)))
+    response = Response(*(decode_string(part(data, number)) for number in (1, 5, 4)), decode_string(part(data, 6, 1)))
     for resource in parts(data, 2):
-        assert decode_string(part(resource, 1)) == found.type_url
+        assert decode_string(part(resource, 1)) == response.type_url
         body = part(resource, 2)
-        found.resources[decode_string(part(body, 1))] = [
-            (part(group, 5, default=0), decode_string(part(where, 2)), part(where, 3), part(endpoint, 2))
+        response.resources[decode_string(part(body, 1))] = [
+            (part(group, 5, default=0), decode_string(part(address, 2)), part(address, 3), part(endpoint, 2))
             for group in parts(body, 2)
             for endpoint in parts(group, 2)
-            for where in [part(endpoint, 1, 1, 1)]
-        ] if found.type_url == ENDPOINTS else None  # fmt: skip
-    return found
+            for address in [part(endpoint, 1, 1, 1)]
+        ] if response.type_url == ENDPOINTS else None  # fmt: skip
+    return response
 
 
 class Envoy:
-    """One stream on a connection of its own; it accepts nothing by itself."""
+    """A client with one stream on its own connection. It sends no ACK unless the test calls :meth:`accept`."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
@@ -80,13 +83,13 @@ class Envoy:
         self.http.initiate_connection()
         self.id = 1
         self.data = b""
-        self.reading = True  # gives the window back
+        self.reading = True  # whether to replenish the flow control window
         self.trailers: dict[str, str] = {}
         self.ended = False
 
     def open(self, path: str = server.AGGREGATED, flushed: bool = True, **headers: str) -> None:
-        given = {":method": "POST", ":path": path, ":scheme": "http", ":authority": "discovery", "te": "trailers"}
-        self.http.send_headers(self.id, list({**given, "content-type": "application/grpc", **headers}.items()))
+        defaults = {":method": "POST", ":path": path, ":scheme": "http", ":authority": "discovery", "te": "trailers"}
+        self.http.send_headers(self.id, list({**defaults, "content-type": "application/grpc", **headers}.items()))
         if flushed:
             self.flush()
 
@@ -94,7 +97,7 @@ class Envoy:
         self.writer.write(self.http.data_to_send())
 
     def raw(self, data: bytes) -> None:
-        """Bytes of the body, as the window takes them."""
+        """Send raw bytes on the stream."""
         self.http.send_data(self.id, data)
         self.flush()
 
@@ -106,7 +109,7 @@ class Envoy:
         self.send(response.type_url, *names, version=response.version, nonce=response.nonce)
 
     async def receive(self) -> Response:
-        """The next response."""
+        """Return the next response."""
         while (size := int.from_bytes(self.data[1:5]) + 5) > len(self.data) or len(self.data) < 5:
             assert not self.ended, self.trailers
             await self.read_frames()
@@ -114,7 +117,7 @@ class Envoy:
         return read(message)
 
     async def end(self) -> dict[str, str]:
-        """The trailers with which the stream ends."""
+        """Wait until the stream ends, and return its trailers."""
         while not self.ended:
             await self.read_frames()
         return self.trailers
@@ -134,9 +137,9 @@ class Envoy:
         self.flush()
 
     async def receives_nothing(self) -> bool:
-        """Whether the node, asked for a sign of life after all that was said, has no response before it."""
+        """Return whether no response arrives during several PING round trips."""
         before = len(self.data)
-        for _ in range(10):  # a stream works off what it was told in a few turns of the loop
+        for _ in range(10):  # a stream needs a few event loop iterations to process a request
             self.http.ping(b"12345678")
             self.flush()
             await self.read_frames()
@@ -144,7 +147,7 @@ class Envoy:
 
 
 class Xds:
-    """The server, and clients of it."""
+    """An xDS server with a fake clock, and its clients."""
 
     def __init__(self, registry: Any, gate: Authorizer | None) -> None:
         self.server = server.Server(registry, "cluster.local", gate, lambda: self.now)
@@ -158,10 +161,10 @@ class Xds:
         return Envoy(reader, writer)
 
     async def envoy(self, path: str = server.AGGREGATED) -> Envoy:
-        """One with an open stream."""
-        made = await self.connect()
-        made.open(path)
-        return made
+        """Return a client with an open stream."""
+        client = await self.connect()
+        client.open(path)
+        return client
 
     async def close(self) -> None:
         await self.server.stop()
@@ -171,36 +174,36 @@ class Xds:
 
 @contextlib.asynccontextmanager
 async def serving(registry: Any, gate: Authorizer | None = None) -> AsyncIterator[Xds]:
-    made = Xds(registry, gate)
+    xds = Xds(registry, gate)
     bound = socket.create_server(("127.0.0.1", 0))
     bound.setblocking(False)
-    made.port = bound.getsockname()[1]
-    await made.server.start([bound])
-    watching = asyncio.get_running_loop().create_task(made.server.watch())
+    xds.port = bound.getsockname()[1]
+    await xds.server.start([bound])
+    watch_task = asyncio.get_running_loop().create_task(xds.server.watch())
     try:
-        yield made
+        yield xds
     finally:
-        watching.cancel()
-        await made.close()
+        watch_task.cancel()
+        await xds.close()
 
 
 @pytest.fixture
 async def xds(registry: Any) -> AsyncIterator[Xds]:
-    """xDS of a node that serves ``registry``."""
-    async with serving(registry) as made:
-        yield made
+    """An xDS server for ``registry``."""
+    async with serving(registry) as running:
+        yield running
 
 
 @pytest.fixture
 def xds_for(registry: Any) -> Callable[[str], AbstractAsyncContextManager[Xds]]:
-    """The same for clients without a token that may do what a rule says, or nothing."""
+    """Return a factory for servers on which anonymous clients have the given rule, or no permission."""
     return lambda rule: serving(
-        registry, Authorizer(registry, Access([found] if (found := acl.parse_rule(rule)) else []), None)
+        registry, Authorizer(registry, Access([parsed] if (parsed := acl.parse_rule(rule)) else []), None)
     )
 
 
 class Services:
-    """Writes to the registry behind the API."""
+    """A helper that writes instances directly to the registry."""
 
     def __init__(self, registry: Any) -> None:
         self.registry = registry

@@ -42,9 +42,9 @@ async def put(client, registry):
             secret, token = tokens.generate(f"t{registry.index}", rules)
             headers["Authorization"] = f"Bearer {secret}"
             await registry.write(PutToken(token))
-        answer = await client.ask("PUT", f"/v1/{path}", body, headers)
-        assert answer.status == status, answer.body
-        return answer.body.decode()
+        response = await client.request("PUT", f"/v1/{path}", body, headers)
+        assert response.status == status, response.body
+        return response.body.decode()
 
     await put(REGISTER, PAYMENTS)
     await put("catalog/register", EXTERNAL)
@@ -80,7 +80,7 @@ def state(registry):
 )
 async def test_invalid_registration_has_no_effect(client, registry, put, path, body, status):
     alias = {"type": "external", "external_name": "example.org"}
-    assert (await client.ask("PUT", "/api/v1/namespaces/default/services/alias", alias)).status == 201
+    assert (await client.request("PUT", "/api/v1/namespaces/default/services/alias", alias)).status == 201
     before, renewals = state(registry), record_calls(registry, "renew_lease")
     await put(path, body, status)
     assert (state(registry), renewals) == (before, [])
@@ -226,7 +226,7 @@ async def test_concurrent_writes_to_one_service_all_succeed(registry, put, monke
 async def test_concurrent_renames_leave_one_service(registry, put):
     record_calls(registry, "write")
     await asyncio.gather(*(put(REGISTER, {**PAYMENTS, "Name": f"name-{number}"}) for number in range(8)))
-    assert [one.spec.id for one in registry.store.all_instances()].count("p1") == 1
+    assert [instance.spec.id for instance in registry.store.all_instances()].count("p1") == 1
 
 
 async def test_work_larger_than_a_command_is_completed(registry, put, monkeypatch):
@@ -239,7 +239,9 @@ async def test_work_larger_than_a_command_is_completed(registry, put, monkeypatc
     assert registry.store.counts("default", "big") == (100, 0)
     await put("catalog/deregister", {"Node": "host"})
     await put("agent/service/deregister/p1")
-    assert [(one.spec.service, one.spec.status) for one in registry.store.all_instances()] == [("neighbor", "ready")]
+    assert [(instance.spec.service, instance.spec.status) for instance in registry.store.all_instances()] == [
+        ("neighbor", "ready")
+    ]
     assert [key for key, _ in registry.store.keys("") if "host.a" not in key] == []
 
 
@@ -298,7 +300,7 @@ async def test_repeating_an_interrupted_request_takes_the_instance_out(registry,
 )
 async def test_catalog_deregister_refuses_native_instances_and_members(client, registry, put, body):
     instance = "/api/v1/namespaces/default/services/db/instances/i:1"
-    assert (await client.ask("PUT", instance, {"address": "10.0.0.1"})).status == 201
+    assert (await client.request("PUT", instance, {"address": "10.0.0.1"})).status == 201
     before = state(registry)
     await put("catalog/deregister", body, 400)
     await put("catalog/deregister", body, 403, ("register:default/web",))

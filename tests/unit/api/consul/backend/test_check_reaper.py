@@ -1,4 +1,4 @@
-"""What expires, and what stands where anybody may write: no key makes the node fail, no moment loses what is due."""
+"""The check reaper: TTL expiry, deregistration of critical services, concurrent writes and invalid records."""
 
 from __future__ import annotations
 
@@ -27,95 +27,95 @@ def now() -> list[float]:
 
 
 @pytest.fixture
-def warden(registry: Any, now: list[float]) -> CheckReaper:
+def reaper(registry: Any, now: list[float]) -> CheckReaper:
     registry.lead = SimpleNamespace(ready=True, term=1)
     return CheckReaper(registry, lambda: now[0])
 
 
-async def register(client: Any, id: str = "web-1", check: str = "c", **more: Any) -> None:
-    body = {"Name": "web", "ID": id, "Address": "10.0.0.7", "Check": {"CheckID": check, "TTL": "10s", **more}}
-    assert (await client.ask("PUT", "/v1/agent/service/register", body)).status == 200
+async def register(client: Any, id: str = "web-1", check: str = "c", **options: Any) -> None:
+    body = {"Name": "web", "ID": id, "Address": "10.0.0.7", "Check": {"CheckID": check, "TTL": "10s", **options}}
+    assert (await client.request("PUT", "/v1/agent/service/register", body)).status == 200
 
 
 async def status(client: Any, id: str = "web-1") -> Any:
-    return (await client.ask("GET", f"{NATIVE}/{id}")).json["status"]
+    return (await client.request("GET", f"{NATIVE}/{id}")).json["status"]
 
 
 async def checks(client: Any) -> dict[str, str]:
-    return {id: one["Status"] for id, one in (await client.ask("GET", "/v1/agent/checks")).json.items()}
+    return {id: check["Status"] for id, check in (await client.request("GET", "/v1/agent/checks")).json.items()}
 
 
 def expire(registry: Any) -> None:
-    """Let all leases end at once."""
+    """Expire all leases."""
     leases = tuple((lease.id, lease.version, None) for lease in registry.store.leases())
     registry._apply(encode(Evict(1, leases)))
 
 
-def interrupt(registry: Any, kind: type, act: Any) -> None:
-    """Let ``act`` come in between, just before the first batch or command of a kind."""
+def interrupt(registry: Any, kind: type, action: Any) -> None:
+    """Run ``action`` once, just before the first batch or command of this kind is written."""
     write = registry.write
     done: list[int] = []
 
-    async def interrupted(command: Any, **more: Any) -> Any:
+    async def interrupted(command: Any, **options: Any) -> Any:
         if isinstance(command, kind | Batch) and not done:
             done.append(1)
-            await act()
-        return await write(command, **more)
+            await action()
+        return await write(command, **options)
 
     registry.write = interrupted
 
 
-async def test_what_expired_is_critical_and_out_of_dns_until_it_is_passed(
-    client: Any, registry: Any, warden: CheckReaper
-) -> None:
+async def test_expired_check_is_critical_until_next_pass(client: Any, registry: Any, reaper: CheckReaper) -> None:
     await register(client)
-    await client.ask("PUT", PASS)
+    await client.request("PUT", PASS)
     expire(registry)
-    assert await warden._process_due()
+    assert await reaper._process_due()
     assert (await checks(client), await status(client)) == ({"c": "critical"}, "not_ready")
-    await client.ask("PUT", PASS)
-    assert await warden._process_due()
+    await client.request("PUT", PASS)
+    assert await reaper._process_due()
     assert (await checks(client), await status(client)) == ({"c": "passing"}, "ready")
 
 
-async def test_what_is_due_is_judged_again_when_a_write_failed(client: Any, registry: Any, warden: CheckReaper) -> None:
+async def test_expiry_is_retried_after_failed_write(client: Any, registry: Any, reaper: CheckReaper) -> None:
     await register(client)
-    await client.ask("PUT", PASS)
-    assert await warden._process_due()
+    await client.request("PUT", PASS)
+    assert await reaper._process_due()
     expire(registry)
 
     async def no_leader() -> None:
         raise errors.NotApplied("no leader")
 
-    interrupt(registry, SetStatus, no_leader)  # the check is critical, its service is not out yet
-    assert not await warden._process_due()
+    interrupt(registry, SetStatus, no_leader)  # the check is critical, but the instance is still ready
+    assert not await reaper._process_due()
     assert await status(client) == "ready"
-    assert await warden._process_due()
+    assert await reaper._process_due()
     assert await status(client) == "not_ready"
 
 
-async def test_what_changes_while_it_is_judged_is_judged_again(client: Any, registry: Any, warden: CheckReaper) -> None:
+async def test_check_changed_during_processing_is_processed_again(
+    client: Any, registry: Any, reaper: CheckReaper
+) -> None:
     await register(client)
-    await client.ask("PUT", PASS)
+    await client.request("PUT", PASS)
     expire(registry)
 
-    async def passed_and_gone() -> None:
-        await client.ask("PUT", PASS)
+    async def pass_and_expire() -> None:
+        await client.request("PUT", PASS)
         expire(registry)
 
-    interrupt(registry, SetStatus, passed_and_gone)
-    while warden._due:
-        assert await warden._process_due()
+    interrupt(registry, SetStatus, pass_and_expire)
+    while reaper._due:
+        assert await reaper._process_due()
     assert (await checks(client), await status(client)) == ({"c": "critical"}, "not_ready")
 
 
-async def test_a_removal_that_failed_is_tried_again(
-    client: Any, registry: Any, warden: CheckReaper, now: list[float]
+async def test_failed_deregistration_is_retried(
+    client: Any, registry: Any, reaper: CheckReaper, now: list[float]
 ) -> None:
     await register(client, DeregisterCriticalServiceAfter="5s")
-    assert await warden._process_due()
+    assert await reaper._process_due()
     now[0] += 4.9
-    assert await warden._process_due()
+    assert await reaper._process_due()
     assert await status(client) == "not_ready"
 
     async def no_leader() -> None:
@@ -123,152 +123,152 @@ async def test_a_removal_that_failed_is_tried_again(
 
     interrupt(registry, Deregister, no_leader)
     now[0] += 0.2
-    assert not await warden._process_due()
-    assert await warden._process_due()
-    assert (await client.ask("GET", f"{NATIVE}/web-1")).status == 404
+    assert not await reaper._process_due()
+    assert await reaper._process_due()
+    assert (await client.request("GET", f"{NATIVE}/web-1")).status == 404
 
 
 @pytest.mark.parametrize(
-    ("level", "before", "answer"),
+    ("level", "before", "expected"),
     [(feature_levels.EXACT, Txn, 200), (feature_levels.EXACT, Deregister, 404), (feature_levels.ATOMIC, Batch, 200)],
     indirect=["level"],
 )
-async def test_a_pass_that_is_taken_saves_its_service_at_the_last_moment(
-    client: Any, registry: Any, warden: CheckReaper, now: list[float], before: type, answer: int
+async def test_acknowledged_pass_prevents_concurrent_deregistration(
+    client: Any, registry: Any, reaper: CheckReaper, now: list[float], before: type, expected: int
 ) -> None:
     await register(client, DeregisterCriticalServiceAfter="5s")
-    assert await warden._process_due()
+    assert await reaper._process_due()
     now[0] += 5
-    told = []
+    statuses = []
 
-    async def passed() -> None:
-        told.append((await client.ask("PUT", PASS)).status)
+    async def report_pass() -> None:
+        statuses.append((await client.request("PUT", PASS)).status)
 
-    interrupt(registry, before, passed)
+    interrupt(registry, before, report_pass)
     for _ in range(2):
-        assert await warden._process_due()
-    assert told == [answer]
-    assert (await client.ask("GET", f"{NATIVE}/web-1")).status == answer
-    assert (await client.ask("PUT", PASS)).status == answer
+        assert await reaper._process_due()
+    assert statuses == [expected]
+    assert (await client.request("GET", f"{NATIVE}/web-1")).status == expected
+    assert (await client.request("PUT", PASS)).status == expected
 
 
 DRAINED = {"status": "draining"}
 
 
-async def test_who_is_drained_stays_so_whatever_his_checks_say(client: Any, registry: Any, warden: CheckReaper) -> None:
+async def test_drain_survives_check_reports_and_reregistration(client: Any, registry: Any, reaper: CheckReaper) -> None:
     await register(client)
-    await client.ask("PUT", PASS)
-    assert (await client.ask("PUT", f"{NATIVE}/web-1/status", DRAINED)).status == 200
-    for act in (PASS, "/v1/agent/check/warn/c", "/v1/agent/check/fail/c", PASS):
-        await client.ask("PUT", act)
-        assert await warden._process_due()
+    await client.request("PUT", PASS)
+    assert (await client.request("PUT", f"{NATIVE}/web-1/status", DRAINED)).status == 200
+    for path in (PASS, "/v1/agent/check/warn/c", "/v1/agent/check/fail/c", PASS):
+        await client.request("PUT", path)
+        assert await reaper._process_due()
         assert await status(client) == "draining"
     await register(client)
-    await warden._start_term(2)
-    assert await warden._process_due()
+    await reaper._start_term(2)
+    assert await reaper._process_due()
     assert await status(client) == "draining"
-    assert (await client.ask("GET", "/v1/health/service/web?passing")).json == []
+    assert (await client.request("GET", "/v1/health/service/web?passing")).json == []
 
 
 @pytest.mark.parametrize(("last", "after"), [("fail", "not_ready"), ("pass", "ready")])
-async def test_who_is_called_ready_again_is_what_his_checks_say(
-    client: Any, registry: Any, warden: CheckReaper, last: str, after: str
+async def test_status_follows_checks_after_drain_ends(
+    client: Any, registry: Any, reaper: CheckReaper, last: str, after: str
 ) -> None:
     await register(client)
-    await client.ask("PUT", f"{NATIVE}/web-1/status", DRAINED)
-    await client.ask("PUT", f"/v1/agent/check/{last}/c")
-    await client.ask("PUT", f"{NATIVE}/web-1/status", {"status": "ready"})
-    assert await warden._process_due()
+    await client.request("PUT", f"{NATIVE}/web-1/status", DRAINED)
+    await client.request("PUT", f"/v1/agent/check/{last}/c")
+    await client.request("PUT", f"{NATIVE}/web-1/status", {"status": "ready"})
+    assert await reaper._process_due()
     assert await status(client) == after
 
 
-OF_NODE = {"Node": "router", "Address": "192.0.2.1"}
-BAD = {"CheckID": "ping", "Name": "ping", "Status": "critical"}
+ROUTER = {"Node": "router", "Address": "192.0.2.1"}
+CRITICAL_CHECK = {"CheckID": "ping", "Name": "ping", "Status": "critical"}
 
 
 @pytest.mark.parametrize("level", [feature_levels.EXACT], indirect=True)
-@pytest.mark.parametrize("elected", [False, True])
-@pytest.mark.parametrize("lost", [False, True])
-async def test_a_check_of_a_node_that_came_or_went_half_way_is_made_good(
-    client: Any, registry: Any, warden: CheckReaper, lost: bool, elected: bool
+@pytest.mark.parametrize("new_term", [False, True])
+@pytest.mark.parametrize("removed", [False, True])
+async def test_interrupted_node_check_change_is_reconciled(
+    client: Any, registry: Any, reaper: CheckReaper, removed: bool, new_term: bool
 ) -> None:
-    """Whoever told of it, or took it away, fails before the services of the node are in step."""
+    """The request that adds or removes a node check fails before it has updated the node's services."""
     name = names.instance_id("router", "dns1")
     service = {"Service": "dns", "ID": "dns1", "Port": 53}
-    assert (await client.ask("PUT", "/v1/catalog/register", {**OF_NODE, "Service": service})).status == 200
-    if lost:
-        await client.ask("PUT", "/v1/catalog/register", {**OF_NODE, "Check": BAD})
-    assert await warden._process_due()
+    assert (await client.request("PUT", "/v1/catalog/register", {**ROUTER, "Service": service})).status == 200
+    if removed:
+        await client.request("PUT", "/v1/catalog/register", {**ROUTER, "Check": CRITICAL_CHECK})
+    assert await reaper._process_due()
 
-    async def dies() -> None:
+    async def no_leader() -> None:
         raise errors.NotApplied("no leader")
 
-    interrupt(registry, SetStatus, dies)
-    path = "deregister" if lost else "register"
-    body = {"Node": "router", "CheckID": "ping"} if lost else {**OF_NODE, "Check": BAD}
-    assert (await client.ask("PUT", f"/v1/catalog/{path}", body)).status == 500
-    if elected:
-        warden._due.clear()
-        await warden._start_term(2)
-    assert await warden._process_due()
-    there = (await client.ask("GET", f"/api/v1/namespaces/default/services/dns/instances/{name}")).json
-    assert there["status"] == ("ready" if lost else "not_ready")
+    interrupt(registry, SetStatus, no_leader)
+    path = "deregister" if removed else "register"
+    body = {"Node": "router", "CheckID": "ping"} if removed else {**ROUTER, "Check": CRITICAL_CHECK}
+    assert (await client.request("PUT", f"/v1/catalog/{path}", body)).status == 500
+    if new_term:
+        reaper._due.clear()
+        await reaper._start_term(2)
+    assert await reaper._process_due()
+    instance = (await client.request("GET", f"/api/v1/namespaces/default/services/dns/instances/{name}")).json
+    assert instance["status"] == ("ready" if removed else "not_ready")
 
 
-async def test_what_warns_has_the_weight_for_it(client: Any, registry: Any) -> None:
+async def test_warning_check_selects_warning_weight(client: Any, registry: Any) -> None:
     await register(client, Status="passing")
     body = {"Name": "web", "ID": "web-1", "Address": "10.0.0.7", "Weights": {"Passing": 10, "Warning": 2}}
     check = {"CheckID": "c", "TTL": "10s", "Status": "passing"}
-    await client.ask("PUT", "/v1/agent/service/register", {**body, "Check": check})
-    for act, weight in (("warn", 2), ("pass", 10)):
-        await client.ask("PUT", f"/v1/agent/check/{act}/c")
-        assert (await client.ask("GET", f"{NATIVE}/web-1")).json["weight"] == weight
+    await client.request("PUT", "/v1/agent/service/register", {**body, "Check": check})
+    for verb, weight in (("warn", 2), ("pass", 10)):
+        await client.request("PUT", f"/v1/agent/check/{verb}/c")
+        assert (await client.request("GET", f"{NATIVE}/web-1")).json["weight"] == weight
 
 
-async def test_who_registers_while_a_pass_comes_in_does_not_undo_it(client: Any, registry: Any) -> None:
+async def test_registration_does_not_undo_concurrent_pass(client: Any, registry: Any) -> None:
     await register(client)
 
-    async def passed() -> None:
-        await client.ask("PUT", PASS)
+    async def report_pass() -> None:
+        await client.request("PUT", PASS)
 
-    interrupt(registry, Register, passed)
+    interrupt(registry, Register, report_pass)
     moved = {"Name": "web", "ID": "web-1", "Address": "10.0.0.8", "Check": {"CheckID": "c", "TTL": "10s"}}
-    assert (await client.ask("PUT", "/v1/agent/service/register", moved)).status == 200
+    assert (await client.request("PUT", "/v1/agent/service/register", moved)).status == 200
     assert (await checks(client), await status(client)) == ({"c": "passing"}, "ready")
 
 
-async def test_who_registers_while_a_check_fails_does_not_revive_it(client: Any, registry: Any) -> None:
+async def test_registration_does_not_undo_concurrent_failure(client: Any, registry: Any) -> None:
     await register(client, Status="passing")
 
-    async def failed() -> None:
-        await client.ask("PUT", "/v1/agent/check/fail/c")
+    async def report_failure() -> None:
+        await client.request("PUT", "/v1/agent/check/fail/c")
 
-    interrupt(registry, Txn, failed)
+    interrupt(registry, Txn, report_failure)
     await register(client, Notes="other")
     assert (await checks(client), await status(client)) == ({"c": "critical"}, "not_ready")
 
 
 @pytest.mark.parametrize("level", [feature_levels.EXACT], indirect=True)
-async def test_who_settles_late_sees_what_was_told_meanwhile(client: Any, registry: Any) -> None:
+async def test_late_status_write_respects_newer_report(client: Any, registry: Any) -> None:
     await register(client)
-    await client.ask("PUT", PASS)
+    await client.request("PUT", PASS)
 
-    async def passed() -> None:
-        await client.ask("PUT", PASS)
+    async def report_pass() -> None:
+        await client.request("PUT", PASS)
 
-    interrupt(registry, SetStatus, passed)
-    await client.ask("PUT", "/v1/agent/check/fail/c")
+    interrupt(registry, SetStatus, report_pass)
+    await client.request("PUT", "/v1/agent/check/fail/c")
     assert (await checks(client), await status(client)) == ({"c": "passing"}, "ready")
 
 
-async def test_an_id_of_a_check_is_one_check_wherever_it_was_before(client: Any, registry: Any) -> None:
+async def test_check_id_moves_to_newly_registered_service(client: Any, registry: Any) -> None:
     await register(client)
     await register(client, "web-2", "c")
     assert await checks(client) == {"c": "critical"}
     assert (await status(client), await status(client, "web-2")) == ("ready", "not_ready")
 
 
-async def test_many_that_expire_leave_turns_to_others(client: Any, registry: Any, warden: CheckReaper) -> None:
+async def test_reaper_yields_to_event_loop_between_batches(client: Any, registry: Any, reaper: CheckReaper) -> None:
     for number in range(4 * BATCH_SIZE):
         await register(client, f"web-{number}", f"c{number}", Status="passing")
     turns = []
@@ -279,13 +279,13 @@ async def test_many_that_expire_leave_turns_to_others(client: Any, registry: Any
             await asyncio.sleep(0)
 
     other = asyncio.create_task(count())
-    await warden._start_term(1)
-    assert await warden._process_due()
+    await reaper._start_term(1)
+    assert await reaper._process_due()
     other.cancel()
     assert len(turns) >= 4
 
 
-HOSTILE = [
+INVALID_VALUES = [
     b"\xff\xfe",
     b'{"node":"\xff"}',
     b"[" * 5000,
@@ -316,22 +316,23 @@ WRITES = ["check/pass/c", "check/deregister/c", "service/maintenance/web-1?enabl
 
 
 @pytest.mark.parametrize("key", KEYS)
-async def test_whatever_stands_in_a_key_is_passed_over(
-    client: Any, registry: Any, warden: CheckReaper, key: str, caplog: Any
+async def test_invalid_record_under_any_key_is_ignored(
+    client: Any, registry: Any, reaper: CheckReaper, key: str, caplog: Any
 ) -> None:
-    for value in HOSTILE:
+    """A value that is not UTF-8 or is nested deeply must not crash the reaper, which would stop every new leader."""
+    for value in INVALID_VALUES:
         await register(client)
-        await client.ask("PUT", PASS)
-        assert (await client.ask("PUT", f"/api/v1/kv/consul/{quote(key)}", value)).status == 200
-        await warden._start_term(1)
-        assert await warden._process_due()
+        await client.request("PUT", PASS)
+        assert (await client.request("PUT", f"/api/v1/kv/consul/{quote(key)}", value)).status == 200
+        await reaper._start_term(1)
+        assert await reaper._process_due()
         for path in READS:
-            answer = await client.ask("GET", f"/v1/{path}")
-            told = path.startswith("agent/health")  # says by 429 and 503 how a service is
-            assert answer.status < 500 or told, (path, value, answer.body)
+            response = await client.request("GET", f"/v1/{path}")
+            reports_health = path.startswith("agent/health")  # these endpoints report health as 429 or 503
+            assert response.status < 500 or reports_health, (path, value, response.body)
         for path in WRITES:
-            answer = await client.ask("PUT", f"/v1/agent/{path}")
-            assert answer.status < 500, (path, value, answer.body)
-        await client.ask("PUT", "/v1/catalog/deregister", {"Node": "n"})
-        await client.ask("DELETE", "/api/v1/kv/consul/?prefix=true")
-    assert "defect" not in caplog.text
+            response = await client.request("PUT", f"/v1/agent/{path}")
+            assert response.status < 500, (path, value, response.body)
+        await client.request("PUT", "/v1/catalog/deregister", {"Node": "n"})
+        await client.request("DELETE", "/api/v1/kv/consul/?prefix=true")
+    assert "internal error" not in caplog.text

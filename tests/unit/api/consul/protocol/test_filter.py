@@ -1,4 +1,4 @@
-"""Consul's filter language: rows of what it says, the errors of what it does not, and laws over generated ones."""
+"""Consul's filter language: examples, errors, and properties of generated expressions."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FIELDS = {
     "Service": {"Tags": STRING_LIST, "Meta": STRING_MAP, "Service": str, "EnableTagOverride": bool},
     "Checks": OBJECT_LIST,
 }
-ONE = {
+SAMPLE = {
     "ServiceID": "web-1",
     "Port": 8080,
     "Service": {
@@ -67,54 +67,54 @@ ONE = {
         ('ServiceID == "we\\"b"', False),
     ],
 )  # fmt: skip
-def test_what_an_expression_says(text: str, holds: bool) -> None:
-    assert parse(text, FIELDS)(ONE) is holds
+def test_expression_evaluates_as_expected(text: str, holds: bool) -> None:
+    assert parse(text, FIELDS)(SAMPLE) is holds
 
 
 @pytest.mark.parametrize(
-    ("text", "why"),
+    ("text", "reason"),
     [
         ("Foo == 1", "Selector 'Foo' is not valid"),
         ("Service.Foo == 1", "Selector 'Service.Foo' is not valid"),
         ("Service.Meta.a.b == 1", "is not valid"),
         ("serviceid == 1", "is not valid"),
         ("Port == web", "is a number"),
-        ("Service == web", "is a object"),
-        ("Service.Tags == v1", "do not compare"),
-        ("Checks contains x", "in which nothing can be"),
-        ("Port is empty", "never empty"),
-        ("Port contains 1", "in which nothing can be"),
+        ("Service == web", "cannot be applied to Service (type object)"),
+        ("Service.Tags == v1", "== and != cannot be applied to Service.Tags"),
+        ("Checks contains x", "'contains' cannot be applied to Checks"),
+        ("Port is empty", "'is empty' cannot be applied to Port"),
+        ("Port contains 1", "'contains' cannot be applied to Port"),
         ("Service.EnableTagOverride == yes", "is neither"),
         ("ServiceID matches `^w`", "is not supported"),
-        ("ServiceID", "an operator is expected"),
-        ("ServiceID ==", "more is expected"),
-        ('"v1"', "'in' is expected"),
-        ("ServiceID == a b", "nothing is expected before 'b'"),
-        ("(Port == 1", "')' is expected"),
-        ("Port == 1)", "nothing is expected before ')'"),
-        ("and", "the name of a field is expected"),
-        ('ServiceID == "open', "cannot be read"),
-        ("ServiceID = 1", "cannot be read"),
-        ("ServiceID == 'web-1'", "cannot be read"),
-        ("ServiceID != 'web-1'", "cannot be read"),
+        ("ServiceID", "expected an operator"),
+        ("ServiceID ==", "unexpected end of expression"),
+        ('"v1"', "expected 'in'"),
+        ("ServiceID == a b", "unexpected 'b'"),
+        ("(Port == 1", "expected ')'"),
+        ("Port == 1)", "unexpected ')'"),
+        ("and", "expected a field name"),
+        ('ServiceID == "open', "invalid token"),
+        ("ServiceID = 1", "invalid token"),
+        ("ServiceID == 'web-1'", "invalid token"),
+        ("ServiceID != 'web-1'", "invalid token"),
         ("(" * 40 + "Port == 1" + ")" * 40, "nested deeper"),
         ("Port == 1 or " * 400 + "Port == 1", f"longer than {limits.CONSUL_FILTER_CHARS_MAX}"),
     ],
 )
-def test_what_it_does_not_say_is_refused_with_the_reason(text: str, why: str) -> None:
-    with pytest.raises(ConsulError, match="Failed to create boolean expression evaluator") as refused:
+def test_invalid_expression_is_rejected_with_reason(text: str, reason: str) -> None:
+    with pytest.raises(ConsulError, match="Failed to create boolean expression evaluator") as raised:
         parse(text, FIELDS)
-    assert refused.value.status == 400
-    assert why in refused.value.text
+    assert raised.value.status == 400
+    assert reason in raised.value.text
 
 
 @given(st.text(max_size=60))
-def test_any_text_is_a_predicate_or_refused(text: str) -> None:
+def test_arbitrary_text_compiles_or_is_rejected(text: str) -> None:
     try:
         predicate = parse(text, FIELDS)
     except ConsulError:
         return
-    predicate(ONE)
+    predicate(SAMPLE)
 
 
 atoms = st.sampled_from(
@@ -123,24 +123,24 @@ atoms = st.sampled_from(
 trees: Any = st.recursive(
     atoms,
     lambda inner: st.one_of(
-        inner.map(lambda one: f"not ({one})"),
-        st.tuples(inner, inner).map(lambda two: f"({two[0]}) and ({two[1]})"),
-        st.tuples(inner, inner).map(lambda two: f"({two[0]}) or ({two[1]})"),
+        inner.map(lambda operand: f"not ({operand})"),
+        st.tuples(inner, inner).map(lambda pair: f"({pair[0]}) and ({pair[1]})"),
+        st.tuples(inner, inner).map(lambda pair: f"({pair[0]}) or ({pair[1]})"),
     ),
     max_leaves=6,
 )
 
 
 @given(trees, trees)
-def test_and_or_and_not_are_those_of_logic(one: str, other: str) -> None:
-    a, b = parse(one, FIELDS)(ONE), parse(other, FIELDS)(ONE)
-    assert parse(f"({one}) and ({other})", FIELDS)(ONE) is (a and b)
-    assert parse(f"({one}) or ({other})", FIELDS)(ONE) is (a or b)
-    assert parse(f"not ({one})", FIELDS)(ONE) is (not a)
+def test_and_or_not_follow_boolean_logic(left: str, right: str) -> None:
+    a, b = parse(left, FIELDS)(SAMPLE), parse(right, FIELDS)(SAMPLE)
+    assert parse(f"({left}) and ({right})", FIELDS)(SAMPLE) is (a and b)
+    assert parse(f"({left}) or ({right})", FIELDS)(SAMPLE) is (a or b)
+    assert parse(f"not ({left})", FIELDS)(SAMPLE) is (not a)
 
 
 @given(st.text(max_size=20).filter(lambda text: "`" not in text and "\\" not in text))
-def test_any_text_can_be_a_value(value: str) -> None:
+def test_quoted_value_may_contain_any_text(value: str) -> None:
     quoted = value.replace('"', '\\"')
     assert parse(f'ServiceID == "{quoted}"', FIELDS)({"ServiceID": value})
     assert parse(f"ServiceID == `{value}`", FIELDS)({"ServiceID": value})

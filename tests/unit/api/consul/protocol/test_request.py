@@ -1,4 +1,4 @@
-"""The manners of Consul's API: Go's queries, JSON and durations; errors as plain text; indexes that are never 0."""
+"""Conventions of the Consul API: Go durations, folded JSON, plain-text errors, indexes and blocking queries."""
 
 from __future__ import annotations
 
@@ -25,24 +25,24 @@ from discovery.command import Put
     [("10s", 10_000), ("1m30s", 90_000), ("1.5h", 5_400_000), ("500ms", 500), ("1ns", 1), (".5s", 500), ("0", 0),
      ("0s", 0), (15_000_000_000, 15_000), (0, 0), ("1h0m0s", 3_600_000)],
 )  # fmt: skip
-def test_durations_are_read_as_go_reads_them(text: object, milliseconds: int) -> None:
+def test_duration_is_parsed_as_in_go(text: object, milliseconds: int) -> None:
     assert duration_ms("wait", text) == milliseconds
 
 
 @pytest.mark.parametrize(
     "text", ["", "10", "s", "-1s", "1x", "1s ", "1.2.3s", None, True, [], -5, "9" * 30 + "h", "..s"]
 )
-def test_what_is_no_duration_is_refused_by_name(text: object) -> None:
+def test_invalid_duration_error_names_the_parameter(text: object) -> None:
     with pytest.raises(ConsulError, match="Invalid wait"):
         duration_ms("wait", text)
 
 
 @given(st.floats(0.001, 1e6, allow_nan=False), st.sampled_from(["ms", "s", "m", "h"]))
-def test_a_longer_text_is_a_longer_duration(number: float, unit: str) -> None:
+def test_duration_is_monotonic(number: float, unit: str) -> None:
     assert 0 < duration_ms("wait", f"{number:.3f}{unit}") <= duration_ms("wait", f"{number * 2:.3f}{unit}")
 
 
-def test_names_of_fields_are_folded_and_names_that_clients_chose_are_not() -> None:
+def test_field_names_are_folded_but_client_keys_are_not() -> None:
     body = {"Enable_Tag_Override": True, "Check": {"TTL": "1s"}, "Meta": {"Some_Key": "v"}, "Checks": [{"Name": 1}]}
     assert fold_keys(body) == {
         "enabletagoverride": True,
@@ -53,28 +53,28 @@ def test_names_of_fields_are_folded_and_names_that_clients_chose_are_not() -> No
     assert fold("DeregisterCriticalServiceAfter") == fold("deregister_critical_service_after")
 
 
-async def test_a_reading_has_an_index_a_leader_and_a_last_contact(client: Any) -> None:
-    answer = await client.ask("GET", "/v1/coordinate/nodes")
-    assert (answer.status, answer.json) == (200, [])
-    assert int(answer.headers["X-Consul-Index"]) >= 1
-    assert answer.headers["X-Consul-Knownleader"] == "true"
-    assert answer.headers["X-Consul-Lastcontact"].isdecimal()
-    assert answer.headers["Content-Type"] == "application/json"
+async def test_read_has_index_leader_and_last_contact_headers(client: Any) -> None:
+    response = await client.request("GET", "/v1/coordinate/nodes")
+    assert (response.status, response.json) == (200, [])
+    assert int(response.headers["X-Consul-Index"]) >= 1
+    assert response.headers["X-Consul-Knownleader"] == "true"
+    assert response.headers["X-Consul-Lastcontact"].isdecimal()
+    assert response.headers["Content-Type"] == "application/json"
 
 
-async def test_a_reading_waits_for_a_change_of_what_it_is_about(client: Any) -> None:
-    await client.ask("PUT", "/api/v1/namespaces/system/services/discovery/instances/n1", {"address": "10.0.0.1"})
-    index = (await client.ask("GET", "/v1/coordinate/nodes")).headers["X-Consul-Index"]
-    waiting = asyncio.create_task(client.ask("GET", f"/v1/coordinate/nodes?index={index}&wait=30s&stale"))
-    await client.ask("PUT", "/api/v1/namespaces/default/services/web/instances/a", {"address": "10.0.0.7"})
+async def test_blocking_query_returns_on_change(client: Any) -> None:
+    await client.request("PUT", "/api/v1/namespaces/system/services/discovery/instances/n1", {"address": "10.0.0.1"})
+    index = (await client.request("GET", "/v1/coordinate/nodes")).headers["X-Consul-Index"]
+    waiting = asyncio.create_task(client.request("GET", f"/v1/coordinate/nodes?index={index}&wait=30s&stale"))
+    await client.request("PUT", "/api/v1/namespaces/default/services/web/instances/a", {"address": "10.0.0.7"})
     assert int((await waiting).headers["X-Consul-Index"]) > int(index)
 
 
-async def test_after_the_wait_the_index_is_as_it_was(client: Any) -> None:
-    await client.ask("PUT", "/api/v1/namespaces/default/services/web/instances/a", {"address": "10.0.0.7"})
-    index = (await client.ask("GET", "/v1/coordinate/nodes")).headers["X-Consul-Index"]
-    answer = await client.ask("GET", f"/v1/coordinate/nodes?index={index}&wait=1ms")
-    assert (answer.status, answer.headers["X-Consul-Index"]) == (200, index)
+async def test_blocking_query_timeout_returns_same_index(client: Any) -> None:
+    await client.request("PUT", "/api/v1/namespaces/default/services/web/instances/a", {"address": "10.0.0.7"})
+    index = (await client.request("GET", "/v1/coordinate/nodes")).headers["X-Consul-Index"]
+    response = await client.request("GET", f"/v1/coordinate/nodes?index={index}&wait=1ms")
+    assert (response.status, response.headers["X-Consul-Index"]) == (200, index)
 
 
 @pytest.mark.parametrize(
@@ -88,32 +88,32 @@ async def test_after_the_wait_the_index_is_as_it_was(client: Any) -> None:
         ("/v1/acl/tokens", 401, "ACL support disabled"),
     ],
 )
-async def test_a_refusal_is_plain_text(client: Any, path: str, status: int, text: str) -> None:
-    answer = await client.ask("GET", path)
-    assert (answer.status, answer.headers["Content-Type"]) == (status, "text/plain; charset=utf-8")
-    assert text in answer.body.decode()
+async def test_errors_are_plain_text(client: Any, path: str, status: int, text: str) -> None:
+    response = await client.request("GET", path)
+    assert (response.status, response.headers["Content-Type"]) == (status, "text/plain; charset=utf-8")
+    assert text in response.body.decode()
 
 
-async def test_the_agent_says_what_clients_look_for_first(client: Any) -> None:
-    told = (await client.ask("GET", "/v1/agent/self")).json
-    assert told["Config"]["Datacenter"] == "dc1"
-    assert told["Config"]["NodeName"] == told["Member"]["Name"]
-    assert told["Member"]["Status"] == 1
-    leader = (await client.ask("GET", "/v1/status/leader")).json
-    assert told["Stats"]["consul"]["leader_addr"] == leader
-    assert leader in (await client.ask("GET", "/v1/status/peers")).json
-    assert {"Coord", "DebugConfig", "Meta", "xDS"} <= told.keys()
+async def test_agent_self_has_fields_that_clients_need(client: Any) -> None:
+    agent = (await client.request("GET", "/v1/agent/self")).json
+    assert agent["Config"]["Datacenter"] == "dc1"
+    assert agent["Config"]["NodeName"] == agent["Member"]["Name"]
+    assert agent["Member"]["Status"] == 1
+    leader = (await client.request("GET", "/v1/status/leader")).json
+    assert agent["Stats"]["consul"]["leader_addr"] == leader
+    assert leader in (await client.request("GET", "/v1/status/peers")).json
+    assert {"Coord", "DebugConfig", "Meta", "xDS"} <= agent.keys()
 
 
-async def test_members_are_named_with_the_datacenter_over_the_wan(client: Any) -> None:
-    near = [one["Name"] for one in (await client.ask("GET", "/v1/agent/members")).json]
-    far = [one["Name"] for one in (await client.ask("GET", "/v1/agent/members?wan=1")).json]
-    assert "discovery" in near
-    assert all(name.endswith(".dc1") for name in far)
+async def test_wan_members_have_datacenter_suffix(client: Any) -> None:
+    lan = [member["Name"] for member in (await client.request("GET", "/v1/agent/members")).json]
+    wan = [member["Name"] for member in (await client.request("GET", "/v1/agent/members?wan=1")).json]
+    assert "discovery" in lan
+    assert all(name.endswith(".dc1") for name in wan)
 
 
-def test_every_route_stands_on_the_page() -> None:
-    page = (Path(__file__).parents[5] / "docs" / "consul.md").read_text()
+def test_every_route_is_documented() -> None:
+    page = (Path(__file__).parents[5] / "docs/guides/consul.md").read_text()
     assert [route.pattern for route in ROUTES if f"`{route.pattern}`" not in page] == []
 
 
@@ -126,89 +126,89 @@ SELECTORS = {"agent/services": "Port==9", "agent/checks": "Name==x", "catalog/se
 
 
 @pytest.mark.parametrize("path", LONG)
-async def test_long_lists_are_made_in_slices_also_where_little_of_them_is_wanted(
+async def test_long_lists_are_scanned_in_slices_even_when_filtered(
     client: Any, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
     body = {"Name": "web", "Address": "10.0.0.7", "Check": {"TTL": "10s", "Status": "passing"}}
     for number in range(20):
-        await client.ask("PUT", "/v1/agent/service/register", {**body, "ID": f"web-{number}"})
-    looked_at: list[Any] = []
+        await client.request("PUT", "/v1/agent/service/register", {**body, "ID": f"web-{number}"})
+    examined: list[Any] = []
 
     async def counted(items: Iterable[Any]) -> AsyncIterator[Any]:
         for item in items:
-            looked_at.append(item)
+            examined.append(item)
             yield item
 
     monkeypatch.setattr(request, "in_slices", counted)
     monkeypatch.setattr(catalog, "in_slices", counted)
     for query in ("", "?tag=none", "?node-meta=a:b", f"?filter={SELECTORS.get(path, '')}", "?passing"):
-        looked_at.clear()
-        answer = await client.ask("GET", f"/v1/{path}{query}")
-        assert answer.status == 200
-        assert len(looked_at) >= 20
-        json.loads(answer.body)
+        examined.clear()
+        response = await client.request("GET", f"/v1/{path}{query}")
+        assert response.status == 200
+        assert len(examined) >= 20
+        json.loads(response.body)
 
 
-async def test_those_who_wait_for_the_same_get_one_answer_and_can_go_on(
+async def test_identical_blocking_queries_share_one_response(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    entries, made = catalog.service_entries, []
+    entries, calls = catalog.service_entries, []
 
     def counted(*arguments: Any) -> Any:
-        made.append(arguments)
+        calls.append(arguments)
         return entries(*arguments)
 
     monkeypatch.setattr(catalog, "service_entries", counted)
-    await client.ask("PUT", "/api/v1/namespaces/default/services/web/instances/0", {"address": "10.0.0.7"})
+    await client.request("PUT", "/api/v1/namespaces/default/services/web/instances/0", {"address": "10.0.0.7"})
     head = {"index": "0"}
     for number in range(3):
         path = f"/v1/catalog/service/web?index={head['index']}&wait=60s"
-        asked = [asyncio.create_task(client.ask("GET", path)) for _ in range(40 if number else 1)]
-        while number and client.server.errors.followers.count < len(asked):
+        requests = [asyncio.create_task(client.request("GET", path)) for _ in range(40 if number else 1)]
+        while number and client.server.app.long_polls.count < len(requests):
             await asyncio.sleep(0.01)
         if number:
-            made.clear()
-            await client.ask(
+            calls.clear()
+            await client.request(
                 "PUT", f"/api/v1/namespaces/default/services/web/instances/{number}", {"address": "10.0.0.7"}
             )
-        answers = await asyncio.gather(*asked)
-        assert len({answer.body for answer in answers}) == 1
-        assert {len(answer.json) for answer in answers} == {number + 1}
-        assert len(made) == 1
-        head["index"] = answers[0].headers["X-Consul-Index"]
+        responses = await asyncio.gather(*requests)
+        assert len({response.body for response in responses}) == 1
+        assert {len(response.json) for response in responses} == {number + 1}
+        assert len(calls) == 1
+        head["index"] = responses[0].headers["X-Consul-Index"]
 
 
-async def test_in_a_registry_in_which_nothing_happened_yet_one_can_wait_too(client: Any, registry: Any) -> None:
+async def test_blocking_query_works_on_empty_registry(client: Any, registry: Any) -> None:
     assert registry.store.revision == 0
-    index = (await client.ask("GET", "/v1/catalog/service/web")).headers["X-Consul-Index"]
-    answer = await client.ask("GET", f"/v1/catalog/service/web?index={index}&wait=10ms")
-    assert (answer.status, answer.headers["X-Consul-Index"], index) == (200, "1", "1")
+    index = (await client.request("GET", "/v1/catalog/service/web")).headers["X-Consul-Index"]
+    response = await client.request("GET", f"/v1/catalog/service/web?index={index}&wait=10ms")
+    assert (response.status, response.headers["X-Consul-Index"], index) == (200, "1", "1")
 
 
-async def test_who_knows_an_index_of_another_history_is_told_ours_and_starts_over(
+async def test_index_from_another_history_gets_current_index(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As clients do that knew a cluster before it was founded anew, or Consul itself in our place."""
+    """A client may keep its index from before a new bootstrap, or from a real Consul at the same address."""
     monkeypatch.setattr(limits, "AHEAD_S_MAX", 0.01)
-    await client.ask("PUT", "/v1/kv/a", b"1")
-    answer = await client.ask("GET", "/v1/kv/a?index=5000&wait=60s")
-    assert (answer.status, answer.headers["X-Consul-Index"], len(answer.json)) == (200, "1", 1)
-    registry.failure = errors.Unavailable("nobody leads")
-    assert (await client.ask("GET", "/v1/kv/a?index=5000&wait=60s")).status == 500
+    await client.request("PUT", "/v1/kv/a", b"1")
+    response = await client.request("GET", "/v1/kv/a?index=5000&wait=60s")
+    assert (response.status, response.headers["X-Consul-Index"], len(response.json)) == (200, "1", 1)
+    registry.failure = errors.Unavailable("no leader")
+    assert (await client.request("GET", "/v1/kv/a?index=5000&wait=60s")).status == 500
 
 
-async def test_a_node_that_is_behind_catches_up_before_it_calls_an_index_foreign(
+async def test_lagging_node_catches_up_before_treating_index_as_foreign(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "AHEAD_S_MAX", 0.01)
-    await client.ask("PUT", "/v1/kv/a", b"1")
+    await client.request("PUT", "/v1/kv/a", b"1")
 
     async def barrier() -> None:
         await registry.write(Put("other", b""))
 
     monkeypatch.setattr(registry, "barrier", barrier)
-    waiting = asyncio.create_task(client.ask("GET", "/v1/kv/a?index=2&wait=60s"))
-    while registry.store.revision < 2 or not client.server.errors.followers.count:
+    waiting = asyncio.create_task(client.request("GET", "/v1/kv/a?index=2&wait=60s"))
+    while registry.store.revision < 2 or not client.server.app.long_polls.count:
         await asyncio.sleep(0.002)
-    await client.ask("PUT", "/v1/kv/a", b"2")
+    await client.request("PUT", "/v1/kv/a", b"2")
     assert (await waiting).headers["X-Consul-Index"] == "3"
