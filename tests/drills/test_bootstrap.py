@@ -32,13 +32,13 @@ def write_backup(file: Path, keys: int) -> str:
 
 
 def assert_dns_not_empty(node: Node) -> None:
-    answer = node.query("db.default")
-    assert answer.rcode == "SERVFAIL" or answer.addresses == ["10.0.0.8"]
+    response = node.query("db.default")
+    assert response.rcode == "SERVFAIL" or response.addresses == ["10.0.0.8"]
 
 
 def assert_http_not_empty(node: Node, method: str, path: str) -> None:
-    answer = node.request(method, path)
-    assert answer.status >= 500 or int(answer.headers["x-registry-revision"]) >= 2**30, (path, answer)
+    response = node.request(method, path)
+    assert response.status >= 500 or int(response.headers["x-registry-revision"]) >= 2**30, (path, response)
 
 
 def wait_restored(cluster: Cluster, keys: int) -> None:

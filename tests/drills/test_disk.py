@@ -1,4 +1,4 @@
-"""Disks that are full, slow, broken or damaged, under real processes: what is refused, goes on, comes back."""
+"""Full, slow, failing and corrupted disks on real processes: what is refused, what keeps working, and recovery."""
 
 from __future__ import annotations
 
@@ -17,25 +17,25 @@ import pytest
 from harness.cluster.nodes import Cluster, Node, eventually
 from harness.cluster.processes import traced
 
-Say = Callable[[str], None]
-Need = Callable[..., None]
+PrintResult = Callable[[str], None]
+Require = Callable[..., None]
 MEGABYTE = 2**20
-VALUE = os.urandom(6 * 1024)  # more than a page, so that it never fits into what a full disk has left
+VALUE = os.urandom(6 * 1024)  # larger than a page, so it never fits in the space left on a full disk
 
 
 @contextlib.contextmanager
-def small_disk(place: Path, megabytes: int) -> Iterator[Path]:
-    place.mkdir(parents=True)
-    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={megabytes}m", "tmpfs", place], check=True)
+def small_disk(mount_point: Path, megabytes: int) -> Iterator[Path]:
+    mount_point.mkdir(parents=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={megabytes}m", "tmpfs", mount_point], check=True)
     try:
-        yield place
+        yield mount_point
     finally:
-        subprocess.run(["umount", "--lazy", place], check=True)
+        subprocess.run(["umount", "--lazy", mount_point], check=True)
 
 
-def fill(place: Path) -> Path:
-    """Use up all the room below ``place``; removing the file gives it back."""
-    filler = place / "filler"
+def fill(folder: Path) -> Path:
+    """Fill the file system of ``folder``. Removing the returned file frees the space."""
+    filler = folder / "filler"
     with filler.open("wb", buffering=0) as file:
         for step in (64 * 1024, 4096):
             with contextlib.suppress(OSError):
@@ -45,8 +45,8 @@ def fill(place: Path) -> Path:
 
 
 @pytest.fixture
-def disks(tmp_path: Path, require_root: Need) -> Iterator[Path]:
-    """Data directories of n1, n2 and n3, each on a disk of its own of 4 MiB."""
+def disks(tmp_path: Path, require_root: Require) -> Iterator[Path]:
+    """Mount a 4 MiB disk as the data directory of each of n1, n2 and n3."""
     require_root()
     with contextlib.ExitStack() as stack:
         for number in (1, 2, 3):
@@ -67,14 +67,14 @@ def put(node: Node, key: str, timeout_s: float = 12) -> int:
     return node.request("PUT", f"kv/{key}", VALUE, timeout_s=timeout_s).status
 
 
-def refused_for_want_of_room(node: Node) -> dict[str, object] | None:
-    """The problem document, once the node says that its disk is full."""
-    answer = node.request("PUT", "kv/refused", VALUE)
-    document = answer.json() if answer.status == 503 else {}
+def disk_full_problem(node: Node) -> dict[str, object] | None:
+    """Attempt a write, and return the problem document if it is refused because the disk is full."""
+    response = node.request("PUT", "kv/refused", VALUE)
+    document = response.json() if response.status == 503 else {}
     return document if document.get("type") == "/problems/disk-full" else None
 
 
-def written(node: Node, key: str) -> bool:
+def write_succeeds(node: Node, key: str) -> bool:
     return put(node, key) in (200, 201)
 
 
@@ -84,55 +84,60 @@ def metric(node: Node, name: str) -> float:
 
 
 def keys(node: Node) -> set[str]:
-    answer = node.request("GET", "kv/?prefix=true&consistency=strong&limit=1000")
-    return {entry["key"] for entry in answer.json()["items"]}
+    response = node.request("GET", "kv/?prefix=true&consistency=strong&limit=1000")
+    return {entry["key"] for entry in response.json()["items"]}
 
 
-def ready(node: Node, what: str) -> int:
-    return node.request("GET", f"/readyz?for={what}").status
+def ready(node: Node, purpose: str) -> int:
+    return node.request("GET", f"/readyz?for={purpose}").status
 
 
-def test_a_leader_with_a_full_disk_hands_over_and_the_cluster_goes_on(cluster: Cluster, print_result: Say) -> None:
+def test_leader_with_a_full_disk_transfers_leadership_and_writes_continue(
+    cluster: Cluster, print_result: PrintResult
+) -> None:
     leader = cluster.leader()
     assert leader.register("web", "one", "10.0.0.1").status == 201
     process = leader.node_process()
     other = cluster.followers()[0]
     filler = fill(leader.data)
-    began = time.monotonic()
-    assert put(leader, "first") in (200, 503), "the outcome of the write that found no room is known"
-    assert written(other, "elsewhere")
-    gap = time.monotonic() - began
-    problem = eventually(lambda: refused_for_want_of_room(leader), what="a refusal that names the full disk")
+    started = time.monotonic()
+    assert put(leader, "first") in (200, 503), "the write that hit the full disk must have a known outcome"
+    assert write_succeeds(other, "elsewhere")
+    gap = time.monotonic() - started
+    problem = eventually(lambda: disk_full_problem(leader), what="a refusal that names the full disk")
     assert str(leader.data / "raft") in str(problem["detail"])
     assert "Way out" in str(problem["detail"])
     assert problem["status"] == 503
 
     assert cluster.leader() is not leader
-    unready = leader.request("GET", "/readyz?for=writes")
-    assert unready.status == 503
-    assert "the disk is full" in unready.body.decode()
-    for what in ("dns", "reads"):
-        eventually(lambda what=what: ready(leader, what) == 200, 30, f"a node that is ready for {what} all the same")
+    readiness = leader.request("GET", "/readyz?for=writes")
+    assert readiness.status == 503
+    assert "the disk is full" in readiness.body.decode()
+    for purpose in ("dns", "reads"):
+        eventually(
+            lambda purpose=purpose: ready(leader, purpose) == 200, 30, f"readiness for {purpose} despite the full disk"
+        )
     assert metric(leader, "discovery_disk_full") == 1
     assert metric(leader, "discovery_disk_full_batches_total") > 0
     assert leader.query("web.default").addresses == ["10.0.0.1"]
     assert other.register("web", "two", "10.0.0.2").status == 201
     eventually(
-        lambda: sorted(leader.query("web.default").addresses) == ["10.0.0.1", "10.0.0.2"], what="DNS that follows"
+        lambda: sorted(leader.query("web.default").addresses) == ["10.0.0.1", "10.0.0.2"],
+        what="the new instance in DNS",
     )
     assert leader.request("GET", "kv/elsewhere?consistency=strong").status == 200
-    beat = "namespaces/default/services/web/instances/one/heartbeat"
-    assert leader.request("PUT", beat).status == 200, "heartbeats need no room"
+    heartbeat = "namespaces/default/services/web/instances/one/heartbeat"
+    assert leader.request("PUT", heartbeat).status == 200, "heartbeats need no disk space"
 
     filler.unlink()
     freed = time.monotonic()
-    eventually(lambda: written(leader, "again"), what="a write once there is room")
-    back = time.monotonic() - freed
+    eventually(lambda: write_succeeds(leader, "again"), what="a write after freeing space")
+    recovery_s = time.monotonic() - freed
     assert ready(leader, "writes") == 200
     assert metric(leader, "discovery_disk_full") == 0
-    assert leader.node_process() == process, "it must not take a restart"
+    assert leader.node_process() == process, "recovery must not need a restart"
     print_result(
-        f"full disk at the leader: a write elsewhere is done after {gap:.2f} s; room again: own ones after {back:.2f} s"
+        f"leader's disk full: another node wrote after {gap:.2f} s; space freed: it wrote after {recovery_s:.2f} s"
     )
 
     before = keys(other)
@@ -141,15 +146,15 @@ def test_a_leader_with_a_full_disk_hands_over_and_the_cluster_goes_on(cluster: C
     assert keys(leader) == before
 
 
-def test_when_every_disk_is_full_all_refuse_go_on_answering_and_recover(cluster: Cluster, print_result: Say) -> None:
+def test_all_disks_full_refuses_writes_serves_reads_and_recovers(cluster: Cluster, print_result: PrintResult) -> None:
     first = cluster.nodes[0]
     assert first.register("web", "one", "10.0.0.1").status == 201
-    acknowledged = [f"k{number}" for number in range(20) if written(first, f"k{number}")]
+    acknowledged = [f"k{number}" for number in range(20) if write_succeeds(first, f"k{number}")]
     fillers = [fill(node.data) for node in cluster]
-    began = time.monotonic()
+    started = time.monotonic()
     for node in cluster:
-        eventually(lambda node=node: refused_for_want_of_room(node), 40, "a refusal by every node")
-    took = time.monotonic() - began
+        eventually(lambda node=node: disk_full_problem(node), 40, "a refusal by every node")
+    refusal_s = time.monotonic() - started
     for node in cluster:
         assert ready(node, "writes") == 503
         assert node.query("web.default").addresses == ["10.0.0.1"]
@@ -158,61 +163,61 @@ def test_when_every_disk_is_full_all_refuse_go_on_answering_and_recover(cluster:
         filler.unlink()
     freed = time.monotonic()
     for node in cluster:
-        eventually(lambda node=node: written(node, f"after-{node.id}"), what="writes once there is room")
+        eventually(lambda node=node: write_succeeds(node, f"after-{node.id}"), what="writes after freeing space")
     print_result(
-        f"all disks full: all refuse after {took:.1f} s; room again: all write after {time.monotonic() - freed:.2f} s"
+        f"all disks full: refusals after {refusal_s:.1f} s; freed: writes after {time.monotonic() - freed:.2f} s"
     )
     assert set(acknowledged) <= keys(first)
     assert not any(node.starts > 1 for node in cluster)
 
 
-def test_a_node_alone_refuses_at_once_and_starts_on_a_full_disk(disks: Path) -> None:
+def test_single_node_refuses_writes_immediately_and_starts_on_a_full_disk(disks: Path) -> None:
     node = Node("n1", disks).start().wait_ready()
     try:
-        assert written(node, "before")
+        assert write_succeeds(node, "before")
         filler = fill(node.data)
-        began = time.monotonic()
-        problem = refused_for_want_of_room(node)
-        assert problem is not None, "the very write that found no room must be refused"
-        assert time.monotonic() - began < 10
+        started = time.monotonic()
+        problem = disk_full_problem(node)
+        assert problem is not None, "the first write on the full disk must be refused"
+        assert time.monotonic() - started < 10
         node.kill()
         node.start()
         eventually(lambda: node.request("GET", "kv/before").status == 200, what="reads after a start on a full disk")
-        eventually(lambda: refused_for_want_of_room(node), what="a refusal that names the full disk")
+        eventually(lambda: disk_full_problem(node), what="a refusal that names the full disk")
         filler.unlink()
         node.wait_ready()
-        eventually(lambda: written(node, "after"), 30, "a write once there is room")
+        eventually(lambda: write_succeeds(node, "after"), 30, "a write after freeing space")
         assert keys(node) == {"before", "after"}
     finally:
         node.close()
 
 
-def test_a_limit_on_file_sizes_is_a_full_disk_too(tmp_path: Path, require_tool: Need) -> None:
+def test_file_size_limit_is_reported_as_a_full_disk(tmp_path: Path, require_tool: Require) -> None:
     prlimit = require_tool("prlimit", "util-linux")
     node = Node("n1", tmp_path, prefix=[str(prlimit), f"--fsize={256 * 1024}:"]).start().wait_ready()
     try:
-        done = 0
-        while written(node, f"k{done}"):
-            done += 1
-        assert 5 < done < 60
-        problem = refused_for_want_of_room(node)
+        count = 0
+        while write_succeeds(node, f"k{count}"):
+            count += 1
+        assert 5 < count < 60
+        problem = disk_full_problem(node)
         assert problem is not None
         assert "ulimit -f" in str(problem["detail"])
         subprocess.run([str(prlimit), "--pid", str(node.node_process()), "--fsize=unlimited"], check=True)
-        eventually(lambda: written(node, "after"), what="a write once the limit is lifted")
-        assert len(keys(node)) == done + 1
+        eventually(lambda: write_succeeds(node, "after"), what="a write once the limit is lifted")
+        assert len(keys(node)) == count + 1
     finally:
         node.close()
 
 
-# -- failing and slow syncs -------------------------------------------------------------------------------------------
+# Failing and slow syncs
 
 
 @contextlib.contextmanager
 def injected(strace: str, pid: int, fault: str) -> Iterator[None]:
-    """Every fdatasync of a process fails or is slow."""
-    line = [strace, "-f", "-qq", "-p", str(pid), "-o", os.devnull, "-e", "trace=fdatasync"]
-    tracer = subprocess.Popen([*line, "-e", f"inject=fdatasync:{fault}"], stderr=subprocess.DEVNULL)
+    """Make every fdatasync of a process fail or take longer during the block."""
+    argv = [strace, "-f", "-qq", "-p", str(pid), "-o", os.devnull, "-e", "trace=fdatasync"]
+    tracer = subprocess.Popen([*argv, "-e", f"inject=fdatasync:{fault}"], stderr=subprocess.DEVNULL)
     try:
         eventually(lambda: traced(pid), what="strace to attach")
         yield
@@ -221,14 +226,14 @@ def injected(strace: str, pid: int, fault: str) -> Iterator[None]:
         tracer.wait(20)
 
 
-def test_a_failed_sync_stops_the_node_at_once_and_what_was_acknowledged_is_there_again(
-    tmp_path: Path, require_root: Need, require_tool: Need
+def test_failed_sync_stops_the_node_and_keeps_acknowledged_writes(
+    tmp_path: Path, require_root: Require, require_tool: Require
 ) -> None:
     require_root()
     strace = str(require_tool("strace", "strace"))
     node = Node("n1", tmp_path).start().wait_ready()
     try:
-        acknowledged = {f"k{number}" for number in range(20) if written(node, f"k{number}")}
+        acknowledged = {f"k{number}" for number in range(20) if write_succeeds(node, f"k{number}")}
         with injected(strace, node.node_process(), "error=EIO"):
             with contextlib.suppress(OSError):
                 assert put(node, "never", timeout_s=5) >= 500
@@ -244,8 +249,8 @@ def test_a_failed_sync_stops_the_node_at_once_and_what_was_acknowledged_is_there
         node.close()
 
 
-def test_slow_syncs_cost_time_and_nothing_else(
-    tmp_path: Path, require_root: Need, require_tool: Need, print_result: Say
+def test_slow_syncs_only_delay_writes(
+    tmp_path: Path, require_root: Require, require_tool: Require, print_result: PrintResult
 ) -> None:
     require_root()
     strace = str(require_tool("strace", "strace"))
@@ -257,20 +262,21 @@ def test_slow_syncs_cost_time_and_nothing_else(
         with injected(strace, leader.node_process(), "delay_exit=300000"):
             times = []
             for number in range(8):
-                began = time.monotonic()
-                assert written(cluster.nodes[number % 3], f"k{number}")
-                times.append(time.monotonic() - began)
+                started = time.monotonic()
+                assert write_succeeds(cluster.nodes[number % 3], f"k{number}")
+                times.append(time.monotonic() - started)
                 assert leader.query("web.default").addresses == ["10.0.0.1"]
-        print_result(f"a leader whose syncs take 0.3 s: a write takes {max(times):.2f} s at most")
+        print_result(f"leader with 0.3 s syncs: the slowest write took {max(times):.2f} s")
         assert max(times) < 5
-        assert leader.request("GET", "cluster").json()["term"] <= term + 1, "leadership must not go to and fro"
+        assert leader.request("GET", "cluster").json()["term"] <= term + 1, "leadership must not flap"
     finally:
         cluster.close()
 
 
-def test_a_disk_that_hangs_is_told_by_readiness_status_and_metrics_and_ends_by_itself(
-    tmp_path: Path, require_root: Need, require_tool: Need, print_result: Say
+def test_hanging_disk_is_reported_by_readiness_status_and_metrics(
+    tmp_path: Path, require_root: Require, require_tool: Require, print_result: PrintResult
 ) -> None:
+    """A node whose fsync never returns must not report itself ready or as leader, or it keeps getting writes."""
     require_root()
     strace = str(require_tool("strace", "strace"))
     cluster = Cluster(tmp_path)
@@ -280,80 +286,82 @@ def test_a_disk_that_hangs_is_told_by_readiness_status_and_metrics_and_ends_by_i
         assert leader.register("web", "one", "10.0.0.1", ttl=60).status == 201
         process = leader.node_process()
         with injected(strace, process, "delay_enter=600000000"):
-            began = time.monotonic()
+            started = time.monotonic()
             with contextlib.suppress(TimeoutError):
                 assert put(leader, "hangs", timeout_s=1) in (503, 504)
-            eventually(lambda: written(other, "elsewhere"), 30, "a write elsewhere")
-            eventually(lambda: ready(leader, "writes") == 503, what="a node that says it is not ready")
-            _assert_told(leader)
-            told = eventually(lambda: problems(other).get(leader.id), 30, "another node that names it")
-            assert "the disk does not answer" in told
-            eventually(lambda: ready(other, "writes") == 200, 30, "another node that takes writes")
-            hung = time.monotonic() - began
+            eventually(lambda: write_succeeds(other, "elsewhere"), 30, "a write elsewhere")
+            eventually(lambda: ready(leader, "writes") == 503, what="the node to report not ready")
+            _assert_reports_hanging_disk(leader)
+            problem = eventually(lambda: problems(other).get(leader.id), 30, "another node to report the problem")
+            assert "the disk does not answer" in problem
+            eventually(lambda: ready(other, "writes") == 200, 30, "another node to accept writes")
+            hung_s = time.monotonic() - started
         freed = time.monotonic()
-        eventually(lambda: ready(leader, "writes") == 200, 30, "a node that is ready again")
-        eventually(lambda: not problems(other), 30, "nobody who says otherwise")
-        print_result(f"a disk that hung for {hung:.1f} s: ready again after {time.monotonic() - freed:.2f} s")
+        eventually(lambda: ready(leader, "writes") == 200, 30, "the node to become ready again")
+        eventually(lambda: not problems(other), 30, "the problem to clear")
+        print_result(f"disk hung for {hung_s:.1f} s: ready again after {time.monotonic() - freed:.2f} s")
         assert leader.node_process() == process
         assert "elsewhere" in keys(leader)
     finally:
         cluster.close()
 
 
-def _assert_told(node: Node) -> None:
-    """What a node says, promises and goes on doing while its disk does not answer."""
-    said = node.request("GET", "/readyz").body.decode()
-    assert "the disk does not answer" in said
-    assert str(node.data / "raft") in said
+def _assert_reports_hanging_disk(node: Node) -> None:
+    """Check what a node reports, and what it still serves, while its disk hangs."""
+    readiness = node.request("GET", "/readyz").body.decode()
+    assert "the disk does not answer" in readiness
+    assert str(node.data / "raft") in readiness
     assert (ready(node, "reads"), ready(node, "dns")) == (503, 200)
     assert metric(node, "discovery_disk_write_waiting_seconds") >= 2
-    assert node.request("GET", "cluster").json()["leader"] is None, "it cannot know who leads"
+    assert node.request("GET", "cluster").json()["leader"] is None, "a node with a hanging disk cannot know the leader"
     assert node.query("web.default").addresses == ["10.0.0.1"]
 
 
 def problems(node: Node) -> dict[str, str]:
-    """Whose disks hinder the cluster, as one node has heard."""
+    """Return the disk problems that a node knows of, by member ID."""
     members = node.request("GET", "cluster").json()["members"]
     return {member["id"]: member["problem"] for member in members if member["problem"]}
 
 
-def test_two_full_disks_of_three_are_named_by_every_node(cluster: Cluster) -> None:
-    full, also = cluster.followers()
-    roomy = cluster.leader()
-    fillers = [fill(full.data), fill(also.data)]
-    with contextlib.suppress(TimeoutError):  # a write by which they notice
-        put(roomy, "unknown", timeout_s=0.5)
-    refused = eventually(lambda: named(full, also), 60, "a refusal that names the other one too")
-    assert {str(node.data / "raft") in refused for node in (full, also)} == {True}
+def test_every_node_reports_two_full_disks_of_three(cluster: Cluster) -> None:
+    full, also_full = cluster.followers()
+    leader = cluster.leader()
+    fillers = [fill(full.data), fill(also_full.data)]
+    with contextlib.suppress(TimeoutError):  # a write makes them notice
+        put(leader, "unknown", timeout_s=0.5)
+    detail = eventually(lambda: refusal_naming(full, also_full), 60, "a refusal that names both nodes")
+    assert {str(node.data / "raft") in detail for node in (full, also_full)} == {True}
     for node in cluster:
-        eventually(lambda node=node: {full.id, also.id} == set(problems(node)), 30, "both in its list of members")
-    line = [str(Path(sys.executable).with_name("discovery")), "status", "--server", roomy.url]
-    shown = subprocess.run(line, capture_output=True, text=True, check=False)
-    assert re.findall(r"^problem +(n\d) cannot write: the disk is full", shown.stdout, re.M) == sorted(
-        [full.id, also.id]
+        eventually(
+            lambda node=node: {full.id, also_full.id} == set(problems(node)), 30, "both problems in the member list"
+        )
+    argv = [str(Path(sys.executable).with_name("discovery")), "status", "--server", leader.url]
+    result = subprocess.run(argv, capture_output=True, text=True, check=False)
+    assert re.findall(r"^problem +(n\d) cannot write: the disk is full", result.stdout, re.M) == sorted(
+        [full.id, also_full.id]
     )
     for filler in fillers:
         filler.unlink()
-    eventually(lambda: written(roomy, "after"), 30, "writes once there is room")
+    eventually(lambda: write_succeeds(leader, "after"), 30, "writes after freeing space")
     for node in cluster:
-        eventually(lambda node=node: not problems(node), 30, "nobody who is hindered")
+        eventually(lambda node=node: not problems(node), 30, "the problems to clear")
 
 
-def named(node: Node, other: Node) -> str | None:
-    """Why a full node refuses a write, once it names the disk of the other one too."""
-    detail = str((refused_for_want_of_room(node) or {}).get("detail"))
+def refusal_naming(node: Node, other: Node) -> str | None:
+    """Return the detail of a full node's refusal if it also names the other node's disk."""
+    detail = str((disk_full_problem(node) or {}).get("detail"))
     return detail if f"{other.id}: the disk is full" in detail else None
 
 
-# -- damage -----------------------------------------------------------------------------------------------------------
+# Corruption
 
 
 @pytest.mark.parametrize("kind", ["log", "snapshot", "identity"])
-def test_damage_stops_the_daemon_with_file_offset_and_way_out(tmp_path: Path, kind: str) -> None:
+def test_corruption_stops_the_daemon_with_file_offset_and_remedy(tmp_path: Path, kind: str) -> None:
     node = Node("n1", tmp_path).start().wait_ready()
     try:
         for number in range(4):
-            assert written(node, f"k{number}")
+            assert write_succeeds(node, f"k{number}")
         node.kill()
         victim = _damage(node.data, kind)
         node.start()

@@ -1,4 +1,4 @@
-"""Disks over quota, without inodes, read-only, and syncs that fail for want of room, under real processes."""
+"""Exceeded quotas, exhausted inodes, read-only disks, and syncs that fail on a full disk, on real processes."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ import pytest
 from harness.cluster.nodes import Node, eventually
 from harness.cluster.processes import traced
 
-Need = Callable[..., object]
+Require = Callable[..., object]
 VALUE = os.urandom(400_000)
 
 
 @contextlib.contextmanager
-def mounted(place: Path, options: str) -> Iterator[Path]:
-    place.mkdir(parents=True)
-    subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", place], check=True)
+def mounted(mount_point: Path, options: str) -> Iterator[Path]:
+    mount_point.mkdir(parents=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", mount_point], check=True)
     try:
-        yield place
+        yield mount_point
     finally:
-        subprocess.run(["umount", "--lazy", place], check=True)
+        subprocess.run(["umount", "--lazy", mount_point], check=True)
 
 
 @contextlib.contextmanager
@@ -39,10 +39,10 @@ def node_on(folder: Path) -> Iterator[Node]:
 
 @contextlib.contextmanager
 def injected(strace: str, pid: int, call: str, fault: str, *files: Path) -> Iterator[None]:
-    """A system call of a process, on these files or any, fails."""
-    line = [strace, "-f", "-qq", "-p", str(pid), "-o", os.devnull, "-e", f"trace={call}"]
-    line += [word for file in files for word in ("-P", str(file))]
-    tracer = subprocess.Popen([*line, "-e", f"inject={call}:{fault}"], stderr=subprocess.DEVNULL)
+    """Make a system call of a process fail, for these files or, if none are given, for all."""
+    argv = [strace, "-f", "-qq", "-p", str(pid), "-o", os.devnull, "-e", f"trace={call}"]
+    argv += [argument for file in files for argument in ("-P", str(file))]
+    tracer = subprocess.Popen([*argv, "-e", f"inject={call}:{fault}"], stderr=subprocess.DEVNULL)
     try:
         eventually(lambda: traced(pid), what="strace to attach")
         yield
@@ -52,7 +52,7 @@ def injected(strace: str, pid: int, call: str, fault: str, *files: Path) -> Iter
 
 
 @pytest.fixture
-def strace(require_root: Need, require_tool: Need) -> str:
+def strace(require_root: Require, require_tool: Require) -> str:
     require_root()
     return str(require_tool("strace", "strace"))
 
@@ -62,27 +62,27 @@ def put(node: Node, key: str, value: bytes = VALUE) -> int:
 
 
 def refusal(node: Node) -> str:
-    """Why a write is refused for want of room; empty when it is not."""
-    answer = node.request("PUT", "kv/refused", VALUE)
-    document = answer.json() if answer.status == 503 else {}
+    """Attempt a write and return the detail of its disk-full error, or an empty string if there is none."""
+    response = node.request("PUT", "kv/refused", VALUE)
+    document = response.json() if response.status == 503 else {}
     return str(document["detail"]) if document.get("type") == "/problems/disk-full" else ""
 
 
-def test_a_quota_that_is_used_up_is_a_full_disk_and_says_so(tmp_path: Path, strace: str) -> None:
+def test_exceeded_quota_is_reported_as_a_full_disk(tmp_path: Path, strace: str) -> None:
     with node_on(tmp_path) as node:
         assert put(node, "before") == 200
         logs = list((node.data / "raft").glob("wal-*.log"))
         with injected(strace, node.node_process(), "write", "error=EDQUOT", *logs):
-            said = eventually(lambda: refusal(node), 30, "a refusal for want of room")
-            assert "quota" in said
+            detail = eventually(lambda: refusal(node), 30, "a disk-full error")
+            assert "quota" in detail
             assert node.request("GET", "kv/before").body == VALUE
-        eventually(lambda: put(node, "after") == 200, 30, "a write once there is room")
+        eventually(lambda: put(node, "after") == 200, 30, "a write after the quota is lifted")
         assert node.starts == 1
 
 
 @pytest.mark.parametrize("error", ["ENOSPC", pytest.param("EDQUOT", marks=pytest.mark.long)])
-def test_a_sync_that_fails_for_want_of_room_stops_the_node_too(tmp_path: Path, strace: str, error: str) -> None:
-    """Delayed allocation reports a full disk there, when the write has long succeeded."""
+def test_sync_that_fails_on_a_full_disk_stops_the_node(tmp_path: Path, strace: str, error: str) -> None:
+    """With delayed allocation, a full disk is reported by the sync, long after the write succeeded."""
     with node_on(tmp_path) as node:
         assert put(node, "before") == 200
         with injected(strace, node.node_process(), "fdatasync", f"error={error}:when=2+"):
@@ -96,7 +96,7 @@ def test_a_sync_that_fails_for_want_of_room_stops_the_node_too(tmp_path: Path, s
 
 
 @pytest.mark.long
-def test_without_inodes_the_next_file_of_the_log_waits_and_nothing_is_lost(tmp_path: Path, require_root: Need) -> None:
+def test_exhausted_inodes_block_writes_and_lose_nothing(tmp_path: Path, require_root: Require) -> None:
     require_root()
     with mounted(tmp_path / "n1", "size=96m,nr_inodes=40") as disk, node_on(tmp_path) as node:
         for number in range(40):
@@ -104,24 +104,24 @@ def test_without_inodes_the_next_file_of_the_log_waits_and_nothing_is_lost(tmp_p
                 (disk / f"filler{number}").touch()
             except OSError:
                 break
-        written = []
-        while not (said := refusal(node)):
-            key = f"k{len(written)}"
+        written_keys = []
+        while not (detail := refusal(node)):
+            key = f"k{len(written_keys)}"
             if put(node, key) == 200:
-                written.append(key)
-            assert len(written) < 100, "it never wanted another file"
-        assert "df -i" in said
-        assert node.request("GET", f"kv/{written[0]}").body == VALUE
+                written_keys.append(key)
+            assert len(written_keys) < 100, "the log never needed a new segment"
+        assert "df -i" in detail
+        assert node.request("GET", f"kv/{written_keys[0]}").body == VALUE
         for filler in disk.glob("filler*"):
             filler.unlink()
-        eventually(lambda: put(node, "after") == 200, 30, "a write once there are inodes")
+        eventually(lambda: put(node, "after") == 200, 30, "a write after freeing inodes")
         node.kill()
         node.restart()
-        assert {node.request("GET", f"kv/{key}").status for key in [*written, "after"]} == {200}
+        assert {node.request("GET", f"kv/{key}").status for key in [*written_keys, "after"]} == {200}
 
 
 @pytest.mark.long
-def test_a_read_only_disk_stops_the_start_with_its_reason_and_does_no_harm(tmp_path: Path, require_root: Need) -> None:
+def test_read_only_disk_fails_startup_with_the_reason_and_keeps_data(tmp_path: Path, require_root: Require) -> None:
     require_root()
     with mounted(tmp_path / "n1", "size=64m") as disk, node_on(tmp_path) as node:
         assert put(node, "before") == 200

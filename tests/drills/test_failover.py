@@ -1,4 +1,4 @@
-"""What the cluster keeps when nodes die under load: acknowledged writes, living instances, DNS answers."""
+"""Node failures under load must not lose acknowledged writes, live instances or DNS answers."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from discovery.drill.report.observations import distribution
 from discovery.drill.workload import DnsProbe, Instances, Writers, running, session
 from harness.cluster.nodes import Cluster, Node, eventually
 
-Say = Callable[[str], None]
-# Ten times the goals: CI asserts safety, the figures are printed.
+PrintResult = Callable[[str], None]
+# Ten times the goals: CI only asserts safety and prints the figures.
 KILL_GAP_S_MAX = 10.0
 PAUSE_GAP_S_MAX = 20.0
 SILENCE_S_MAX = 2.5
-HANDOVER_S_MAX = 5.0
-PATIENT = aiohttp.ClientTimeout(total=60)  # for reading back: a busy host is no fault
+TRANSFER_GAP_S_MAX = 5.0
+READ_TIMEOUT = aiohttp.ClientTimeout(total=60)  # generous, so that a busy host does not fail the test
 
 
 def probes_of(cluster: Cluster, instances: Instances) -> dict[str, DnsProbe]:
@@ -30,15 +30,15 @@ def probes_of(cluster: Cluster, instances: Instances) -> dict[str, DnsProbe]:
 
 
 async def missing_writes(http: aiohttp.ClientSession, node: Node, writers: Writers) -> list[str]:
-    """The acknowledged keys that a node does not hold with their value."""
-    held: dict[str, bytes] = {}
+    """Return the acknowledged keys that are missing or have the wrong value on a node."""
+    values: dict[str, bytes] = {}
     query = {"prefix": "true", "limit": "5000"}
     while True:
-        async with http.get(f"{node.url}/api/v1/kv/{writers.prefix}/", params=query, timeout=PATIENT) as response:
+        async with http.get(f"{node.url}/api/v1/kv/{writers.prefix}/", params=query, timeout=READ_TIMEOUT) as response:
             page = await response.json()
-        held |= {item["key"]: b64decode(item["value_base64"]) for item in page["items"]}
+        values |= {item["key"]: b64decode(item["value_base64"]) for item in page["items"]}
         if "next" not in page:
-            return [key for key, value in writers.acknowledged().items() if held.get(key) != value]
+            return [key for key, value in writers.acknowledged().items() if values.get(key) != value]
         query["after"] = page["next"]
 
 
@@ -46,81 +46,83 @@ async def until(condition: Callable[[], bool], what: str, timeout_s: float = 30.
     deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
-            pytest.fail(f"{what} did not come true in {timeout_s} s")
+            pytest.fail(f"timed out after {timeout_s} s waiting for {what}")
         await asyncio.sleep(0.02)
 
 
 async def applied_everywhere(http: aiohttp.ClientSession, cluster: Cluster) -> None:
-    """Wait until every node has a leader and the revision that the most advanced one has."""
+    """Wait until strong reads on all nodes return the same revision."""
 
     async def revisions() -> set[str]:
-        found = set()
+        values = set()
         for node in cluster:
-            async with http.get(f"{node.url}/api/v1/namespaces?consistency=strong", timeout=PATIENT) as response:
-                found.add(response.headers["X-Registry-Revision"] if response.status == 200 else "none")
-        return found
+            async with http.get(f"{node.url}/api/v1/namespaces?consistency=strong", timeout=READ_TIMEOUT) as response:
+                values.add(response.headers["X-Registry-Revision"] if response.status == 200 else "none")
+        return values
 
     deadline = time.monotonic() + 60
-    while len(now := await revisions()) != 1 or "none" in now:
-        assert time.monotonic() < deadline, f"nodes stay apart: {now}"
+    while len(current := await revisions()) != 1 or "none" in current:
+        assert time.monotonic() < deadline, f"nodes did not converge: {current}"
         await asyncio.sleep(0.1)
 
 
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("rounds", [3, pytest.param(50, marks=pytest.mark.long)])
-async def test_killed_leaders_cost_no_write_no_instance_and_no_dns_answer(
-    cluster: Cluster, rounds: int, print_result: Say
+async def test_leader_kills_lose_no_write_instance_or_dns_answer(
+    cluster: Cluster, rounds: int, print_result: PrintResult
 ) -> None:
     writers = Writers(cluster.urls)
-    instances = Instances(cluster.urls, ttl_s=6.0)  # a client on a busy host needs two tries to find the next node
+    instances = Instances(cluster.urls, ttl_s=6.0)  # on a busy host, a client needs two attempts to find the next node
     probes = probes_of(cluster, instances)
     gaps, silences = [], []
     async with session() as http:
         await instances.register(http)
         async with running(writers.run(http), instances.run(http), *(probe.run() for probe in probes.values())):
-            began = time.monotonic()
+            started = time.monotonic()
             await until(lambda: len(writers.acknowledged()) > 50, "50 writes")
             for _ in range(rounds):
                 leader = await asyncio.to_thread(cluster.leader)
-                moment = time.monotonic()
+                fault_at = time.monotonic()
                 await asyncio.to_thread(leader.kill)
                 killed = time.monotonic()
                 await until(lambda killed=killed: writers.acknowledged_since(killed) > 20, "writes after the kill")
-                await asyncio.sleep(1.0)  # the survivors' DNS is watched for this long
+                await asyncio.sleep(1.0)  # observe the survivors' DNS for this long
                 ended = time.monotonic()
-                gaps.append(writers.longest_gap(moment, ended - 0.2))
+                gaps.append(writers.longest_gap(fault_at, ended - 0.2))
                 for name, probe in probes.items():
                     if name != leader.id:
-                        silences.append(probe.longest_gap(moment, ended - 0.2))
-                        assert not probe.servfail_replies(moment, ended), f"{name} refused while {leader.id} was dead"
+                        silences.append(probe.longest_gap(fault_at, ended - 0.2))
+                        assert not probe.servfail_replies(fault_at, ended), (
+                            f"{name} returned SERVFAIL while {leader.id} was dead"
+                        )
                 await asyncio.to_thread(leader.restart)
             ended = time.monotonic()
         await applied_everywhere(http, cluster)
         lost = {node.id: await missing_writes(http, node, writers) for node in cluster}
     print_result(f"write gap after kill -9 of the leader: {distribution(gaps)}")
-    unanswered = sum(len(probe.unanswered(began, ended)) for probe in probes.values())
-    print_result(f"longest DNS silence of a survivor, asked every 20 ms: {distribution(silences)}")
-    print_result(f"questions without an answer, those to nodes that were dead included: {unanswered}")
+    unanswered = sum(len(probe.unanswered(started, ended)) for probe in probes.values())
+    print_result(f"longest DNS silence of a survivor, queried every 20 ms: {distribution(silences)}")
+    print_result(f"unanswered queries, including those to dead nodes: {unanswered}")
     print_result(f"{len(writers.acknowledged())} writes acknowledged of {len(writers.attempts)} sent")
     assert lost == {node.id: [] for node in cluster}
     for name, probe in probes.items():
         for number in range(instances.services):
             service = f"svc{number}"
             wrong = probe.wrong_replies(
-                f"{service}.default.svc.cluster.local", instances.expected(service), began, ended
+                f"{service}.default.svc.cluster.local", instances.expected(service), started, ended
             )
-            assert not wrong, f"{name} left living instances out: {wrong[:2]}"
-    assert not instances.re_registered, "a living instance was evicted"
+            assert not wrong, f"{name} omitted live instances: {wrong[:2]}"
+    assert not instances.re_registered, "a live instance was evicted"
     assert max(gaps) < KILL_GAP_S_MAX
     assert max(silences) < SILENCE_S_MAX
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("rounds", [2, pytest.param(15, marks=pytest.mark.long)])
-async def test_a_killed_node_process_costs_no_dns_answer_on_its_node(
-    cluster: Cluster, rounds: int, print_result: Say
+async def test_dns_keeps_answering_when_the_node_process_is_killed(
+    cluster: Cluster, rounds: int, print_result: PrintResult
 ) -> None:
-    # A supervisor holds the HTTP port while there is no node process: clients wait there for a while. Hence the TTL.
+    # The supervisor holds the HTTP port while the node process is down, so clients wait there. Hence the long TTL.
     instances = Instances(cluster.urls, ttl_s=12.0)
     probes = probes_of(cluster, instances)
     silences, unanswered = [], 0
@@ -130,55 +132,60 @@ async def test_a_killed_node_process_costs_no_dns_answer_on_its_node(
             await until(lambda: all(len(probe.replies) == instances.services for probe in probes.values()), "answers")
             for number in range(rounds):
                 node = cluster.nodes[number % 3]
-                probe, moment = probes[node.id], time.monotonic()
+                probe, fault_at = probes[node.id], time.monotonic()
                 await asyncio.to_thread(_kill_node_process, node)
                 ended = time.monotonic()
-                silences.append(probe.longest_gap(moment, ended))
-                unanswered += len(probe.unanswered(moment, ended))
-                assert not probe.servfail_replies(moment, ended), f"{node.id} refused while its node process was dead"
+                silences.append(probe.longest_gap(fault_at, ended))
+                unanswered += len(probe.unanswered(fault_at, ended))
+                assert not probe.servfail_replies(fault_at, ended), (
+                    f"{node.id} returned SERVFAIL while its node process was dead"
+                )
                 for name, expected in instances.names().items():
-                    assert not probe.wrong_replies(name, set(expected), moment, ended)
-    print_result(f"node process killed: {unanswered} questions without an answer on its node")
-    print_result(f"longest DNS silence of that node, asked every 20 ms: {distribution(silences)}")
-    assert not instances.re_registered, "a living instance was evicted"
+                    assert not probe.wrong_replies(name, set(expected), fault_at, ended)
+    print_result(f"node process killed: {unanswered} unanswered queries on that node")
+    print_result(f"longest DNS silence of that node, queried every 20 ms: {distribution(silences)}")
+    assert not instances.re_registered, "a live instance was evicted"
     assert max(silences) < SILENCE_S_MAX
 
 
 def _kill_node_process(node: Node) -> None:
-    """Returns when its successor serves."""
-    former = node.node_process()
+    """Kill the node process and wait until its replacement serves."""
+    previous = node.node_process()
     node.kill_node_process()
-    eventually(lambda: node.node_process() != former, 30, "another node process")
-    eventually(lambda: node.request("GET", "/readyz").status == 200, 30, "a node that is ready")
+    eventually(lambda: node.node_process() != previous, 30, "another node process")
+    eventually(lambda: node.request("GET", "/readyz").status == 200, 30, "the node to become ready")
 
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-async def test_planned_handovers_hardly_hold_up_a_write(cluster: Cluster, print_result: Say) -> None:
+async def test_leadership_transfers_barely_delay_writes(cluster: Cluster, print_result: PrintResult) -> None:
     writers = Writers(cluster.urls, per_second=200, prefix="planned")
     gaps = []
     async with session() as http, running(writers.run(http)):
         await until(lambda: len(writers.acknowledged()) > 50, "50 writes")
         for number in range(20):
             follower = (await asyncio.to_thread(cluster.followers))[number % 2]
-            moment = time.monotonic()
+            started = time.monotonic()
             async with http.post(f"{follower.url}/api/v1/cluster/leader", json={"to": follower.id}) as response:
                 assert response.status == 200, await response.text()
-            handed = time.monotonic()
-            await until(lambda handed=handed: writers.acknowledged_since(handed) > 50, "writes under the new leader")
-            gaps.append(writers.longest_gap(moment, time.monotonic()))
+            transferred = time.monotonic()
+            await until(
+                lambda transferred=transferred: writers.acknowledged_since(transferred) > 50,
+                "writes under the new leader",
+            )
+            gaps.append(writers.longest_gap(started, time.monotonic()))
     async with session() as http:
         await applied_everywhere(http, cluster)
         for node in cluster:
             assert not await missing_writes(http, node, writers)
-    print_result(f"write gap of a planned hand-over: {distribution(gaps)}")
-    assert max(gaps) < HANDOVER_S_MAX
+    print_result(f"write gap of a leadership transfer: {distribution(gaps)}")
+    assert max(gaps) < TRANSFER_GAP_S_MAX
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("rounds", [2, pytest.param(10, marks=pytest.mark.long)])
 async def test_killing_all_nodes_at_once_loses_no_acknowledged_write(
-    cluster: Cluster, rounds: int, print_result: Say
+    cluster: Cluster, rounds: int, print_result: PrintResult
 ) -> None:
     counts = []
     async with session() as http:
@@ -197,7 +204,7 @@ async def test_killing_all_nodes_at_once_loses_no_acknowledged_write(
     print_result(f"{sum(counts)} acknowledged writes over {rounds} kills of all nodes, none lost")
 
 
-async def test_leases_restart_with_their_full_ttl_after_all_nodes_died(cluster: Cluster) -> None:
+async def test_leases_restart_with_their_full_ttl_after_all_nodes_are_killed(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     body = {"address": "10.9.9.9", "ttl": 12}
     path = "namespaces/default/services/lonely/instances/one"
@@ -208,13 +215,13 @@ async def test_leases_restart_with_their_full_ttl_after_all_nodes_died(cluster: 
         other.start()
     await asyncio.gather(*(asyncio.to_thread(node.wait_ready) for node in cluster))
     remaining = eventually(lambda: node.request("GET", path).json()["lease"]["remaining"], what="the leader's clock")
-    assert remaining > 5 + 0.1, "the clock went on from before the crash"
+    assert remaining > 5 + 0.1, "the TTL continued from before the crash"
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("rounds", [1, pytest.param(20, marks=pytest.mark.long)])
-async def test_a_paused_leader_evicts_nobody_and_acknowledges_nothing(
-    cluster: Cluster, rounds: int, print_result: Say
+async def test_paused_leader_evicts_no_live_instance_and_acknowledges_nothing(
+    cluster: Cluster, rounds: int, print_result: PrintResult
 ) -> None:
     gaps = []
     async with session() as http:
@@ -236,24 +243,29 @@ async def test_a_paused_leader_evicts_nobody_and_acknowledges_nothing(
 
 
 async def _pause(http: aiohttp.ClientSession, cluster: Cluster, writers: Writers, number: int) -> float:
-    """Stop the leader for 5 s; a ghost that heartbeats to it alone must not be acknowledged once it is evicted."""
+    """Pause the leader for 5 s and return the write gap.
+
+    The instance "ghost" sends heartbeats only to the paused leader. They must not be acknowledged after the new leader
+    has evicted it.
+    """
     leader = await asyncio.to_thread(cluster.leader)
     ghost = f"{leader.url}/api/v1/namespaces/default/services/ghost/instances/g{number}"
     async with http.put(ghost, json={"address": "10.9.8.7", "ttl": 2}) as response:
         assert response.status == 201
-    moment = time.monotonic()
+    paused_at = time.monotonic()
     leader.signal_processes(signal.SIGSTOP)
     try:
-        beats = [asyncio.ensure_future(_beat(http, ghost)) for _ in range(20)]  # wait in the paused leader's socket
+        # these wait in the paused leader's socket
+        heartbeats = [asyncio.ensure_future(_heartbeat(http, ghost)) for _ in range(20)]
         await asyncio.sleep(5.0)
         other = next(node for node in cluster if node is not leader)
         await until(lambda: _expired(other, f"g{number}"), "the eviction of the ghost by the new leader")
     finally:
         leader.signal_processes(signal.SIGCONT)
     resumed = time.monotonic()
-    statuses = await asyncio.gather(*beats)
+    statuses = await asyncio.gather(*heartbeats)
     assert 200 not in statuses, f"a deposed leader acknowledged heartbeats of an evicted instance: {statuses}"
-    return writers.longest_gap(moment, resumed)
+    return writers.longest_gap(paused_at, resumed)
 
 
 def _expired(node: Node, ghost: str) -> bool:
@@ -261,7 +273,7 @@ def _expired(node: Node, ghost: str) -> bool:
     return any(event["kind"] == "expired" and event["id"] == ghost for event in events)
 
 
-async def _beat(http: aiohttp.ClientSession, url: str) -> int:
+async def _heartbeat(http: aiohttp.ClientSession, url: str) -> int:
     try:
         async with http.put(url + "/heartbeat", timeout=aiohttp.ClientTimeout(total=15)) as response:
             return response.status
@@ -269,31 +281,32 @@ async def _beat(http: aiohttp.ClientSession, url: str) -> int:
         return 0
 
 
-def test_the_serial_of_the_zone_only_grows_when_leaders_die(cluster: Cluster) -> None:
-    """Else secondaries would keep what is old (RFC 1982, RFC 1996)."""
+def test_zone_serial_never_decreases_across_failovers(cluster: Cluster) -> None:
+    """Otherwise secondaries would keep outdated data (RFC 1982, RFC 1996)."""
 
-    def moved(node: Node, port: int) -> int:
-        """Change something there; the serial that its DNS tells then."""
+    def change(node: Node, port: int) -> int:
+        """Change an instance through the node and return the serial that its DNS then reports."""
         fields = {"ports": {"http": port}, "ttl": None}
         eventually(lambda: node.register("web", "web-0", "10.0.0.1", **fields).status in (200, 201), what="a write")
         return node.serial()
 
-    told = [0]
+    serials = [0]
     for turn in range(3):
         leader = cluster.leader()
-        told.append(moved(leader, 8000 + turn))
+        serials.append(change(leader, 8000 + turn))
         leader.kill()
         eventually(lambda leader=leader: cluster.leader() is not leader, what="another leader")
-        told.append(moved(cluster.leader(), 9000 + turn))
-        told.append(leader.restart().serial())
-        assert told == sorted(told)
-        assert told[-2] > told[-3] > told[-4]
+        serials.append(change(cluster.leader(), 9000 + turn))
+        serials.append(leader.restart().serial())
+        assert serials == sorted(serials)
+        assert serials[-2] > serials[-3] > serials[-4]
 
 
-def test_who_comes_back_is_not_ready_before_it_has_what_it_missed(cluster: Cluster) -> None:
-    leader, away = cluster.leader(), cluster.followers()[0]
-    away.kill()
-    for _ in range(60):  # a log that takes many messages
+def test_restarted_node_is_not_ready_until_it_has_caught_up(cluster: Cluster) -> None:
+    """The node must compare with the leader's commit index, because its own never exceeds its log."""
+    leader, follower = cluster.leader(), cluster.followers()[0]
+    follower.kill()
+    for _ in range(60):  # a log that needs many messages to replicate
         eventually(lambda: leader.request("PUT", "kv/ballast", bytes(400_000)).status == 200, what="a write")
     eventually(lambda: leader.register("web", "new", "10.0.0.1", ttl=None).status in (200, 201), what="a write")
-    assert away.restart().query("web.default").addresses == ["10.0.0.1"]
+    assert follower.restart().query("web.default").addresses == ["10.0.0.1"]

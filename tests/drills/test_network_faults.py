@@ -1,4 +1,4 @@
-"""Networks that lose, reset, unplug, narrow, delay, double and reorder, under real processes on hosts of their own."""
+"""Packet loss, resets, link failures, low bandwidth, delay, duplication and reordering between real nodes."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from harness.cluster.nodes import Cluster, Node, eventually
 from harness.cluster.requirements import require_root, require_tool
 from harness.cluster.switch import SwitchedHosts
 
-Say = Callable[[str], None]
+PrintResult = Callable[[str], None]
 Fault = Callable[[Hosts, int], AbstractContextManager[None]]
 
 
 @contextmanager
 def loss(network: Hosts, leader: int) -> Iterator[None]:
-    """A tenth of all packets between hosts."""
+    """Drop 10 % of the packets between hosts."""
     network.drop_packets(10)
     try:
         yield
@@ -32,8 +32,8 @@ def loss(network: Hosts, leader: int) -> Iterator[None]:
 
 
 @contextmanager
-def no_cable(network: Hosts, leader: int) -> Iterator[None]:
-    """The leader's host is reached by nobody, its clients included."""
+def link_down(network: Hosts, leader: int) -> Iterator[None]:
+    """Make the leader's host unreachable, for clients too."""
     network.unplug(leader)
     try:
         yield
@@ -43,7 +43,7 @@ def no_cable(network: Hosts, leader: int) -> Iterator[None]:
 
 @contextmanager
 def resets(network: Hosts, leader: int) -> Iterator[None]:
-    """A firewall answers for the leader."""
+    """Reset the leader's Raft connections, as a firewall would."""
     network.reset_connections(leader, RAFT_PORT)
     try:
         yield
@@ -52,8 +52,8 @@ def resets(network: Hosts, leader: int) -> Iterator[None]:
 
 
 @contextmanager
-def narrow_link(network: Hosts, leader: int) -> Iterator[None]:
-    """A follower at the end of a thin line."""
+def low_bandwidth(network: Hosts, leader: int) -> Iterator[None]:
+    """Limit the bandwidth to one follower."""
     follower = (leader + 1) % network.count
     network.limit_bandwidth(follower, "512kbit")
     try:
@@ -63,8 +63,8 @@ def narrow_link(network: Hosts, leader: int) -> Iterator[None]:
 
 
 @contextmanager
-def small_packets(network: Hosts, leader: int) -> Iterator[None]:
-    """Large packets to a follower vanish, on connections that began when they did not."""
+def small_mtu(network: Hosts, leader: int) -> Iterator[None]:
+    """Silently drop large packets to one follower, on connections that were opened with a larger MTU."""
     follower = (leader + 1) % network.count
     network.set_mtu(follower, 600)
     try:
@@ -74,7 +74,7 @@ def small_packets(network: Hosts, leader: int) -> Iterator[None]:
 
 
 @pytest.fixture(scope="module")
-def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Hosts, Cluster]]:
+def networked_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Hosts, Cluster]]:
     require_root()
     require_tool("ip", "iproute2")
     require_tool("nft", "nftables")
@@ -91,25 +91,27 @@ def long(fault: Fault) -> Any:
 
 
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize("fault", [loss, no_cable, long(resets), long(narrow_link), long(small_packets)])
-async def test_promises_are_kept_over(fault: Fault, scene: tuple[Hosts, Cluster], print_result: Say) -> None:
-    network, cluster = scene
+@pytest.mark.parametrize("fault", [loss, link_down, long(resets), long(low_bandwidth), long(small_mtu)])
+async def test_guarantees_hold_under(
+    fault: Fault, networked_cluster: tuple[Hosts, Cluster], print_result: PrintResult
+) -> None:
+    network, cluster = networked_cluster
     leader = await asyncio.to_thread(cluster.leader, 30)
-    promises = GuaranteeChecker(cluster)
+    checker = GuaranteeChecker(cluster)
     large = random.randbytes(40_000)
-    async with promises.checking():
+    async with checker.checking():
         with fault(network, cluster.nodes.index(leader)):
-            meanwhile = await promises.wait_for_writes(20)
-            put = await asyncio.to_thread(_put_elsewhere, cluster, leader.id, large)
-            await promises.wait_for_writes(20)
-            follows = [] if fault in (no_cable, resets) else cluster.nodes
-            for node in follows:
+            during_s = await checker.wait_for_writes(20)
+            status = await asyncio.to_thread(_put_elsewhere, cluster, leader.id, large)
+            await checker.wait_for_writes(20)
+            connected = [] if fault in (link_down, resets) else cluster.nodes
+            for node in connected:
                 await asyncio.to_thread(_wait_for, node, large)
-        afterwards = await promises.wait_for_writes(20)
+        after_s = await checker.wait_for_writes(20)
     for node in cluster:
         await asyncio.to_thread(_wait_for, node, large)
     print_result(
-        f"{fault.__name__}: a write after {meanwhile:.2f} s, a large one {put}, after its end {afterwards:.2f} s"
+        f"{fault.__name__}: a write after {during_s:.2f} s (large write: {status}); after healing: {after_s:.2f} s"
     )
 
 
@@ -123,20 +125,20 @@ def _put_elsewhere(cluster: Cluster, leader: str, value: bytes) -> int:
         status = node.request("PUT", "kv/large", value, timeout_s=15).status
         if status in (200, 201):
             return status
-    pytest.fail("no large write in ten attempts")
+    pytest.fail("the large write failed ten times")
 
 
 @pytest.fixture
-def far_apart(tmp_path: Path) -> Iterator[Cluster]:
-    """Nodes whose frames to each other take 2 to 18 ms, overtake each other, come twice or not at all."""
+def lossy_cluster(tmp_path: Path) -> Iterator[Cluster]:
+    """Run nodes whose frames to each other take 2 to 18 ms and may be reordered, duplicated or lost."""
     require_root()
     require_tool("ip", "iproute2")
     network = SwitchedHosts(3, ["--delay", "0.01", "--jitter", "0.008", "--loss", "0.02", "--doubled", "0.05"])
     try:
         try:
             network.create()
-        except OSError as problem:
-            pytest.skip(f"this kernel cannot do it: {problem}")
+        except OSError as error:
+            pytest.skip(f"cannot create the switched network: {error}")
         with network.inside():
             cluster = cluster_on(network, tmp_path)
             try:
@@ -148,15 +150,15 @@ def far_apart(tmp_path: Path) -> Iterator[Cluster]:
 
 
 @pytest.mark.timeout(180)
-async def test_promises_are_kept_where_frames_are_late_lost_doubled_and_overtake(
-    far_apart: Cluster, print_result: Say
+async def test_guarantees_hold_when_frames_are_delayed_lost_duplicated_and_reordered(
+    lossy_cluster: Cluster, print_result: PrintResult
 ) -> None:
-    promises = GuaranteeChecker(far_apart)
-    async with promises.checking():
-        first = await promises.wait_for_writes(40)
-        victim = await asyncio.to_thread(far_apart.leader, 30)
+    checker = GuaranteeChecker(lossy_cluster)
+    async with checker.checking():
+        first = await checker.wait_for_writes(40)
+        victim = await asyncio.to_thread(lossy_cluster.leader, 30)
         await asyncio.to_thread(victim.kill_node_process)
-        gap = await promises.wait_for_writes(40)
+        gap = await checker.wait_for_writes(40)
     print_result(
-        f"2 to 18 ms, 2 % lost, 5 % doubled: a write after {first:.2f} s, with the leader killed after {gap:.2f} s"
+        f"2 to 18 ms, 2 % lost, 5 % duplicated: a write after {first:.2f} s, with the leader killed after {gap:.2f} s"
     )

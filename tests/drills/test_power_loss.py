@@ -1,7 +1,7 @@
-"""Power is lost on all hosts at once: only what was fsynced is there afterwards.
+"""All hosts lose power at once, so only fsynced data survives.
 
-The data directories lie on an ext4 file system inside a file on tmpfs. The nodes are frozen, the file is copied
-while mounted (what the kernel had not written back is missing from the copy) and the cluster goes on from the copy.
+The data directories are on an ext4 image on tmpfs. The nodes are frozen and the image is copied while it is mounted, so
+the copy lacks whatever the kernel had not written back. The cluster then restarts from the copy.
 """
 
 from __future__ import annotations
@@ -19,35 +19,35 @@ import pytest
 from discovery.drill.workload import Writers, running, session
 from harness.cluster.nodes import Cluster
 
-Say = Callable[[str], None]
+PrintResult = Callable[[str], None]
 
 
 @contextmanager
-def mounted(image: Path, point: Path) -> Iterator[Path]:
-    point.mkdir()
-    subprocess.run(["mount", "-o", "loop,commit=600", image, point], check=True)
+def mounted(image: Path, mount_point: Path) -> Iterator[Path]:
+    mount_point.mkdir()
+    subprocess.run(["mount", "-o", "loop,commit=600", image, mount_point], check=True)
     try:
-        yield point
+        yield mount_point
     finally:
-        subprocess.run(["umount", "--lazy", point], check=True)
+        subprocess.run(["umount", "--lazy", mount_point], check=True)
 
 
 @contextmanager
-def ram(point: Path, megabytes: int) -> Iterator[Path]:
-    point.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={megabytes}m", "tmpfs", point], check=True)
+def ram(mount_point: Path, megabytes: int) -> Iterator[Path]:
+    mount_point.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={megabytes}m", "tmpfs", mount_point], check=True)
     try:
-        yield point
+        yield mount_point
     finally:
-        subprocess.run(["umount", "--lazy", point], check=True)
+        subprocess.run(["umount", "--lazy", mount_point], check=True)
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("rounds", [1, pytest.param(10, marks=pytest.mark.long)])
-async def test_acknowledged_writes_survive_a_loss_of_power(
+async def test_acknowledged_writes_survive_power_loss(
     tmp_path: Path,
     rounds: int,
-    print_result: Say,
+    print_result: PrintResult,
     require_root: Callable[[], None],
     require_tool: Callable[[str, str], str],
 ) -> None:
@@ -57,7 +57,7 @@ async def test_acknowledged_writes_survive_a_loss_of_power(
     with ram(tmp_path / "ram", 512) as memory:
         for number in range(rounds):
             counts.append(await _lose_power(memory, tmp_path / f"round{number}"))
-    print_result(f"{sum(counts)} acknowledged writes over {rounds} losses of power, none lost")
+    print_result(f"{sum(counts)} acknowledged writes over {rounds} power losses, none lost")
 
 
 async def _lose_power(memory: Path, folder: Path) -> int:
@@ -74,7 +74,7 @@ async def _lose_power(memory: Path, folder: Path) -> int:
             async with session() as http, running(writers.run(http)):
                 deadline = asyncio.get_running_loop().time() + 60
                 while len(writers.acknowledged()) < 400:
-                    assert asyncio.get_running_loop().time() < deadline, "the cluster acknowledges too little"
+                    assert asyncio.get_running_loop().time() < deadline, "too few writes were acknowledged"
                     await asyncio.sleep(0.05)
                 for node in cluster:
                     node.signal_processes(signal.SIGSTOP)

@@ -1,7 +1,7 @@
 """1,000 clients at the leader and 1,000 at a follower read a service of 1,000 instances without pause.
 
 Half of the instances are registered through the Consul API.
-Meanwhile instances of that service with a TTL of 3 s live and die. ``STORM_SECONDS`` shortens each storm.
+Meanwhile, instances of that service with a 3 s TTL send heartbeats or expire. ``STORM_SECONDS`` shortens each storm.
 """
 
 from __future__ import annotations
@@ -207,10 +207,10 @@ def test_read_storm_causes_no_election_and_no_wrong_expiry(
         heartbeats, expiries = pool.map(keep_alive, nodes, ids, ends), pool.map(let_expire, nodes, ends)
         results = list(zip(("leader", "follower"), uvloop.run(storm(nodes, api)), heartbeats, expiries, strict=True))
     for role, counts, heartbeat_s, expiry_s in results:
-        answered, deferred = sum(one.answered for one in counts), sum(one.deferred for one in counts)
+        answered, deferred = sum(count.answered for count in counts), sum(count.deferred for count in counts)
         worst = f"slowest heartbeat {heartbeat_s:.2f} s, latest expiry {expiry_s:.2f} s"
         print_result(f"{api}, {role}: {answered} reads, {deferred} deferred, {worst}")
         assert answered
-        assert not {one.error for one in counts if one.failed}
+        assert not {count.error for count in counts if count.failed}
         assert 0 < expiry_s <= TTL_S + 1
     assert terms(populated) == before

@@ -22,10 +22,10 @@ OLD_DATA = Path(__file__).parents[1] / "data/before-members"
 
 
 def recover(node: Node, *options: str, code: int = 0) -> str:
-    line = [*COMMAND, "recover", "--data-dir", str(node.data), *options]
-    done = subprocess.run(line, input="y\n", capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == code, done.stdout + done.stderr
-    return done.stdout + done.stderr
+    argv = [*COMMAND, "recover", "--data-dir", str(node.data), *options]
+    result = subprocess.run(argv, input="y\n", capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == code, result.stdout + result.stderr
+    return result.stdout + result.stderr
 
 
 def view(node: Node) -> dict:
@@ -56,8 +56,8 @@ def add(member: Node, node: Node) -> None:
 @contextlib.contextmanager
 def running_client(cluster: Cluster) -> Iterator[None]:
     servers = [f"--server={url}" for url in cluster.urls]
-    line = [*COMMAND, "run", "web", "--address", "10.0.0.7", *servers, "--", "sleep", "600"]
-    with subprocess.Popen(line) as client:
+    argv = [*COMMAND, "run", "web", "--address", "10.0.0.7", *servers, "--", "sleep", "600"]
+    with subprocess.Popen(argv) as client:
         try:
             yield
         finally:

@@ -1,4 +1,4 @@
-"""Every recipe of docs/recovery.md, step by step, on real processes with a live client and an edge."""
+"""Every procedure of docs/recovery.md, step by step, on real processes with a live client and an edge."""
 
 from __future__ import annotations
 
@@ -27,21 +27,21 @@ KEYS = 40
 
 
 def discovery(*arguments: str, server: str = "", code: int = 0) -> str:
-    """Run ``discovery …`` as the page says; what it printed."""
-    line = [sys.executable, "-P", "-m", "discovery", *arguments]
+    """Run a ``discovery`` command and return its output."""
+    argv = [sys.executable, "-P", "-m", "discovery", *arguments]
     env = {"DISCOVERY_SERVER": server, "PATH": "/usr/bin:/bin"}
-    done = subprocess.run(line, env=env, capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == code, done.stdout + done.stderr
-    return done.stdout + done.stderr
+    result = subprocess.run(argv, env=env, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == code, result.stdout + result.stderr
+    return result.stdout + result.stderr
 
 
-def wait_for_status(node: Node, verdict: str, code: int = 0) -> str:
-    """Repeat ``status`` until it gives a verdict. Nodes and their workers notice a change at different times."""
+def wait_for_status(node: Node, summary: str, code: int = 0) -> str:
+    """Repeat ``status`` until its summary matches. Nodes and their workers notice a change at different times."""
     deadline = time.monotonic() + 60
     while True:
         try:
             output = discovery("status", server=node.url, code=code)
-            assert output.splitlines()[-1].startswith(verdict), output
+            assert output.splitlines()[-1].startswith(summary), output
         except AssertionError:
             if time.monotonic() > deadline:
                 raise
@@ -50,7 +50,7 @@ def wait_for_status(node: Node, verdict: str, code: int = 0) -> str:
 
 
 def fill(node: Node) -> None:
-    """Some of everything."""
+    """Register two instances and write some keys."""
     assert node.register("web", "web-0", "10.0.0.7", ttl=600, ports={"http": 8080}).status == 201
     assert node.register("db", "db-0", "10.0.0.8", ttl=None).status == 201
     for number in range(KEYS):
@@ -58,7 +58,7 @@ def fill(node: Node) -> None:
 
 
 def assert_filled(node: Node) -> None:
-    """What :func:`fill` wrote is there, over HTTP and DNS."""
+    """Check over HTTP and DNS that the node has what :func:`fill` wrote."""
     items = node.request("GET", "kv/k?prefix=true&consistency=strong").json()["items"]
     assert len(items) == KEYS
     eventually(lambda: node.query("web.default").addresses == ["10.0.0.7"], what="web-0 in DNS")
@@ -72,7 +72,7 @@ def history(node: Node) -> tuple[str, int]:
 
 
 def members(node: Node) -> dict[str, bool]:
-    """Who is alive, as a node sees it."""
+    """Return whether each member is alive, according to this node."""
     return {member["id"]: member["alive"] for member in node.request("GET", "cluster").json()["members"]}
 
 
@@ -96,35 +96,35 @@ def cluster(cluster: Cluster, tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-def test_a_minority_lost_comes_back_by_itself(cluster: Cluster) -> None:
-    lost, living = cluster["n3"], cluster["n1"]
+def test_lost_minority_rejoins_on_its_own(cluster: Cluster) -> None:
+    lost, survivor = cluster["n3"], cluster["n1"]
     lost.kill()
     cluster.leader()
-    fill(living)
-    eventually(lambda: not members(living)["n3"], what="the others' notice")
-    assert "problem  n3 is away" in wait_for_status(living, "works, but needs a hand: 2 problems", code=1)
+    fill(survivor)
+    eventually(lambda: not members(survivor)["n3"], what="n1 to report n3 as down")
+    assert "problem  n3 is away" in wait_for_status(survivor, "works, but needs a hand: 2 problems", code=1)
     lost.restart()
     assert_filled(lost)
-    eventually(lambda: all(members(living).values()), what="all of them back")
-    advice = re.findall(r"(?m)^advice .*", wait_for_status(living, "healthy"))
+    eventually(lambda: all(members(survivor).values()), what="all members to be alive")
+    advice = re.findall(r"(?m)^advice .*", wait_for_status(survivor, "healthy"))
     assert all("for a write to its disk" in line for line in advice)  # a loaded host may have slow syncs
 
 
-def test_a_minority_lost_with_its_disk_is_refused_and_does_no_harm(cluster: Cluster) -> None:
+def test_wiped_node_is_refused_and_does_no_harm(cluster: Cluster) -> None:
     fill(cluster["n1"])
     lost = cluster["n3"]
     lost.kill()
     wipe(lost)
     lost.start()
-    eventually(lambda: "which must add this node first" in lost.log(), what="the wiped node's word")
-    eventually(lambda: "n3 lost its data directory" in cluster["n1"].log(), what="the others' word")
+    eventually(lambda: "which must add this node first" in lost.log(), what="the wiped node's log message")
+    eventually(lambda: "n3 lost its data directory" in cluster["n1"].log(), what="n1's log message")
     assert lost.request("GET", "/readyz").status == 503
     assert lost.request("PUT", "kv/mine", b"1").status == 503
     assert_filled(cluster["n1"])
     assert cluster["n2"].request("PUT", "kv/more", b"1").status == 200
 
 
-def test_a_minority_lost_with_its_disk_is_removed_and_added_again(cluster: Cluster) -> None:
+def test_wiped_node_is_removed_and_added_again(cluster: Cluster) -> None:
     fill(cluster["n1"])
     lost = cluster["n3"]
     lost.kill()
@@ -137,14 +137,14 @@ def test_a_minority_lost_with_its_disk_is_removed_and_added_again(cluster: Clust
     lost.wait_ready()
     assert_filled(lost)
     cluster["n1"].kill()
-    eventually(lambda: lost.request("PUT", "kv/more", b"1").status == 200, what="a write with the new one's vote")
+    eventually(lambda: lost.request("PUT", "kv/more", b"1").status == 200, what="a write that needs the new member")
 
 
-def test_a_majority_lost_leaves_the_survivors_state_for_a_new_cluster(cluster: Cluster, tmp_path: Path) -> None:
+def test_lost_majority_is_rebuilt_from_a_stale_backup_of_the_survivor(cluster: Cluster, tmp_path: Path) -> None:
     fill(cluster["n1"])
     survivor = cluster["n1"]
     for node in (cluster["n2"], cluster["n3"]):
-        eventually(lambda node=node: history(node) == history(survivor), what="all in step")
+        eventually(lambda node=node: history(node) == history(survivor), what="all nodes to catch up")
         node.kill()
         wipe(node)
     assert survivor.request("PUT", "kv/late", b"1").status in (503, 504)
@@ -240,11 +240,11 @@ def test_forced_restore_rolls_back_a_running_cluster(tmp_path: Path) -> None:
             assert json.loads(watch.readlines()[-1])["reason"] == "history"
             for server in (*cluster, edge):
                 eventually(lambda server=server: STEP <= (server.serial() - serial) % 2**32 < 2**31, what="the serial")
-                assert server.ask("mistake.default").rcode == "NXDOMAIN"
+                assert server.query("mistake.default").rcode == "NXDOMAIN"
                 assert_filled(server)
 
 
-def test_all_lost_comes_back_from_a_backup(single: Node, tmp_path: Path) -> None:
+def test_all_lost_restores_a_backup_into_a_new_node(single: Node, tmp_path: Path) -> None:
     fill(single)
     lease = single.request("GET", "namespaces/default/services/web/instances/web-0").json()["lease"]["id"]
     file = tmp_path / "daily.snapshot"
@@ -255,45 +255,45 @@ def test_all_lost_comes_back_from_a_backup(single: Node, tmp_path: Path) -> None
     single.kill()
     wipe(single)
     single.start().wait_ready()
-    shown = json.loads(discovery("snapshot", "inspect", str(file), "--json"))
-    assert shown["counts"]["keys"] == KEYS
+    info = json.loads(discovery("snapshot", "inspect", str(file), "--json"))
+    assert info["counts"]["keys"] == KEYS
     eventually(lambda: single.request("GET", CLIENT_PATH).status == 200, what="the client in the empty cluster")
     assert "--force" in discovery("snapshot", "restore", str(file), server=single.url, code=1)
-    said = discovery("snapshot", "restore", str(file), "--force", server=single.url)
-    assert f"restored revision {shown['revision']} of history {before[0]}" in said
+    output = discovery("snapshot", "restore", str(file), "--force", server=single.url)
+    assert f"restored revision {info['revision']} of history {before[0]}" in output
     after = history(single)
     assert after[0] != before[0]
     assert after[1] >= before[1] - 1 + STEP
-    assert (single.serial() - serial) % 2**32 < 2**31, "secondaries see a serial that grew (RFC 1982)"
+    assert (single.serial() - serial) % 2**32 < 2**31, "secondaries must see an increased serial (RFC 1982)"
     assert_filled(single)
     assert single.request("GET", "kv/after").status == 404
-    beat = f"namespaces/default/services/web/instances/web-0/heartbeat?lease={lease}"
-    assert single.request("PUT", beat).json() == {"ttl": 600, "remaining": 600}
+    heartbeat = f"namespaces/default/services/web/instances/web-0/heartbeat?lease={lease}"
+    assert single.request("PUT", heartbeat).json() == {"ttl": 600, "remaining": 600}
     single.kill()
     single.restart()
     assert_filled(single)
 
 
-def test_a_wrong_peer_list_is_mended_before_the_founding_and_harmless_after(tmp_path: Path) -> None:
+def test_wrong_peer_list_is_fixable_before_bootstrap_and_ignored_after(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
-    right = {node.id: node.raft for node in cluster}
-    cluster["n1"].peers = {**right, "n2": "127.0.0.1:1"}
-    cluster["n2"].peers = {**right, "n4": "127.0.0.1:2"}
+    correct = {node.id: node.raft for node in cluster}
+    cluster["n1"].peers = {**correct, "n2": "127.0.0.1:1"}
+    cluster["n2"].peers = {**correct, "n4": "127.0.0.1:2"}
     try:
         for node in cluster:
             node.start()
-        eventually(lambda: "n4" in cluster["n2"].log(), what="n2's word of what it waits for")
+        eventually(lambda: "n4" in cluster["n2"].log(), what="n2 to log the missing peer")
         assert all(node.request("GET", "/readyz").status == 503 for node in cluster)
         for node in (cluster["n1"], cluster["n2"]):
             node.kill()
-            node.peers = right
+            node.peers = correct
             node.start()
         for node in cluster:
             node.wait_ready()
         fill(cluster["n1"])
         with live_site(tmp_path, cluster.nodes):
             cluster["n3"].kill()
-            cluster["n3"].peers = {**right, "n2": "127.0.0.1:3"}
+            cluster["n3"].peers = {**correct, "n2": "127.0.0.1:3"}
             cluster["n3"].restart()
             assert "--peer differs from the stored members" in cluster["n3"].log()
             assert_filled(cluster["n3"])
@@ -301,7 +301,7 @@ def test_a_wrong_peer_list_is_mended_before_the_founding_and_harmless_after(tmp_
         cluster.close()
 
 
-def test_a_damaged_log_stops_one_node_and_a_copy_of_its_directory_brings_it_back(cluster: Cluster) -> None:
+def test_corrupt_log_stops_one_node_and_a_directory_copy_restores_it(cluster: Cluster) -> None:
     fill(cluster["n1"])
     damaged = cluster["n3"]
     damaged.kill()
@@ -310,20 +310,20 @@ def test_a_damaged_log_stops_one_node_and_a_copy_of_its_directory_brings_it_back
     log = damage(damaged)
     damaged.start()
     assert damaged.wait_exit() == 1
-    said = damaged.log()
-    assert log.name in said
-    assert "offset" in said
-    assert "Way out" in said
+    output = damaged.log()
+    assert log.name in output
+    assert "offset" in output
+    assert "Way out" in output
     assert cluster["n2"].request("PUT", "kv/meanwhile", b"1").status == 200
     wipe(damaged)
     copy.rename(damaged.data)
     damaged.restart()
-    eventually(lambda: damaged.request("GET", "kv/meanwhile").status == 200, what="the node in step")
+    eventually(lambda: damaged.request("GET", "kv/meanwhile").status == 200, what="the node to catch up")
     assert_filled(damaged)
 
 
 def damage(node: Node) -> Path:
-    """Change a byte in the middle of the log, where whole batches follow."""
+    """Corrupt a byte in the middle of the log, so that complete batches follow it."""
     log = max((path for path in node.data.rglob("wal-*")), key=lambda path: path.stat().st_size)
     data = bytearray(log.read_bytes())
     data[len(data) // 3] ^= 0xFF
@@ -331,7 +331,7 @@ def damage(node: Node) -> Path:
     return log
 
 
-def test_a_damaged_log_of_a_single_node_is_replaced_by_the_last_backup(single: Node, tmp_path: Path) -> None:
+def test_corrupt_log_of_a_single_node_is_replaced_by_the_last_backup(single: Node, tmp_path: Path) -> None:
     fill(single)
     file = tmp_path / "daily.snapshot"
     discovery("snapshot", "save", str(file), server=single.url)
@@ -339,7 +339,7 @@ def test_a_damaged_log_of_a_single_node_is_replaced_by_the_last_backup(single: N
     damage(single)
     single.start()
     assert single.wait_exit() == 1
-    single.data.rename(tmp_path / "kept for whoever looks into it")
+    single.data.rename(tmp_path / "corrupt data")
     check = ["check-config", "--data-dir", str(single.data), "--restore"]
     assert "cannot restore" in discovery(*check, __file__, code=2)
     discovery(*check, str(file))
@@ -348,16 +348,16 @@ def test_a_damaged_log_of_a_single_node_is_replaced_by_the_last_backup(single: N
 
 
 @contextmanager
-def small_disk(point: Path, megabytes: int) -> Iterator[Path]:
-    point.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={megabytes}m", "tmpfs", point], check=True)
+def small_disk(mount_point: Path, megabytes: int) -> Iterator[Path]:
+    mount_point.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={megabytes}m", "tmpfs", mount_point], check=True)
     try:
-        yield point
+        yield mount_point
     finally:
-        subprocess.run(["umount", "--lazy", point], check=True)
+        subprocess.run(["umount", "--lazy", mount_point], check=True)
 
 
-def test_a_full_disk_loses_nothing_and_goes_on_once_there_is_room(
+def test_full_disk_loses_nothing_and_recovers_after_freeing_space(
     tmp_path: Path, require_root: Callable[[], None]
 ) -> None:
     require_root()
@@ -367,10 +367,10 @@ def test_a_full_disk_loses_nothing_and_goes_on_once_there_is_room(
             node.start().wait_ready()
             fill(node)
             with live_site(tmp_path, [node]):
-                ballast = disk / "somebody else's file"
+                ballast = disk / "unrelated file"
                 acknowledged = fill_up(node, ballast)
                 ballast.unlink()
-                eventually(lambda: goes_on(node), 30, "a write after there is room")
+                eventually(lambda: accepts_writes(node), 30, "a write after freeing space")
             for key, value in acknowledged.items():
                 assert node.request("GET", f"kv/{key}").body == value
             assert_filled(node)
@@ -378,16 +378,16 @@ def test_a_full_disk_loses_nothing_and_goes_on_once_there_is_room(
             node.close()
 
 
-def goes_on(node: Node) -> bool:
-    """Whether it takes writes; one that has stopped is started, as the page says."""
+def accepts_writes(node: Node) -> bool:
+    """Return whether a write succeeds. Restart the node first if it has exited, as docs/recovery.md describes."""
     if node.process is not None and node.process.poll() is not None:
         node.wait_exit()
         node.start()
-    return node.request("PUT", "kv/room", b"1").status == 200
+    return node.request("PUT", "kv/freed", b"1").status == 200
 
 
 def fill_up(node: Node, ballast: Path) -> dict[str, bytes]:
-    """Leave no room on the disk, write until that shows; the writes that were acknowledged."""
+    """Fill the disk and write until a write fails. Return the acknowledged writes."""
     with contextlib.suppress(OSError), ballast.open("wb", buffering=0) as file:
         while True:
             file.write(bytes(4096))

@@ -1,4 +1,4 @@
-"""A restore that is cut off half-way: the cluster is as empty as before, on every node, and takes the next one."""
+"""An interrupted restore leaves every node empty, and the next restore succeeds."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ def backup_of_a_full_cluster(folder: Path) -> bytes:
         return full["n1"].request("GET", "snapshot?consistency=strong").body
 
 
-def begin(node: Node, data: bytes) -> socket.socket:
-    """Send all but the end."""
+def start_upload(node: Node, data: bytes) -> socket.socket:
+    """Send a restore request without its last 100 kB."""
     connection = socket.create_connection((HOST, node.http_port))
     head = f"PUT /api/v1/snapshot HTTP/1.1\r\nHost: {HOST}\r\nContent-Length: {len(data)}\r\n\r\n"
     connection.sendall(head.encode() + data[:-100_000])
@@ -36,34 +36,34 @@ def keys(node: Node) -> int:
     return len(node.request("GET", "kv/?prefix=true&consistency=strong").json()["items"])
 
 
-def test_the_death_of_the_node_that_takes_it_in_leaves_an_empty_cluster(cluster: Cluster, tmp_path: Path) -> None:
+def test_killing_the_node_that_receives_a_restore_leaves_the_cluster_empty(cluster: Cluster, tmp_path: Path) -> None:
     data = backup_of_a_full_cluster(tmp_path / "full")
     leader = cluster.leader()
     others = cluster.followers()
     before = others[0].request("GET", "cluster").json()["history"]
-    with begin(leader, data):
+    with start_upload(leader, data):
         eventually(lambda: log_bytes(others[0]) > len(data) // 2, what="half of the backup in the others' logs")
         leader.kill()
     for node in others:
-        assert eventually(lambda node=node: keys(node) == 0, what="a read of what is left")
+        assert eventually(lambda node=node: keys(node) == 0, what="an empty key space")
         assert node.request("GET", "cluster").json()["history"] == before
     leader.restart()
-    answer = others[1].request("PUT", "snapshot", data)
-    assert answer.status == 200
+    response = others[1].request("PUT", "snapshot", data)
+    assert response.status == 200
     for node in cluster:
-        assert eventually(lambda node=node: keys(node) == KEYS, what="everything on every node")
+        assert eventually(lambda node=node: keys(node) == KEYS, what="all keys on every node")
     for node in cluster:
         node.kill()
     cluster.start()
     assert [keys(node) for node in cluster] == [KEYS] * 3
 
 
-def test_a_large_file_into_a_cluster_that_holds_something_is_told_why(cluster: Cluster, tmp_path: Path) -> None:
+def test_large_restore_into_a_non_empty_cluster_gets_an_explanation(cluster: Cluster, tmp_path: Path) -> None:
     data = backup_of_a_full_cluster(tmp_path / "full")
     node = cluster["n1"]
     assert node.request("PUT", "kv/mine", b"1").status == 200
     connection = http.client.HTTPConnection(HOST, node.http_port, timeout=10)
-    with contextlib.suppress(ConnectionError):  # it answers without reading on
+    with contextlib.suppress(ConnectionError):  # the node responds without reading the rest of the body
         connection.request("PUT", "/api/v1/snapshot", data)
     response = connection.getresponse()
     assert response.status == 409

@@ -1,4 +1,4 @@
-"""Three nodes go from one feature level to the next, one by one, while clients write and ask."""
+"""Three nodes are upgraded one by one to a higher feature level while clients write and query."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ N4 = {"id": "n4", "raft": "127.0.0.1:1", "http": "http://127.0.0.1:1"}
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """All of the older version."""
+    """Run a cluster whose nodes all simulate an older version."""
     cluster = Cluster(tmp_path)
     for node in cluster:
         node.prefix = OLDER
@@ -30,125 +30,128 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 class Client(threading.Thread):
-    """Does one thing at the nodes in turn, without a pause; a node that is being replaced is left out."""
+    """A thread that runs an action on each node in turn, without pausing. It skips the node being upgraded."""
 
-    def __init__(self, cluster: Cluster, once: Callable[[Node, int], None]) -> None:
+    def __init__(self, cluster: Cluster, action: Callable[[Node, int], None]) -> None:
         super().__init__(daemon=True)
-        self.cluster, self.once = cluster, once
-        self.ended = threading.Event()
-        self.away: Node | None = None
-        self.wrong: list[str] = []
+        self.cluster, self.action = cluster, action
+        self.stopped = threading.Event()
+        self.upgrading: Node | None = None
+        self.errors: list[str] = []
         self.done = 0
 
     def run(self) -> None:
         for number in itertools.count():
-            if self.ended.is_set():
+            if self.stopped.is_set():
                 return
             node = self.cluster.nodes[number % len(self.cluster.nodes)]
-            if node is self.away:
+            if node is self.upgrading:
                 continue
             try:
-                self.once(node, number)
+                self.action(node, number)
                 self.done += 1
             except (OSError, http.client.HTTPException, ValueError) as error:
-                if node is not self.away:  # taken away meanwhile
-                    self.wrong.append(f"{node.id}: {error!r}")
+                if node is not self.upgrading:  # the upgrade may have started during the request
+                    self.errors.append(f"{node.id}: {error!r}")
 
 
 class Writes:
-    """What was acknowledged."""
+    """An action that writes a key and records it if the write is acknowledged."""
 
     def __init__(self) -> None:
         self.acknowledged: set[str] = set()
 
     def __call__(self, node: Node, number: int) -> None:
         headers = {"Idempotency-Key": f"w{number}"}
-        answer = node.request("PUT", f"kv/written/{number}", b"x", headers=headers, timeout_s=30)
-        if answer.status == 200:
+        response = node.request("PUT", f"kv/written/{number}", b"x", headers=headers, timeout_s=30)
+        if response.status == 200:
             self.acknowledged.add(f"written/{number}")
-        elif answer.status not in (503, 504):
-            raise ValueError(f"{answer.status} {answer.body!r}")
+        elif response.status not in (503, 504):
+            raise ValueError(f"{response.status} {response.body!r}")
 
 
-def asks(node: Node, _: int) -> None:
-    answer = node.query("web.default", timeout_s=10)
-    if answer.addresses != ["10.1.2.3"]:
-        raise ValueError(str(answer))
+def query_dns(node: Node, _: int) -> None:
+    response = node.query("web.default", timeout_s=10)
+    if response.addresses != ["10.1.2.3"]:
+        raise ValueError(str(response))
 
 
 def level(node: Node) -> int:
-    found: int = node.request("GET", "cluster").json()["level"]
-    return found
+    value: int = node.request("GET", "cluster").json()["level"]
+    return value
 
 
-def replace(node: Node, clients: list[Client]) -> None:
-    """End the older version, start this one on its directory."""
+def upgrade(node: Node, clients: list[Client]) -> None:
+    """Stop the older version and start the current one on its data directory."""
     for client in clients:
-        client.away = node
+        client.upgrading = node
     assert node.terminate() == 0
     node.prefix = ()
     node.start().wait_ready(60)
     for client in clients:
-        client.away = None
+        client.upgrading = None
 
 
 def keys(node: Node) -> set[str]:
-    found: set[str] = set()
+    names: set[str] = set()
     after = ""
     while True:
         page = node.request("GET", f"kv/written/?prefix=true&consistency=strong&limit=5000{after}").json()
-        found |= {item["key"] for item in page["items"]}
+        names |= {item["key"] for item in page["items"]}
         if "next" not in page:
-            return found
+            return names
         after = f"&after={page['next']}"
 
 
-def refused(node: Node, older: list[Node]) -> bool:
-    """Whether a change of members is refused, naming all that hold the level; a new leader hears of them soon."""
-    answer = node.request("POST", "cluster/members", N4, timeout_s=30)
-    assert answer.status in (409, 503, 504), answer.body
-    told = str(answer.json()["detail"])
-    named = all(f"{node.id}, which runs a version that knows {BASE}" in told for node in older)
-    return named and f"needs feature level {MEMBERS}, the cluster is at {BASE}" in told
+def member_change_refused(node: Node, older: list[Node]) -> bool:
+    """Return whether a membership change is refused with an error that names all older nodes.
+
+    A new leader may take a moment to learn their levels.
+    """
+    response = node.request("POST", "cluster/members", N4, timeout_s=30)
+    assert response.status in (409, 503, 504), response.body
+    detail = str(response.json()["detail"])
+    names_all = all(f"{node.id}, which runs a version that knows {BASE}" in detail for node in older)
+    return names_all and f"needs feature level {MEMBERS}, the cluster is at {BASE}" in detail
 
 
-def on_a_network(node: Node) -> HttpResponse:
-    """Register what older versions would take without its networks."""
+def register_with_network(node: Node) -> HttpResponse:
+    """Register an address with a network, which older versions would silently drop."""
     body = {"addresses": ["10.1.2.4", {"address": "10.9.2.4", "network": "blue"}], "ttl": None}
     return node.request("PUT", "namespaces/default/services/db/instances/a", body, timeout_s=30)
 
 
-def kept_off(node: Node) -> bool:
-    """Whether that is refused because some do not know it."""
-    answer = on_a_network(node)
-    assert answer.status in (409, 503, 504), answer.body
-    return f"needs feature level {NETWORKS}, the cluster is at {BASE}" in str(answer.json()["detail"])
+def network_refused(node: Node) -> bool:
+    """Return whether that registration is refused because of the feature level."""
+    response = register_with_network(node)
+    assert response.status in (409, 503, 504), response.body
+    return f"needs feature level {NETWORKS}, the cluster is at {BASE}" in str(response.json()["detail"])
 
 
-def test_nothing_is_lost_and_the_level_rises_with_the_last_node(cluster: Cluster) -> None:
+def test_rolling_upgrade_loses_nothing_and_raises_the_level_after_the_last_node(cluster: Cluster) -> None:
     assert cluster.leader().register("web", "a", address="10.1.2.3", ttl=None).status == 201
     for node in cluster:
-        eventually(lambda node=node: node.ask("web.default").addresses, 30, "the registration everywhere")
+        eventually(lambda node=node: node.query("web.default").addresses, 30, "the registration everywhere")
     writes = Writes()
-    clients = [Client(cluster, writes), Client(cluster, asks)]
+    clients = [Client(cluster, writes), Client(cluster, query_dns)]
     for client in clients:
         client.start()
     older = [*cluster.followers(), cluster.leader()]
     while older:
         assert {level(node) for node in cluster} == {BASE}
-        eventually(lambda: refused(cluster.nodes[0], older), 30, "the refusal of a change of members")
-        eventually(lambda: kept_off(cluster.nodes[0]), 30, "the refusal of an address on a network")
-        replace(older.pop(0), clients)
+        eventually(lambda: member_change_refused(cluster.nodes[0], older), 30, "the refusal of a membership change")
+        eventually(lambda: network_refused(cluster.nodes[0]), 30, "the refusal of an address on a network")
+        upgrade(older.pop(0), clients)
     for node in cluster:
         eventually(lambda node=node: level(node) == LEVEL, 30, f"the new level at {node.id}")
     for client in clients:
-        client.ended.set()
+        client.stopped.set()
         client.join(60)
-        assert client.wrong == []
+        assert client.errors == []
         assert client.done > 0
-    print(f"\n  {len(writes.acknowledged)} writes and {clients[1].done} questions over three replacements")
+    print(f"\n  {len(writes.acknowledged)} writes and {clients[1].done} queries during three upgrades")
     for node in cluster:
         assert writes.acknowledged <= keys(node)
-    assert on_a_network(cluster.nodes[1]).json()["networks"] == [None, "blue"]
+    assert register_with_network(cluster.nodes[1]).json()["networks"] == [None, "blue"]
     assert cluster.nodes[1].request("POST", "cluster/members", N4).status == 200
     assert cluster.nodes[2].request("DELETE", "cluster/members/n4").status == 204

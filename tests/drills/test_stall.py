@@ -1,4 +1,4 @@
-"""100,000 instances that live: nobody is evicted, and no heartbeat waits long for its turn."""
+"""With 100,000 live instances, none is evicted and no heartbeat is delayed for long."""
 
 from __future__ import annotations
 
@@ -15,43 +15,43 @@ from discovery.drill.workload import session
 from harness.bench.cpu import CpuUsage
 from harness.cluster.nodes import Cluster
 
-Say = Callable[[str], None]
+PrintResult = Callable[[str], None]
 COUNT, BATCH = 100_000, 100
 TTL_S = 45.0
-PERIOD_S = 10.0  # each instance beats once in it: 10,000 heartbeats a second
+PERIOD_S = 10.0  # one heartbeat per instance and period: 10,000 per second
 SPAN_S = 30.0
 CHANGES_PER_S = 50
 WAIT_S_MAX = 0.5  # ten times the goal
 
 
-class Beats:
-    """Heartbeats of a fleet in batches at a steady rate over all nodes, and how long each took to be answered."""
+class HeartbeatSender:
+    """Sends batch heartbeats for a fleet at a steady rate to all nodes, and records their latencies."""
 
     def __init__(self, http: aiohttp.ClientSession, urls: list[str], fleet: ExpiringGroup) -> None:
-        self.waits: list[float] = []
+        self.latencies: list[float] = []
         self.missing = 0
         self._http, self._urls, self._fleet = http, urls, fleet
 
     async def run(self, span_s: float) -> None:
-        began, per_s = time.monotonic(), COUNT / BATCH / PERIOD_S
+        started, per_s = time.monotonic(), COUNT / BATCH / PERIOD_S
         async with asyncio.TaskGroup() as tasks:
             for number in range(round(span_s * per_s)):
-                tasks.create_task(self._beat(number))
-                await asyncio.sleep(max(0.0, began + number / per_s - time.monotonic()))
+                tasks.create_task(self._send_batch(number))
+                await asyncio.sleep(max(0.0, started + number / per_s - time.monotonic()))
 
-    async def _beat(self, number: int) -> None:
+    async def _send_batch(self, number: int) -> None:
         first = number * BATCH % COUNT
-        names = [["default", *self._fleet.instance(one)[:2]] for one in range(first, first + BATCH)]
+        names = [["default", *self._fleet.instance(index)[:2]] for index in range(first, first + BATCH)]
         sent = time.monotonic()
         url = f"{self._urls[number % len(self._urls)]}/api/v1/heartbeats"
         async with self._http.post(url, json={"instances": names}) as response:
-            answer = await response.json()
-        self.waits.append(time.monotonic() - sent)
-        self.missing += len(answer["missing"])
+            body = await response.json()
+        self.latencies.append(time.monotonic() - sent)
+        self.missing += len(body["missing"])
 
 
 async def change(http: aiohttp.ClientSession, url: str, fleet: ExpiringGroup) -> None:
-    """Instances get other tags, again and again, until cancelled."""
+    """Keep changing the tags of instances until cancelled."""
     number = 0
     while True:
         service, instance, address = fleet.instance(number % COUNT)
@@ -63,33 +63,36 @@ async def change(http: aiohttp.ClientSession, url: str, fleet: ExpiringGroup) ->
         await asyncio.sleep(1 / CHANGES_PER_S)
 
 
-async def own_stalls(longest: list[float]) -> None:
-    """How long this process itself did not get to run: no wait below can be told from that."""
+async def own_stalls(stalls: list[float]) -> None:
+    """Record the stalls of this process, which cannot be distinguished from server latency."""
     while True:
-        began = time.monotonic()
+        started = time.monotonic()
         await asyncio.sleep(0.002)
-        longest.append(time.monotonic() - began - 0.002)
+        stalls.append(time.monotonic() - started - 0.002)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-async def test_no_heartbeat_waits_long_at_100_000_instances(cluster: Cluster, print_result: Say) -> None:
+async def test_heartbeat_latency_stays_low_with_100_000_instances(cluster: Cluster, print_result: PrintResult) -> None:
     fleet = ExpiringGroup(cluster.urls, COUNT, TTL_S, "default", "many", "cluster.local")
     leader = await asyncio.to_thread(cluster.leader)
-    own: list[float] = []
+    client_stalls: list[float] = []
     async with session() as http:
         await fleet.register(http)
         await fleet.heartbeat(http)
-        beats, usage, began = Beats(http, cluster.urls, fleet), CpuUsage(cluster), time.monotonic()
-        others = [asyncio.create_task(change(http, leader.url, fleet)), asyncio.create_task(own_stalls(own))]
-        await beats.run(SPAN_S)
-        took = time.monotonic() - began
-        for task in others:
+        sender, usage, started = HeartbeatSender(http, cluster.urls, fleet), CpuUsage(cluster), time.monotonic()
+        background = [
+            asyncio.create_task(change(http, leader.url, fleet)),
+            asyncio.create_task(own_stalls(client_stalls)),
+        ]
+        await sender.run(SPAN_S)
+        elapsed_s = time.monotonic() - started
+        for task in background:
             task.cancel()
-    shares = {node.id: usage.node_s(node.id) / took for node in cluster}
-    print_result(f"{COUNT} instances, {CHANGES_PER_S} changes/s: {BATCH} heartbeats waited {distribution(beats.waits)}")
+    shares = {node.id: usage.node_s(node.id) / elapsed_s for node in cluster}
+    print_result(f"{COUNT} instances, {CHANGES_PER_S} changes/s: batch latency {distribution(sender.latencies)}")
     print_result(
-        f"the client itself stood still {distribution(own)}; busiest node process {max(shares.values()):.0%} of a core"
+        f"client stalls {distribution(client_stalls)}; busiest node process {max(shares.values()):.0%} of a core"
     )
-    assert beats.missing == 0, "living instances were evicted"
-    assert max(beats.waits) <= WAIT_S_MAX
+    assert sender.missing == 0, "live instances were evicted"
+    assert max(sender.latencies) <= WAIT_S_MAX

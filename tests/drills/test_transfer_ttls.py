@@ -78,8 +78,8 @@ def test_repeated_transfers_evict_only_the_dead_instance(cluster: Cluster) -> No
     node.register("web", "live", "10.0.0.2", ttl=4)
 
     def transfer_and_resolve() -> bool:
-        answer = node.request("POST", "heartbeats", {"instances": [["default", "web", "live"]]})
-        assert answer.json()["missing"] == []
+        response = node.request("POST", "heartbeats", {"instances": [["default", "web", "live"]]})
+        assert response.json()["missing"] == []
         command(node, cluster.followers()[0])
         return eventually(lambda: node.query("web.default").addresses == ["10.0.0.2"], 1)  # a timeout is retried
 

@@ -1,6 +1,6 @@
-"""Five thousand who follow one service on one node: how soon all hear of a change, and what it costs.
+"""5,000 clients follow one service on one node: how fast a change reaches them, and what that costs.
 
-The goal is 250 ms for 99 of 100 on a quiet machine with two cores; the bound here is ten times that.
+The goal is a p99 of 250 ms on an idle two-core machine. The test allows ten times that.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ LOOP_STALL_MS = 50
 def node(tmp_path: Path) -> Iterator[Node]:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard < COUNT + 2_000:
-        pytest.skip(f"a process may have only {hard} files here")
+        pytest.skip(f"the open file limit of {hard} is too low")
     resource.setrlimit(resource.RLIMIT_NOFILE, (COUNT + 2_000, hard))
     node = Node("n1", tmp_path)
     try:
@@ -43,23 +43,23 @@ def node(tmp_path: Path) -> Iterator[Node]:
 
 
 class Load:
-    """The process with all the clients."""
+    """The process that runs all clients. Call it to send a command."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
 
-    def __call__(self, word: str, value: object) -> Any:
+    def __call__(self, command: str, value: object) -> Any:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        self._process.stdin.write(f"{word} {value}\n")
+        self._process.stdin.write(f"{command} {value}\n")
         self._process.stdin.flush()
         return json.loads(self._process.stdout.readline())
 
 
 @contextmanager
 def load(node: Node, kind: str) -> Iterator[Load]:
-    line = [sys.executable, "-m", "harness.bench.watch_load", str(node.http_port), str(COUNT), "web", kind]
-    with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    argv = [sys.executable, "-m", "harness.bench.watch_load", str(node.http_port), str(COUNT), "web", kind]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield Load(process)
         finally:
@@ -67,14 +67,14 @@ def load(node: Node, kind: str) -> Iterator[Load]:
 
 
 class Heartbeats:
-    """Somebody else, who renews a lease all the time: how long that takes while a change is told, milliseconds."""
+    """Another client that keeps renewing a lease. It records its latencies in milliseconds while ``measuring``."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
-        self.took: list[float] = []
-        self.told = False
+        self.latencies_ms: list[float] = []
+        self.measuring = False
 
     def __enter__(self) -> Heartbeats:
         assert self._node.register("other", "o", "10.0.0.1", ttl=60).status == 201
@@ -87,57 +87,63 @@ class Heartbeats:
 
     def _run(self) -> None:
         while not self._stopped.wait(0.002):
-            begun, told = time.monotonic(), self.told
-            answer = self._node.request("PUT", "namespaces/default/services/other/instances/o/heartbeat", timeout_s=30)
-            assert answer.status == 200
-            if told:
-                self.took.append((time.monotonic() - begun) * 1000)
+            started, measuring = time.monotonic(), self.measuring
+            response = self._node.request(
+                "PUT", "namespaces/default/services/other/instances/o/heartbeat", timeout_s=30
+            )
+            assert response.status == 200
+            if measuring:
+                self.latencies_ms.append((time.monotonic() - started) * 1000)
 
 
 def followers(node: Node) -> int:
     text = node.request("GET", "/metrics").body.decode()
-    found = re.search(r"^discovery_http_followers (\S+)$", text, re.M)
-    return int(float(found[1])) if found else 0
+    match = re.search(r"^discovery_http_followers (\S+)$", text, re.M)
+    return int(float(match[1])) if match else 0
 
 
 def memory(node: Node) -> int:
-    """Resident bytes of the node process."""
+    """Return the resident bytes of the node process."""
     status = (Path("/proc") / str(node.node_process()) / "status").read_text()
     return int(re.findall(r"VmRSS:\s+(\d+) kB", status)[0]) * 1024
 
 
-def change(node: Node, mark: str) -> int:
-    answer = node.register("web", mark, "10.0.0.7", ttl=None)
-    assert answer.status == 201
-    return int(answer.json()["revision"])
+def change(node: Node, marker: str) -> int:
+    response = node.register("web", marker, "10.0.0.7", ttl=None)
+    assert response.status == 201
+    return int(response.json()["revision"])
 
 
 @pytest.mark.parametrize("kind", ["watch", "blocking", "consul"])
-def test_five_thousand_hear_of_a_change_soon(node: Node, kind: str, print_result: Callable[[str], None]) -> None:
+def test_change_reaches_5000_clients_quickly(node: Node, kind: str, print_result: Callable[[str], None]) -> None:
     index = change(node, "first")
     before = memory(node)
-    with load(node, kind) as tell:
-        tell("connect", index)
-        eventually(lambda: followers(node) == COUNT, 60, "all who follow")
-        each = (memory(node) - before) // COUNT
-        rounds, used = [], cpu_s(node.node_process())
-        with Heartbeats(node) as others:
+    with load(node, kind) as send_command:
+        send_command("connect", index)
+        eventually(lambda: followers(node) == COUNT, 60, "all clients to connect")
+        bytes_each = (memory(node) - before) // COUNT
+        rounds, cpu_used_s = [], cpu_s(node.node_process())
+        with Heartbeats(node) as heartbeats:
             for number in range(5):
-                mark = f"mark-{number}"
-                tell("expect", mark)
-                others.told, begun = True, time.monotonic()
-                change(node, mark)
-                rounds.append(tell("measure", begun))
-                others.told = False
-                eventually(lambda: followers(node) == COUNT, 60, "all who follow again")
-        used = (cpu_s(node.node_process()) - used) / len(rounds)
-    best = {name: min(one[name] for one in rounds) for name in ("p50", "p99")}
+                marker = f"mark-{number}"
+                send_command("expect", marker)
+                heartbeats.measuring, started = True, time.monotonic()
+                change(node, marker)
+                rounds.append(send_command("measure", started))
+                heartbeats.measuring = False
+                eventually(lambda: followers(node) == COUNT, 60, "all clients to wait again")
+        cpu_used_s = (cpu_s(node.node_process()) - cpu_used_s) / len(rounds)
+    best = {name: min(result[name] for result in rounds) for name in ("p50", "p99")}
     print_result(
-        f"{COUNT:,} by {kind}, best of {len(rounds)}: p50 {best['p50']} ms, p99 {best['p99']} ms (worst of all: "
-        f"{max(one['max'] for one in rounds)} ms); {each / 1024:.1f} KiB each; {used * 1000:.0f} ms of CPU a change; "
-        f"heartbeats of others meanwhile: {max(others.took, default=0):.0f} ms at worst of {len(others.took)}"
+        f"{COUNT:,} {kind} clients, best of {len(rounds)}: p50 {best['p50']} ms, p99 {best['p99']} ms "
+        f"(maximum {max(result['max'] for result in rounds)} ms); {bytes_each / 1024:.1f} KiB each; "
+        f"{cpu_used_s * 1000:.0f} ms of CPU per change; slowest of {len(heartbeats.latencies_ms)} concurrent "
+        f"heartbeats: {max(heartbeats.latencies_ms, default=0):.0f} ms"
     )
-    assert all((one["count"], one["lost"]) == (COUNT, 0) for one in rounds)
+    assert all((result["count"], result["lost"]) == (COUNT, 0) for result in rounds)
     assert best["p99"] < GOAL_MS * 10
-    assert each < BYTES_EACH_MAX
-    assert not others.took or sorted(others.took)[len(others.took) // 2] < LOOP_STALL_MS * 10
+    assert bytes_each < BYTES_EACH_MAX
+    assert (
+        not heartbeats.latencies_ms
+        or sorted(heartbeats.latencies_ms)[len(heartbeats.latencies_ms) // 2] < LOOP_STALL_MS * 10
+    )

@@ -1,7 +1,7 @@
-"""Watches while nodes are killed, end in order and come back: no gap, nothing twice, nothing out of order.
+"""Watches have no gaps, duplicates or reordering while nodes are killed, stopped and restarted.
 
-The clients hop between the nodes; one reads slowly, one sleeps until what it missed is compacted. The judge is
-``tests/harness/checkers/watches.py``.
+The clients switch between nodes. Some read slowly, and one pauses until the changes it missed are compacted.
+``tests/harness/checkers/watches.py`` checks their events.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ BURST = 128
 
 
 class Writers:
-    """Threads that change things at any node, and do not mind what comes of it."""
+    """Threads that make random changes on random nodes and ignore errors."""
 
     def __init__(self, cluster: Cluster, count: int) -> None:
         self._cluster = cluster
@@ -48,23 +48,23 @@ class Writers:
             thread.join(30)
 
     def _run(self, seed: int) -> None:
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         while not self._stopped.wait(0.01):
             with contextlib.suppress(OSError, http.client.HTTPException, AssertionError):
-                self._write(chance, chance.choice(self._cluster.nodes))
+                self._write(rng, rng.choice(self._cluster.nodes))
 
-    def _write(self, chance: random.Random, node: Node) -> None:
-        key, id, service = f"k/{chance.randrange(9)}", f"i{chance.randrange(6)}", chance.choice(["web", "db"])
-        match chance.randrange(6):
+    def _write(self, rng: random.Random, node: Node) -> None:
+        key, id, service = f"k/{rng.randrange(9)}", f"i{rng.randrange(6)}", rng.choice(["web", "db"])
+        match rng.randrange(6):
             case 0:
-                node.request("PUT", f"kv/{key}", b"v" * chance.randrange(200), timeout_s=2)
+                node.request("PUT", f"kv/{key}", b"v" * rng.randrange(200), timeout_s=2)
             case 1:
                 node.request("DELETE", f"kv/{key}?prefix=true", timeout_s=2)
             case 2:
                 ops = [{"put": {"key": f"k/{number}", "value_base64": ""}} for number in range(5)]
                 node.request("POST", "txn", {"then": ops}, timeout_s=2)
             case 3 | 4:
-                body = {"address": "10.0.0.7", "weight": chance.randrange(99), "ttl": chance.choice([1, 60, None])}
+                body = {"address": "10.0.0.7", "weight": rng.randrange(99), "ttl": rng.choice([1, 60, None])}
                 node.request("PUT", f"namespaces/default/services/{service}/instances/{id}", body, timeout_s=2)
             case _:
                 node.request("DELETE", f"namespaces/default/services/{service}/instances/{id}", timeout_s=2)
@@ -72,8 +72,8 @@ class Writers:
 
 @pytest.fixture
 def clients(cluster: Cluster) -> Iterator[list[tuple[WatchClient, dict[str, str]]]]:
-    """Those who watch, each with what."""
-    made = [
+    """Run watch clients, and yield each with its query."""
+    watchers = [
         (WatchClient(cluster.urls, CATALOG, 1), CATALOG),
         (WatchClient(cluster.urls, CATALOG, 2, sse=True, stay_s=3), CATALOG),
         (WatchClient(cluster.urls, WEB, 3, stay_s=30), WEB),
@@ -82,43 +82,45 @@ def clients(cluster: Cluster) -> Iterator[list[tuple[WatchClient, dict[str, str]
         (WatchClient(cluster.urls, SOME_KEYS, 6, slow=True, stay_s=3), SOME_KEYS),
         (WatchClient(cluster.urls, ALL_KEYS, 7, stay_s=3), ALL_KEYS),
     ]
-    for client, _ in made:
+    for client, _ in watchers:
         client.start()
-    yield made
-    for client, _ in made:
+    yield watchers
+    for client, _ in watchers:
         with contextlib.suppress(AssertionError):
             client.stop()
 
 
 def compact(node: Node) -> None:
-    """Write until everything that was is compacted."""
+    """Write until all earlier changes are compacted."""
     for _ in range(limits.CHANGE_LOG_CHANGES_MAX // BURST + 8):
         ops = [{"put": {"key": f"burst/{number}", "value_base64": ""}} for number in range(BURST)]
         eventually(lambda ops=ops: node.request("POST", "txn", {"then": ops}).status == 200, 60, "a large write")
 
 
-def still(node: Node, nodes: int) -> bool:
-    """Whether the catalog no longer changes by itself: brief leases have ended, every node has announced itself."""
-    found = node.request("GET", "instances?limit=10000&consistency=strong").json().get("instances", [])
-    brief = any(one["lease"] and one["lease"]["ttl"] == 1 for one in found)
-    return not brief and sum(one["namespace"] == "system" for one in found) >= nodes
+def is_stable(node: Node, nodes: int) -> bool:
+    """Return whether the catalog has stopped changing: short leases have expired and all nodes have registered."""
+    instances = node.request("GET", "instances?limit=10000&consistency=strong").json().get("instances", [])
+    has_short_lease = any(instance["lease"] and instance["lease"]["ttl"] == 1 for instance in instances)
+    return not has_short_lease and sum(instance["namespace"] == "system" for instance in instances) >= nodes
 
 
 def settle(cluster: Cluster, clients: list[tuple[WatchClient, dict[str, str]]]) -> None:
-    """Let everybody see the last change of all, and compare what each has come to with what there is."""
+    """Wait until all clients have seen a final change, then compare their states with the registry."""
     node = cluster.leader()
-    eventually(lambda: still(node, len(cluster.running)), 60, "a catalog at rest")
+    eventually(lambda: is_stable(node, len(cluster.running)), 60, "a stable catalog")
     eventually(lambda: node.register("web", "last", "10.0.0.9", ttl=None).status in (200, 201), 60, "a last instance")
     eventually(lambda: node.request("PUT", "kv/k/last", b"last").status == 200, 60, "a last key")
     for client, query in clients:
-        thing = ("key", "k/last") if "key_prefix" in query else ("instance", "default", "web", "last")
-        revision = eventually(lambda query=query: read_current_state(node, query), 60, "a strong read")[thing]
+        resource = ("key", "k/last") if "key_prefix" in query else ("instance", "default", "web", "last")
+        revision = eventually(lambda query=query: read_current_state(node, query), 60, "a strong read")[resource]
 
-        def seen(client: WatchClient = client, thing: tuple[str, ...] = thing, revision: int = revision) -> bool:
+        def has_seen(
+            client: WatchClient = client, resource: tuple[str, ...] = resource, revision: int = revision
+        ) -> bool:
             client.check()
-            return client.checker.synced and client.checker.resources.get(thing, {}).get("revision") == revision
+            return client.checker.synced and client.checker.resources.get(resource, {}).get("revision") == revision
 
-        eventually(seen, 60, f"the last change, seen by {client.name}")
+        eventually(has_seen, 60, f"the last change, seen by {client.name}")
     for client, query in clients:
         client.stop()
         client.checker.assert_matches(
@@ -126,7 +128,7 @@ def settle(cluster: Cluster, clients: list[tuple[WatchClient, dict[str, str]]]) 
         )
 
 
-def test_nobody_misses_a_change_over_kills_ends_and_compaction(
+def test_watches_miss_no_change_across_kills_shutdowns_and_compaction(
     cluster: Cluster, clients: list[tuple[WatchClient, dict[str, str]]], print_result: Callable[[str], None]
 ) -> None:
     sleeper = WatchClient(cluster.urls, CATALOG, 8)
@@ -142,31 +144,32 @@ def test_nobody_misses_a_change_over_kills_ends_and_compaction(
         leader.restart()
         other.kill_node_process()
         third = next(node for node in cluster if node is not leader and node is not other)
-        eventually(lambda: other.request("GET", "/readyz").status == 200, 30, "the killed node's return")
+        eventually(lambda: other.request("GET", "/readyz").status == 200, 30, "the killed node to become ready")
         third.terminate()
         third.restart()
-    again = WatchClient(cluster.urls, CATALOG, 9)
-    again.checker = sleeper.checker
-    again.resume = True
-    again.start()
-    settle(cluster, [*clients, (again, CATALOG)])
-    assert again.compacted, "what it slept through was compacted"
-    judges = [client.checker for client, _ in clients]
-    ends = [reason for judge in judges for reason in judge.ends]
+    resumed = WatchClient(cluster.urls, CATALOG, 9)
+    resumed.checker = sleeper.checker
+    resumed.resume = True
+    resumed.start()
+    settle(cluster, [*clients, (resumed, CATALOG)])
+    assert resumed.compacted, "the changes that it missed must have been compacted"
+    checkers = [client.checker for client, _ in clients]
+    ends = [reason for checker in checkers for reason in checker.ends]
     print_result(
-        f"{sum(judge.changes for judge in judges):,} changes told over {sum(judge.connections for judge in judges)} "
-        f"connections, {sum(judge.restarts for judge in judges)} begun anew, ends {sorted(set(ends))}"
+        f"{sum(checker.changes for checker in checkers):,} changes delivered over "
+        f"{sum(checker.connections for checker in checkers)} "
+        f"connections, {sum(checker.restarts for checker in checkers)} full restarts, end reasons {sorted(set(ends))}"
     )
-    assert sum(judge.connections for judge in judges) > 20
+    assert sum(checker.connections for checker in checkers) > 20
 
 
-def test_nobody_misses_a_change_at_an_edge(
+def test_watches_at_an_edge_miss_no_change(
     cluster: Cluster, tmp_path: Path, print_result: Callable[[str], None]
 ) -> None:
-    """Leader and followed node are killed; the edge sleeps until what it missed is compacted, and dies."""
+    """Kill the leader and the followed node, pause the edge until its position is compacted, then kill it."""
     with running_edge(tmp_path, cluster.urls) as edge:
-        places = [([edge.url], CATALOG), ([edge.url], ALL_KEYS), ([edge.url, *cluster.urls], SOME_KEYS)]
-        clients = [(WatchClient(urls, query, seed, stay_s=5), query) for seed, (urls, query) in enumerate(places)]
+        targets = [([edge.url], CATALOG), ([edge.url], ALL_KEYS), ([edge.url, *cluster.urls], SOME_KEYS)]
+        clients = [(WatchClient(urls, query, seed, stay_s=5), query) for seed, (urls, query) in enumerate(targets)]
         for client, _ in clients:
             client.start()
         with Writers(cluster, 2):
@@ -174,36 +177,34 @@ def test_nobody_misses_a_change_at_an_edge(
             for choose in (cluster.leader, lambda: edge.followed_node(cluster)):
                 node = eventually(choose, 30, "a node to kill")
                 node.kill()
-                eventually(
-                    lambda node=node: edge.followed_url() not in ("", node.url), 30, "another one that is followed"
-                )
+                eventually(lambda node=node: edge.followed_url() not in ("", node.url), 30, "the edge to switch nodes")
                 node.restart()
-            node = eventually(lambda: edge.followed_node(cluster), 30, "whom it follows")
+            node = eventually(lambda: edge.followed_node(cluster), 30, "the followed node")
             edge.signal_processes(signal.SIGSTOP)
-            node.kill()  # else the sockets may hold all that it is to miss
+            node.kill()  # otherwise the socket buffers may hold all the changes that the edge should miss
             node.restart()
             compact(cluster.leader(30))
             edge.signal_processes(signal.SIGCONT)
-            eventually(lambda: edge.full_syncs() > 1, 60, "the state anew")
+            eventually(lambda: edge.full_syncs() > 1, 60, "a second full sync")
             edge.kill_node_process()
         settle(cluster, clients)
-    judges = [client.checker for client, _ in clients]
-    print_result(f"{sum(judge.changes for judge in judges):,} changes told by an edge, none missed")
-    assert any(client.compacted for client, _ in clients), "watchers too were sent away when it read the state anew"
+    checkers = [client.checker for client, _ in clients]
+    print_result(f"{sum(checker.changes for checker in checkers):,} changes delivered by an edge, none missed")
+    assert any(client.compacted for client, _ in clients), "watchers must get 410 after the edge's full sync"
 
 
 @pytest.mark.long
-def test_nobody_misses_a_change_over_many_faults(
+def test_watches_miss_no_change_across_many_random_faults(
     cluster: Cluster, clients: list[tuple[WatchClient, dict[str, str]]], print_result: Callable[[str], None]
 ) -> None:
-    chance = random.Random(1)
-    until = time.monotonic() + 90
+    rng = random.Random(1)
+    deadline = time.monotonic() + 90
     rounds = 0
     with Writers(cluster, 3):
-        while time.monotonic() < until:
+        while time.monotonic() < deadline:
             rounds += 1
-            node = chance.choice(cluster.nodes)
-            match chance.randrange(4):
+            node = rng.choice(cluster.nodes)
+            match rng.randrange(4):
                 case 0:
                     node.kill()
                     node.restart()
@@ -212,9 +213,11 @@ def test_nobody_misses_a_change_over_many_faults(
                     node.restart()
                 case 2:
                     node.kill_node_process()
-                    eventually(lambda node=node: node.request("GET", "/readyz").status == 200, 60, "its return")
+                    eventually(
+                        lambda node=node: node.request("GET", "/readyz").status == 200, 60, "the node to become ready"
+                    )
                 case _:
                     compact(cluster.leader(30))
     settle(cluster, clients)
-    judges = [client.checker for client, _ in clients]
-    print_result(f"{rounds} faults, {sum(judge.changes for judge in judges):,} changes told")
+    checkers = [client.checker for client, _ in clients]
+    print_result(f"{rounds} faults, {sum(checker.changes for checker in checkers):,} changes delivered")

@@ -1,4 +1,4 @@
-"""Three real nodes: founding, registering anywhere, resolving everywhere, and failover under kill -9."""
+"""Three real nodes: bootstrap, registration on any node, resolution on all nodes, and failover after kill -9."""
 
 from __future__ import annotations
 
@@ -20,49 +20,49 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def own_cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """A cluster for a test that breaks it."""
+    """Run a separate cluster for a test that breaks it."""
     with running_cluster(tmp_path) as cluster:
         yield cluster
 
 
-def everywhere(cluster: Cluster, name: str, addresses: list[str], timeout_s: float = 30.0) -> None:
+def wait_until_resolved(cluster: Cluster, name: str, addresses: list[str], timeout_s: float = 30.0) -> None:
     for node in cluster.running:
-        eventually(lambda node=node: node.ask(name).addresses == addresses, timeout_s, f"{name} at {node.id}")
+        eventually(lambda node=node: node.query(name).addresses == addresses, timeout_s, f"{name} at {node.id}")
 
 
-def test_all_nodes_know_the_same_cluster(cluster: Cluster) -> None:
-    seen = [node.request("GET", "cluster").json() for node in cluster]
-    assert {one["node"] for one in seen} == {"n1", "n2", "n3"}
-    assert len({one["history"] for one in seen}) == 1
-    assert all([member["id"] for member in one["members"]] == ["n1", "n2", "n3"] for one in seen)
+def test_all_nodes_report_the_same_cluster(cluster: Cluster) -> None:
+    views = [node.request("GET", "cluster").json() for node in cluster]
+    assert {view["node"] for view in views} == {"n1", "n2", "n3"}
+    assert len({view["history"] for view in views}) == 1
+    assert all([member["id"] for member in view["members"]] == ["n1", "n2", "n3"] for view in views)
     assert cluster.leader() in cluster.nodes
 
 
 @pytest.mark.parametrize("id", ["n1", "n2", "n3"])
-def test_any_node_takes_a_registration_and_all_resolve_it(cluster: Cluster, id: str) -> None:
-    answer = cluster[id].register(f"from-{id}", "a", "10.0.0.1", ttl=None)
-    assert answer.status == 201
+def test_registration_on_any_node_resolves_on_all(cluster: Cluster, id: str) -> None:
+    response = cluster[id].register(f"from-{id}", "a", "10.0.0.1", ttl=None)
+    assert response.status == 201
     assert cluster[id].query(f"from-{id}.default").addresses == ["10.0.0.1"]
-    everywhere(cluster, f"from-{id}.default", ["10.0.0.1"])
+    wait_until_resolved(cluster, f"from-{id}.default", ["10.0.0.1"])
 
 
 @pytest.mark.parametrize("id", ["n1", "n2", "n3"])
 def test_visible_cluster_waits_for_the_dns_of_every_node(cluster: Cluster, id: str) -> None:
     path = f"namespaces/default/services/seen-{id}/instances/a?visible=cluster"
-    answer = cluster[id].request("PUT", path, {"address": "10.0.0.2", "ttl": None})
-    assert (answer.status, answer.headers["x-registry-visible"]) == (201, "true")
+    response = cluster[id].request("PUT", path, {"address": "10.0.0.2", "ttl": None})
+    assert (response.status, response.headers["x-registry-visible"]) == (201, "true")
     assert [node.query(f"seen-{id}.default").addresses for node in cluster] == [["10.0.0.2"]] * 3
 
 
-def test_a_heartbeat_at_any_node_keeps_an_instance(cluster: Cluster) -> None:
+def test_heartbeat_on_any_node_keeps_an_instance_alive(cluster: Cluster) -> None:
     cluster["n1"].register("roaming", "a", "10.0.0.3", ttl=3)
     for round in range(50):
         node = cluster.nodes[round % 3]
         path = "namespaces/default/services/roaming/instances/a/heartbeat"
-        told = eventually(lambda node=node, path=path: {node.request("PUT", path).status} - {503}, what="a leader")
-        assert told == {200}
+        statuses = eventually(lambda node=node, path=path: {node.request("PUT", path).status} - {503}, what="a leader")
+        assert statuses == {200}
         time.sleep(0.1)
-    everywhere(cluster, "roaming.default", ["10.0.0.3"])
+    wait_until_resolved(cluster, "roaming.default", ["10.0.0.3"])
     eventually(lambda: all(n.query("roaming.default").rcode == "NXDOMAIN" for n in cluster), 30, "the eviction")
 
 
@@ -75,51 +75,54 @@ def test_strong_reads_see_what_another_node_acknowledged(cluster: Cluster) -> No
 
 def test_every_node_is_in_the_system_service(cluster: Cluster) -> None:
     for id in ("n1", "n2", "n3"):
-        everywhere(cluster, f"{id}.discovery.system", ["127.0.0.1"], 30)
+        wait_until_resolved(cluster, f"{id}.discovery.system", ["127.0.0.1"], 30)
 
 
-def writes_again(nodes: list[Node], key: str, timeout_s: float = 30.0) -> float:
-    """Seconds until some of ``nodes`` acknowledges a write."""
-    began = time.monotonic()
+def seconds_until_write(nodes: list[Node], key: str, timeout_s: float = 30.0) -> float:
+    """Return the seconds until one of ``nodes`` acknowledges a write."""
+    started = time.monotonic()
     eventually(lambda: any(node.request("PUT", f"kv/{key}", b"1").status == 200 for node in nodes), timeout_s)
-    return time.monotonic() - began
+    return time.monotonic() - started
 
 
-def test_when_the_leader_is_killed_the_others_go_on_and_nothing_is_lost(own_cluster: Cluster) -> None:
+def test_leader_kill_loses_nothing_and_writes_resume(own_cluster: Cluster) -> None:
     leader = own_cluster.leader()
     assert leader.register("web", "a", "10.0.0.1", ttl=None).status == 201
     assert leader.request("PUT", "kv/acknowledged", b"yes").status == 200
     leader.kill()
-    rest = own_cluster.running
-    gap = writes_again(rest, "after")
+    survivors = own_cluster.running
+    gap = seconds_until_write(survivors, "after")
     assert gap < 10.0  # the distribution is measured by the drill, on a quiet machine
     assert own_cluster.leader() is not leader
-    for node in rest:
+    for node in survivors:
         assert node.query("web.default").addresses == ["10.0.0.1"]
         assert node.request("GET", "kv/acknowledged?consistency=strong").body == b"yes"
-        for written in ("kv/named", "namespaces/default/services/named"):
-            answer = node.request("PUT", f"{written}?visible=cluster", {})
-            assert (answer.headers["x-registry-visible"], answer.headers["x-registry-missing"]) == ("true", leader.id)
+        for path in ("kv/named", "namespaces/default/services/named"):
+            response = node.request("PUT", f"{path}?visible=cluster", {})
+            assert (response.headers["x-registry-visible"], response.headers["x-registry-missing"]) == (
+                "true",
+                leader.id,
+            )
     leader.restart()
     assert leader.query("web.default").addresses == ["10.0.0.1"]
     assert leader.request("GET", "kv/after?consistency=strong").body == b"1"
 
 
-def test_a_living_instance_is_not_evicted_by_a_failover(own_cluster: Cluster) -> None:
+def test_failover_does_not_evict_a_live_instance(own_cluster: Cluster) -> None:
     leader = own_cluster.leader()
     follower = own_cluster.followers()[0]
     follower.register("lively", "a", "10.0.0.1", ttl=3)
     leader.kill()
-    beat = "namespaces/default/services/lively/instances/a/heartbeat"
+    heartbeat_path = "namespaces/default/services/lively/instances/a/heartbeat"
     for _ in range(30):
         assert follower.query("lively.default").addresses == ["10.0.0.1"]
-        follower.request("PUT", beat, timeout_s=5)
+        follower.request("PUT", heartbeat_path, timeout_s=5)
         time.sleep(0.1)
     events = follower.request("GET", "events?namespace=default&service=lively").json()["events"]
     assert [event["kind"] for event in events] == ["registered"]
 
 
-def test_after_kill_9_of_all_nodes_every_acknowledged_write_is_there(own_cluster: Cluster) -> None:
+def test_acknowledged_writes_survive_kill_9_of_all_nodes(own_cluster: Cluster) -> None:
     for number, node in enumerate(own_cluster):
         assert node.request("PUT", f"kv/all/{number}", b"1").status == 200
     for node in own_cluster:
@@ -129,43 +132,43 @@ def test_after_kill_9_of_all_nodes_every_acknowledged_write_is_there(own_cluster
         assert node.request("GET", f"kv/all/{number}?consistency=strong").body == b"1"
 
 
-def test_without_a_majority_writes_are_refused_and_dns_answers_on(own_cluster: Cluster) -> None:
+def test_without_quorum_writes_fail_and_dns_keeps_answering(own_cluster: Cluster) -> None:
     leader = own_cluster.leader()
-    left = own_cluster.followers()[0]
+    survivor = own_cluster.followers()[0]
     leader.register("web", "a", "10.0.0.1", ttl=4)
-    lapsed = time.monotonic() + 5
-    everywhere(own_cluster, "web.default", ["10.0.0.1"])
+    ttl_end = time.monotonic() + 5
+    wait_until_resolved(own_cluster, "web.default", ["10.0.0.1"])
     for node in list(own_cluster.running):
-        if node is not left:
+        if node is not survivor:
             node.kill()
-    answer = left.request("PUT", "kv/refused", b"1", timeout_s=30)
-    assert answer.status in (503, 504)
-    eventually(lambda: time.monotonic() > lapsed, what="the end of its TTL")
-    assert left.query("web.default").addresses == ["10.0.0.1"]
-    assert left.request("GET", "/readyz?for=writes").status == 503
+    response = survivor.request("PUT", "kv/refused", b"1", timeout_s=30)
+    assert response.status in (503, 504)
+    eventually(lambda: time.monotonic() > ttl_end, what="the end of its TTL")
+    assert survivor.query("web.default").addresses == ["10.0.0.1"]
+    assert survivor.request("GET", "/readyz?for=writes").status == 503
 
 
-def test_sigterm_of_the_leader_hands_over_and_writes_go_on(own_cluster: Cluster) -> None:
+def test_sigterm_of_the_leader_transfers_leadership(own_cluster: Cluster) -> None:
     leader = own_cluster.leader()
-    rest = own_cluster.followers()
+    followers = own_cluster.followers()
     assert leader.terminate() == 0
-    assert writes_again(rest, "after") < 10.0
+    assert seconds_until_write(followers, "after") < 10.0
 
 
-def test_a_wiped_node_is_refused_and_the_others_go_on(own_cluster: Cluster) -> None:
+def test_wiped_node_is_refused_and_the_others_keep_working(own_cluster: Cluster) -> None:
     wiped = own_cluster.followers()[0]
     wiped.kill()
     shutil.rmtree(wiped.data)
     wiped.start()
-    eventually(lambda: "not ready yet: waiting for" in wiped.log(), 30, "the wiped node's complaint")
+    eventually(lambda: "not ready yet: waiting for" in wiped.log(), 30, "the wiped node's log message")
     assert own_cluster.leader().request("PUT", "kv/on", b"1").status == 200
-    refused = wiped.request("PUT", "kv/off", b"1")
-    assert (refused.status, refused.headers["content-type"]) == (503, "application/problem+json")
+    response = wiped.request("PUT", "kv/off", b"1")
+    assert (response.status, response.headers["content-type"]) == (503, "application/problem+json")
     assert wiped.output() == ""
     assert wiped.terminate() == 0
 
 
-def test_once_founded_the_list_in_the_data_directory_holds(own_cluster: Cluster) -> None:
+def test_stored_members_override_peer_options_after_bootstrap(own_cluster: Cluster) -> None:
     node = own_cluster.followers()[0]
     assert node.terminate() == 0
     node.peers = {}
@@ -178,7 +181,7 @@ def test_once_founded_the_list_in_the_data_directory_holds(own_cluster: Cluster)
     assert len(node.request("GET", "cluster").json()["members"]) == 3
 
 
-def test_nodes_with_a_secret_found_a_cluster_and_one_with_another_stays_outside(tmp_path: Path) -> None:
+def test_node_with_a_different_raft_secret_cannot_rejoin(tmp_path: Path) -> None:
     secrets = {name: tmp_path / name for name in ("secret", "other")}
     for name, file in secrets.items():
         file.write_text(f"the {name} of this cluster\n")
@@ -187,6 +190,6 @@ def test_nodes_with_a_secret_found_a_cluster_and_one_with_another_stays_outside(
         assert node.terminate() == 0
         node.options = ("--raft-secret-file", str(secrets["other"]))
         node.start()
-        eventually(lambda: "secret" in node.log(), 30, "a word about the secret")
+        eventually(lambda: "secret" in node.log(), 30, "a log message about the secret")
         assert node.output() == ""
         assert cluster.leader().request("PUT", "kv/on", b"1").status == 200

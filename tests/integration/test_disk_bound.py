@@ -1,4 +1,4 @@
-"""Endless change does not fill the disk: the log is cut behind snapshots, and old snapshots go."""
+"""Continuous changes do not fill the disk: the log is truncated after snapshots, and old snapshots are removed."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SMALL = Settings(snapshot_bytes=256 * 1024, window_bytes=256 * 1024, entry_bytes
 
 
 class Machine:
-    """The state machine, with nobody to tell of its changes."""
+    """The state machine, without subscribers."""
 
     def __init__(self) -> None:
         self.store = Store()
@@ -47,12 +47,12 @@ class Machine:
     def install(self, state: Any) -> None:
         self.store = state
 
-    def role(self, *what: object) -> None:
+    def role(self, *arguments: object) -> None:
         pass
 
 
-class Alone:
-    """A cluster of one without sockets; after each pass the directory is measured."""
+class SingleNode:
+    """A single-node cluster without sockets. It measures its directory after every engine pass."""
 
     def __init__(self, folder: Path, settings: Settings, **sizes: int) -> None:
         self.folder = folder
@@ -60,7 +60,7 @@ class Alone:
         self.wal = Wal.open(self.disk, b"salt", **sizes)
         self.snapshots = SnapshotStore(self.disk)
         self.machine = Machine()
-        self.greatest = self.snapshot_greatest = self.answered = 0
+        self.peak = self.snapshot_peak = self.completed = 0
         self.engine = Engine(
             node_id="a",
             peers=(),
@@ -80,7 +80,7 @@ class Alone:
         self.engine.synced()
         for job in output.jobs:
             self._run(job)
-        self.answered += len(output.resolved)
+        self.completed += len(output.resolved)
         self._measure()
 
     def _run(self, job: Job) -> None:
@@ -88,32 +88,32 @@ class Alone:
         self.engine.job_done(job, run_job(job, self.snapshots, self.machine))
         latest = self.snapshots.latest()
         both = latest.size + (0 if before is None else before.size)  # just before the older one was removed
-        self.snapshot_greatest = max(self.snapshot_greatest, latest.size)
-        self.greatest = max(self.greatest, self.size() + both - latest.size)
+        self.snapshot_peak = max(self.snapshot_peak, latest.size)
+        self.peak = max(self.peak, self.size() + both - latest.size)
 
     def _measure(self) -> None:
-        self.greatest = max(self.greatest, self.size())
+        self.peak = max(self.peak, self.size())
 
     def size(self) -> int:
         return sum(entry.stat().st_size for entry in os.scandir(self.folder))
 
     def change(self, commands: list[bytes]) -> None:
-        """Propose, and go on until all are answered."""
-        wanted = self.answered + len(commands)
+        """Propose commands and run until all have completed."""
+        target = self.completed + len(commands)
         for command in commands:
             self.engine.propose(object(), command, time.monotonic() + 60)
-        while self.answered < wanted:
+        while self.completed < target:
             self.step()
 
 
 def churn(count: int, instances: int) -> Iterator[list[bytes]]:
-    """Registrations that differ each time, and every tenth time a removal."""
-    source = random.Random(7)
-    for begin in range(0, count, PER_PASS):
+    """Yield batches of registrations that all differ. Every tenth command is a deregistration."""
+    rng = random.Random(7)
+    for start in range(0, count, PER_PASS):
         commands = []
-        for number in range(begin, min(count, begin + PER_PASS)):
-            which = source.randrange(instances)
-            service, id = f"svc{which % 500}", f"i{which}"
+        for number in range(start, min(count, start + PER_PASS)):
+            target = rng.randrange(instances)
+            service, id = f"svc{target % 500}", f"i{target}"
             if number % 10 == 9:
                 commands.append(encode(Deregister("default", service, id, 0)))
             else:
@@ -135,10 +135,10 @@ def churn(count: int, instances: int) -> Iterator[list[bytes]]:
 
 
 def bound(settings: Settings, retained_bytes: int, segment_bytes: int, snapshot_bytes: int) -> int:
-    """The page's sum (docs/internals/storage.md): what is kept, what gathers until the next snapshot, two snapshots."""
-    gathered = max(settings.snapshot_bytes, snapshot_bytes)
+    """Return the bound of docs/internals/storage.md: retained log, growth until the next snapshot, two snapshots."""
+    growth = max(settings.snapshot_bytes, snapshot_bytes)
     batch = settings.window_bytes + settings.entry_bytes
-    return retained_bytes + gathered + 2 * (segment_bytes + batch) + 2 * snapshot_bytes
+    return retained_bytes + growth + 2 * (segment_bytes + batch) + 2 * snapshot_bytes
 
 
 @pytest.mark.timeout(900)
@@ -152,36 +152,36 @@ def bound(settings: Settings, retained_bytes: int, segment_bytes: int, snapshot_
     ],
     ids=["small sizes", "a million changes"],
 )
-def test_the_data_directory_stays_within_its_bound(
+def test_data_directory_stays_within_its_bound(
     tmp_path, changes, instances, settings, retained_bytes, segment_bytes, capsys, monkeypatch
 ):
     if settings is SMALL:  # otherwise the change log would be most of a snapshot
         monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 200)
         monkeypatch.setattr(limits, "EVENTS_MAX", 100)
     sizes = {"segment_bytes": segment_bytes, "retained_bytes": retained_bytes}
-    node = Alone(tmp_path / "raft", settings, **sizes)
+    node = SingleNode(tmp_path / "raft", settings, **sizes)
     while not node.engine.status().ready:
         node.step()
     node.change([encode(StartHistory("0123456789abcdef"))])
-    began = time.monotonic()
+    started = time.monotonic()
     for commands in churn(changes, instances):
         node.change(commands)
-    most = bound(settings, retained_bytes, segment_bytes, node.snapshot_greatest)
-    sizes_mib = [size / 2**20 for size in (node.wal.bytes_written, node.greatest, most, node.snapshot_greatest)]
+    limit = bound(settings, retained_bytes, segment_bytes, node.snapshot_peak)
+    sizes_mib = [size / 2**20 for size in (node.wal.bytes_written, node.peak, limit, node.snapshot_peak)]
     with capsys.disabled():
         print(
-            f"\n    {changes:,} changes of {instances:,} instances in {time.monotonic() - began:.0f} s: "
-            "{:.1f} MiB of log written; the directory had at most {:.1f} (bound {:.1f}), a snapshot {:.1f}".format(
+            f"\n    {changes:,} changes of {instances:,} instances in {time.monotonic() - started:.0f} s: "
+            "{:.1f} MiB of log written; directory peak {:.1f} (bound {:.1f}), largest snapshot {:.1f}".format(
                 *sizes_mib
             )
         )
-    assert node.wal.bytes_written > 1.2 * most, "too little was written to show anything"
-    assert node.greatest <= most
-    again = Store.load(node.snapshots.latest().chunks())
-    assert again.revision > 0
+    assert node.wal.bytes_written > 1.2 * limit, "too little was written to test the bound"
+    assert node.peak <= limit
+    loaded = Store.load(node.snapshots.latest().chunks())
+    assert loaded.revision > 0
     before = node.machine.store.digest()
     node.disk.close()
-    restarted = Alone(tmp_path / "raft", settings, **sizes)
+    restarted = SingleNode(tmp_path / "raft", settings, **sizes)
     while not restarted.engine.status().ready:
         restarted.step()
     assert restarted.machine.store.digest() == before

@@ -1,4 +1,4 @@
-"""An edge of a real cluster: it answers as the nodes do, through their deaths, and starts without them."""
+"""An edge of a real cluster gives the same answers as the nodes, survives their failures and starts without them."""
 
 from __future__ import annotations
 
@@ -37,50 +37,54 @@ def addresses(edge: Edge) -> set[str]:
     return set(edge.query(WEB).answers)
 
 
-def is_marked(edge: Edge) -> bool:
-    """Whether an answer says that it may be stale (EDE 3, RFC 8914 section 4.4)."""
+def is_marked_stale(edge: Edge) -> bool:
+    """Return whether a DNS response is marked as possibly stale (EDE 3, RFC 8914 section 4.4)."""
     query = dns.message.make_query(f"{WEB}.svc.cluster.local", "A", use_edns=0)
     options = dns.query.udp(query, edge.host, 5, edge.dns_port).options
-    return [one.code for one in options if isinstance(one, dns.edns.EDEOption)] == [3]
+    return [option.code for option in options if isinstance(option, dns.edns.EDEOption)] == [3]
 
 
 def staleness_ms(edge: Edge) -> int:
     return int(edge.request("GET", "instances").headers["x-registry-staleness-ms"])
 
 
-def test_an_edge_answers_as_the_nodes_do(cluster: Cluster, edge: Edge) -> None:
+def test_edge_gives_the_same_answers_as_a_node(cluster: Cluster, edge: Edge) -> None:
     node = cluster.nodes[0]
     assert node.register("web", "web-0", "10.0.0.1", ports={"http": 80}, ttl=60).status == 201
     eventually(lambda: addresses(edge) == {"10.0.0.1"}, 30, "the instance at the edge")
-    for question, kind in (("_http._tcp.web.default", "SRV"), ("web-0.web.default", "A"), ("nobody.default", "A")):
-        assert edge.query(question, kind).answers == node.query(question, kind).answers
-        assert edge.query(question, kind).rcode == node.query(question, kind).rcode
-    shown, own = (one.request("GET", "namespaces/default/services/web/instances").json() for one in (edge, node))
-    for instance in (*shown["instances"], *own["instances"]):
+    for name, kind in (("_http._tcp.web.default", "SRV"), ("web-0.web.default", "A"), ("missing.default", "A")):
+        assert edge.query(name, kind).answers == node.query(name, kind).answers
+        assert edge.query(name, kind).rcode == node.query(name, kind).rcode
+    at_edge, at_node = (
+        server.request("GET", "namespaces/default/services/web/instances").json() for server in (edge, node)
+    )
+    for instance in (*at_edge["instances"], *at_node["instances"]):
         del instance["lease"]["remaining"]
-    assert shown == own
+    assert at_edge == at_node
     assert edge.request("GET", "events").json() == node.request("GET", "events").json()
     assert edge.request("GET", f"resolve?name={WEB}.svc.cluster.local").json()["answers"]
 
 
-def test_a_strong_read_at_an_edge_has_all_that_was_acknowledged(cluster: Cluster, edge: Edge) -> None:
+def test_strong_read_at_an_edge_sees_all_acknowledged_writes(cluster: Cluster, edge: Edge) -> None:
     for number in range(30):
-        written = cluster.nodes[number % 3].request("PUT", "kv/count", str(number).encode())
-        assert written.status == 200
+        response = cluster.nodes[number % 3].request("PUT", "kv/count", str(number).encode())
+        assert response.status == 200
         assert edge.request("GET", "kv/count?consistency=strong").body == str(number).encode()
 
 
-def test_an_edge_names_the_node_that_takes_a_write(cluster: Cluster, edge: Edge) -> None:
-    answer = edge.register("web", "web-0", "10.0.0.1")
-    assert answer.status == 307
-    assert answer.headers["location"] == f"{edge.followed_url()}/api/v1/namespaces/default/services/web/instances/web-0"
+def test_edge_redirects_writes_to_the_followed_node(cluster: Cluster, edge: Edge) -> None:
+    response = edge.register("web", "web-0", "10.0.0.1")
+    assert response.status == 307
+    assert (
+        response.headers["location"] == f"{edge.followed_url()}/api/v1/namespaces/default/services/web/instances/web-0"
+    )
     strong = edge.request("GET", "namespaces/default/services/web/instances?consistency=strong")
     assert strong.json()["instances"] == []
 
 
-def test_an_edge_goes_on_over_every_death(cluster: Cluster, edge: Edge) -> None:
-    """The node that it follows, the leader, all of them; the state is read once."""
-    followed = eventually(lambda: edge.followed_node(cluster), what="whom it follows")
+def test_edge_keeps_serving_through_node_failures(cluster: Cluster, edge: Edge) -> None:
+    """Kill the followed node, then the leader, then all nodes. The edge needs only one full sync."""
+    followed = eventually(lambda: edge.followed_node(cluster), what="the followed node")
     followed.kill()
     eventually(lambda: edge.followed_url() not in ("", followed.url), 30, "another node")
     followed.restart()
@@ -91,81 +95,88 @@ def test_an_edge_goes_on_over_every_death(cluster: Cluster, edge: Edge) -> None:
     eventually(lambda: addresses(edge) == {"10.0.0.1"}, 30, "the instance at the edge")
     for node in cluster.running:
         node.kill()
-    eventually(lambda: is_marked(edge), 30, "the mark of what is stale")
+    eventually(lambda: is_marked_stale(edge), 30, "the stale mark")
     assert addresses(edge) == {"10.0.0.1"}
     assert staleness_ms(edge) >= 2000
     assert edge.request("GET", "/readyz").status == 503
     assert edge.request("GET", "/readyz?for=dns").status == 200
-    refused = edge.register("web", "web-1", "10.0.0.2")
-    assert (refused.status, cluster.nodes[0].url in refused.json()["detail"]) == (503, True)
+    response = edge.register("web", "web-1", "10.0.0.2")
+    assert (response.status, cluster.nodes[0].url in response.json()["detail"]) == (503, True)
     for node in cluster:
         node.start()
     eventually(lambda: other.register("web", "web-1", "10.0.0.2", ttl=None).status == 201, 60, "a registration")
-    eventually(lambda: addresses(edge) == {"10.0.0.1", "10.0.0.2"}, 30, "what is new")
-    eventually(lambda: not is_marked(edge), 30, "answers without the mark")
+    eventually(lambda: addresses(edge) == {"10.0.0.1", "10.0.0.2"}, 30, "the new instance")
+    eventually(lambda: not is_marked_stale(edge), 30, "answers without the mark")
     assert edge.full_syncs() == 1
 
 
-def test_an_edge_follows_by_https_with_a_token(tmp_path: Path) -> None:
-    """It shows the token, believes the authority, and asks its own clients for a token of the cluster."""
-    signer = Authority(tmp_path / "certificates")
-    files = signer.files("n1")
+def test_edge_follows_over_https_with_a_token(tmp_path: Path) -> None:
+    """The edge sends its token, trusts the CA, and requires a token from its own clients."""
+    authority = Authority(tmp_path / "certificates")
+    files = authority.files("n1")
     subject = ca.Subject("n1", addresses=("127.0.0.1",))
-    signer.install(files, ca.issue(signer.pair, subject, 30, time.time()))
+    authority.install(files, ca.issue(authority.pair, subject, 30, time.time()))
     options = ["--http-cert", files.cert, "--http-key", files.key, "--http-anonymous", "none"]
     node = Node("n1", tmp_path / "nodes", options=options)
     try:
         node.start().wait_ready()
-        shown = ["--ca-file", files.ca, "--token-file", str(node.data / "operator-token"), "--http-anonymous", "none"]
-        with running_edge(tmp_path / "edges", [f"https://127.0.0.1:{node.http_port}"], options=shown) as edge:
+        edge_options = [
+            "--ca-file",
+            files.ca,
+            "--token-file",
+            str(node.data / "operator-token"),
+            "--http-anonymous",
+            "none",
+        ]
+        with running_edge(tmp_path / "edges", [f"https://127.0.0.1:{node.http_port}"], options=edge_options) as edge:
             assert edge.query("discovery.system").answers == ("127.0.0.1",)
             assert edge.request("GET", "instances").status == 401
-            own = (edge.data / "operator-token").read_text().strip()
-            assert edge.request("GET", "instances", headers={"Authorization": f"Bearer {own}"}).status == 200
+            token = (edge.data / "operator-token").read_text().strip()
+            assert edge.request("GET", "instances", headers={"Authorization": f"Bearer {token}"}).status == 200
     finally:
         node.close()
 
 
-def test_an_edge_changes_its_version_and_its_options_while_it_answers(tmp_path: Path) -> None:
+def test_edge_keeps_answering_during_upgrade_and_reload(tmp_path: Path) -> None:
     with running_cluster(tmp_path / "nodes", 1) as cluster, running_edge(tmp_path / "edges", cluster.urls) as edge:
         assert cluster.nodes[0].register("web", "web-0", "10.0.0.1", ttl=None).status == 201
         eventually(lambda: addresses(edge) == {"10.0.0.1"}, 30, "the instance at the edge")
         before = {edge.node_process(), *edge.worker_processes()}
         os.kill(edge.supervisor, signal.SIGUSR2)
-        eventually(lambda: "are of the installed version" in edge.log(), 60, "the other version")
+        eventually(lambda: "are of the installed version" in edge.log(), 60, "the upgrade")
         assert addresses(edge) == {"10.0.0.1"}
         assert before.isdisjoint({edge.node_process(), *edge.worker_processes()})
         os.kill(edge.supervisor, signal.SIGHUP)
-        eventually(lambda: "SIGHUP: no option changed" in edge.log(), 30, "the options read again")
+        eventually(lambda: "SIGHUP: no option changed" in edge.log(), 30, "the reload")
 
 
-def test_a_restored_cluster_is_another_history_for_an_edge(tmp_path: Path) -> None:
+def test_edge_switches_history_after_a_restore(tmp_path: Path) -> None:
     with running_cluster(tmp_path / "old", 1) as old:
         assert old.nodes[0].register("web", "web-0", "10.0.0.1", ttl=None).status == 201
         backup = old.nodes[0].request("GET", "snapshot").body
     with running_cluster(tmp_path / "new", 1) as new, running_edge(tmp_path / "edges", new.urls) as edge:
         before = edge.request("GET", "cluster").json()["history"]
         assert eventually(lambda: new.nodes[0].request("PUT", "snapshot", backup).status == 200, 30, "a restore")
-        eventually(lambda: addresses(edge) == {"10.0.0.1"}, 30, "what was restored")
+        eventually(lambda: addresses(edge) == {"10.0.0.1"}, 30, "the restored instance")
         assert edge.request("GET", "cluster").json()["history"] != before
 
 
-def test_an_edge_that_never_heard_of_a_node_says_so(tmp_path: Path) -> None:
+def test_edge_that_never_synced_reports_it(tmp_path: Path) -> None:
     edge = Edge("e1", tmp_path, follow=[f"http://127.0.0.1:{free_port()}"])
     try:
         edge.start()
         eventually(lambda: edge.request("GET", "/healthz").status == 200, 60, "its API")
-        refused = edge.request("GET", "instances")
-        assert (refused.status, "told this edge the state" in refused.json()["detail"]) == (503, True)
+        response = edge.request("GET", "instances")
+        assert (response.status, "told this edge the state" in response.json()["detail"]) == (503, True)
         assert eventually(lambda: edge.query(WEB).rcode, 30, "its DNS port") == "SERVFAIL"
         assert edge.request("GET", "/readyz?for=dns").status == 503
-        eventually(lambda: "waiting for a node that tells the state" in edge.log(), 30, "what it waits for")
+        eventually(lambda: "waiting for a node that tells the state" in edge.log(), 30, "the log message")
         assert edge.terminate() == 0
     finally:
         edge.close()
 
 
-def test_an_edge_refuses_the_data_of_a_node(cluster: Cluster, tmp_path: Path) -> None:
+def test_edge_refuses_the_data_directory_of_a_node(cluster: Cluster, tmp_path: Path) -> None:
     edge = Edge("n1", cluster.nodes[0].folder, follow=cluster.urls)
     cluster.nodes[0].kill()
     try:

@@ -1,4 +1,4 @@
-"""``make run``: the Procfile's own processes, on other ports and with other data, and what it says to try."""
+"""Run ``make run`` with the real Procfile, on other ports and data directories, and try the commands it prints."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ ROOT = Path(__file__).parents[2]
 NAME = "hello.default.svc.cluster.local"
 
 
-def elsewhere(procfile: str, data: Path) -> str:
-    """The Procfile with every port replaced by a free one, everywhere alike, and the data in ``data``."""
+def relocate(procfile: str, data: Path) -> str:
+    """Return the Procfile with each port consistently replaced by a free one, and its data in ``data``."""
     ports = sorted(set(re.findall(r"\b8[0-9]{3}\b", procfile)))
     for port, free in [(port, str(free_port())) for port in ports]:
         procfile = re.sub(rf"\b{port}\b", free, procfile)
@@ -30,11 +30,11 @@ def elsewhere(procfile: str, data: Path) -> str:
 
 
 class Playground:
-    """A running ``make run``; what it writes goes to a file."""
+    """A running ``make run`` whose output goes to a file."""
 
     def __init__(self, folder: Path) -> None:
         procfile, self._output, self.data = folder / "Procfile", folder / "output", folder / "data"
-        procfile.write_text(elsewhere((ROOT / "Procfile").read_text(), self.data))
+        procfile.write_text(relocate((ROOT / "Procfile").read_text(), self.data))
         with self._output.open("wb") as out:
             self.process = subprocess.Popen(
                 ["make", "--no-print-directory", "run", f"PROCFILE={procfile}"],
@@ -44,12 +44,12 @@ class Playground:
     def output(self) -> str:
         return self._output.read_text()
 
-    def said(self, pattern: str, timeout_s: float = 60) -> re.Match[str]:
-        """The first match of ``pattern`` in what it says."""
+    def wait_for(self, pattern: str, timeout_s: float = 60) -> re.Match[str]:
+        """Wait for ``pattern`` in the output and return the first match."""
         return eventually(lambda: re.search(pattern, self.output()), timeout_s, f"{pattern!r} in {self._output}")
 
     def interrupt(self) -> None:
-        """Ctrl-C: SIGINT to the whole foreground group."""
+        """Simulate Ctrl-C by sending SIGINT to the process group."""
         os.killpg(self.process.pid, signal.SIGINT)
 
     def dns_ports(self) -> list[int]:
@@ -65,33 +65,33 @@ def playground(tmp_path: Path) -> Iterator[Playground]:
     playground.process.wait()
 
 
-def test_what_it_prints_works_and_one_end_ends_nothing_else(playground: Playground, require_tool) -> None:
+def test_printed_commands_work_and_killing_one_node_keeps_the_others(playground: Playground, require_tool) -> None:
     require_tool("dig", "bind9-dnsutils")
-    dig = playground.said(r"\| +(dig @[^\n]*)")[1]
-    resolve = playground.said(r"\| +([^\n]*discovery resolve [^\n]*)")[1]
+    dig = playground.wait_for(r"\| +(dig @[^\n]*)")[1]
+    resolve = playground.wait_for(r"\| +([^\n]*discovery resolve [^\n]*)")[1]
     assert _run(dig) == "127.0.0.1\n"
     assert _run(resolve) == f"{NAME}. 5 IN A 127.0.0.1\n"
 
     eventually(lambda: len(playground.dns_ports()) == 3, what="three ready lines")
     pid = int(_run(f"pgrep -o -f 'discovery serve --id n1 --data-dir {playground.data}'"))
     os.kill(pid, signal.SIGKILL)
-    playground.said(r"n1 +\| ended \(SIGKILL\); the others run on")
-    living = [port for port in playground.dns_ports() if _answers(port)]
-    assert len(living) == 2
+    playground.wait_for(r"n1 +\| exited \(SIGKILL\); the other processes keep running")
+    serving = [port for port in playground.dns_ports() if _resolves(port)]
+    assert len(serving) == 2
 
     playground.interrupt()
     playground.process.wait(40)
-    assert re.search(r"n3 +\| ended \(exit code 0\)", playground.output())
+    assert re.search(r"n3 +\| exited \(code 0\)", playground.output())
     assert not alive(pid)
 
 
-def _run(line: str) -> str:
-    done = subprocess.run(shlex.split(line), cwd=ROOT, capture_output=True, text=True, timeout=20, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+def _run(command: str) -> str:
+    result = subprocess.run(shlex.split(command), cwd=ROOT, capture_output=True, text=True, timeout=20, check=False)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
-def _answers(port: int) -> bool:
+def _resolves(port: int) -> bool:
     try:
         return query_dns((HOST, port), NAME, timeout_s=1).addresses == ["127.0.0.1"]
     except OSError:

@@ -1,4 +1,4 @@
-"""One real node, end to end: register, resolve, heartbeat, evict; and what survives the death of its parts."""
+"""One real node end to end: registration, resolution, heartbeats, eviction, and the failure of its processes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import pytest
 
 from harness.cluster.nodes import HOST, Node, eventually
 
-SLACK_S = 0.25  # DESIGN guarantee 4
+SLACK_S = 0.25  # guarantee 4 in docs/guarantees.md
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +30,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 
 @pytest.fixture
 def own_node(tmp_path: Path) -> Iterator[Node]:
-    """A node for a test that breaks it."""
+    """Run a separate node for a test that breaks it."""
     node = Node("n1", tmp_path)
     try:
         yield node.start().wait_ready()
@@ -43,20 +43,20 @@ def heartbeat(node: Node, service: str, id: str) -> int:
     return node.request("PUT", path).status
 
 
-def test_the_ready_line_says_where_everything_is(node: Node) -> None:
+def test_ready_line_lists_all_addresses(node: Node) -> None:
     assert node.output() == f"ready id=n1 http={node.url} dns={HOST}:{node.dns_port} raft={node.raft}\n"
 
 
-def test_when_a_registration_returns_dns_answers_it(node: Node) -> None:
-    answer = node.register("web", "web-0", "10.0.0.7", ports={"http": 8080})
-    assert (answer.status, answer.headers["x-registry-visible"]) == (201, "true")
+def test_registration_resolves_when_its_request_returns(node: Node) -> None:
+    response = node.register("web", "web-0", "10.0.0.7", ports={"http": 8080})
+    assert (response.status, response.headers["x-registry-visible"]) == (201, "true")
     assert node.query("web.default").addresses == ["10.0.0.7"]
     assert node.query("web-0.web.default").addresses == ["10.0.0.7"]
     assert node.query("_http._tcp.web.default", "SRV").answers == ("0 1 8080 web-0.web.default.svc.cluster.local.",)
     assert node.query("web.default", tcp=True).addresses == ["10.0.0.7"]
 
 
-def test_every_one_of_a_hundred_registrations_and_deregistrations_shows_at_once(node: Node) -> None:
+def test_hundred_registrations_and_deregistrations_are_each_visible_immediately(node: Node) -> None:
     for number in range(100):
         assert node.register("many", f"m{number}", f"10.1.0.{number}", ttl=None).status == 201
         assert f"10.1.0.{number}" in node.query(f"m{number}.many.default").addresses
@@ -66,13 +66,13 @@ def test_every_one_of_a_hundred_registrations_and_deregistrations_shows_at_once(
         assert node.query(f"m{number}.many.default").rcode == "NXDOMAIN"
 
 
-def test_what_stops_heartbeating_leaves_dns_after_its_ttl_and_not_before(node: Node) -> None:
+def test_instance_without_heartbeats_leaves_dns_after_its_ttl_and_not_before(node: Node) -> None:
     node.register("mortal", "a", "10.0.0.8", ttl=3)
     last = time.monotonic()
     assert heartbeat(node, "mortal", "a") == 200
     eventually(lambda: node.query("mortal.default").rcode == "NXDOMAIN", 30, "the eviction")
-    lived = time.monotonic() - last
-    assert 3.0 <= lived <= 3.0 + 10 * SLACK_S
+    lifetime_s = time.monotonic() - last
+    assert 3.0 <= lifetime_s <= 3.0 + 10 * SLACK_S
     events = node.request("GET", "events?namespace=default&service=mortal").json()["events"]
     assert [event["kind"] for event in events] == ["registered", "expired"]
     assert events[-1]["last_heartbeat"] is not None
@@ -87,7 +87,7 @@ def test_heartbeats_keep_an_instance_beyond_its_ttl(node: Node) -> None:
         time.sleep(0.1)
 
 
-def test_the_nodes_themselves_are_a_service(node: Node) -> None:
+def test_nodes_are_registered_as_a_service(node: Node) -> None:
     name = "n1.discovery.system"
     assert eventually(lambda: node.query(name).addresses, 30, "the node's own name") == [HOST]
     assert eventually(lambda: node.query("_http._tcp.discovery.system", "SRV").answers)[0].split()[2] == str(
@@ -95,7 +95,7 @@ def test_the_nodes_themselves_are_a_service(node: Node) -> None:
     )
 
 
-def test_health_readiness_and_metrics_answer(node: Node) -> None:
+def test_health_readiness_and_metrics_endpoints_respond(node: Node) -> None:
     assert node.request("GET", "/healthz").status == 200
     assert eventually(lambda: node.request("GET", "/readyz").status == 200, 30, "readiness")
     assert b"discovery_" in node.request("GET", "/metrics").body
@@ -108,7 +108,7 @@ def test_resolving_over_http_agrees_with_dns(node: Node) -> None:
     assert "10.0.0.10" in str(resolved["answers"])
 
 
-def test_garbage_at_the_raft_port_is_hung_up_on(node: Node) -> None:
+def test_garbage_on_the_raft_port_closes_the_connection(node: Node) -> None:
     for garbage in (b"\x80\x04\x95" + b"\xff" * 200, b"\xff\xff\xff\xff", b"GET / HTTP/1.1\r\n\r\n", b""):
         with socket.create_connection((HOST, node.raft_port), timeout=5) as sock:
             sock.sendall(garbage)
@@ -118,20 +118,20 @@ def test_garbage_at_the_raft_port_is_hung_up_on(node: Node) -> None:
     assert node.request("GET", "/healthz").status == 200
 
 
-def test_when_the_node_process_is_killed_dns_answers_on_and_the_api_returns(own_node: Node) -> None:
+def test_dns_keeps_answering_and_api_returns_after_the_node_process_is_killed(own_node: Node) -> None:
     own_node.register("web", "a", "10.0.0.7", ttl=None)
     workers = own_node.worker_processes()
     killed = own_node.node_process()
     os.kill(killed, signal.SIGKILL)
     answers = 0
 
-    def back() -> bool:
+    def api_is_ready() -> bool:
         nonlocal answers
         assert own_node.query("web.default").addresses == ["10.0.0.7"]
         answers += 1
         return own_node.request("GET", "/readyz", timeout_s=0.1).status == 200
 
-    eventually(back, 30, "the API's return")
+    eventually(api_is_ready, 30, "the API to become ready")
     assert answers > 1
     assert own_node.node_process() != killed
     assert own_node.worker_processes() == workers
@@ -139,7 +139,7 @@ def test_when_the_node_process_is_killed_dns_answers_on_and_the_api_returns(own_
     assert own_node.query("web.default").addresses == ["10.0.0.7", "10.0.0.8"]
 
 
-def test_a_killed_worker_is_replaced_and_follows(own_node: Node) -> None:
+def test_killed_worker_is_replaced_and_receives_changes(own_node: Node) -> None:
     own_node.register("web", "a", "10.0.0.7", ttl=None)
     (killed,) = own_node.worker_processes()
     os.kill(killed, signal.SIGKILL)
@@ -150,28 +150,29 @@ def test_a_killed_worker_is_replaced_and_follows(own_node: Node) -> None:
     assert own_node.query("web.default").addresses == ["10.0.0.7", "10.0.0.8"]
 
 
-def test_a_worker_that_does_not_follow_is_replaced_and_the_answer_does_not_lie(own_node: Node) -> None:
+def test_stalled_worker_is_replaced_and_the_write_is_reported_as_not_visible(own_node: Node) -> None:
     (stopped,) = own_node.worker_processes()
     os.kill(stopped, signal.SIGSTOP)
-    answer = own_node.register("web", "a", "10.0.0.7", ttl=None)
-    assert (answer.status, answer.headers["x-registry-visible"]) == (201, "false")
+    response = own_node.register("web", "a", "10.0.0.7", ttl=None)
+    assert (response.status, response.headers["x-registry-visible"]) == (201, "false")
     eventually(lambda: own_node.worker_processes() not in ([], [stopped]), 30, "another worker")
     assert eventually(lambda: own_node.query("web.default", timeout_s=0.5).addresses, 30, "an answer") == ["10.0.0.7"]
 
 
-def test_after_kill_9_of_everything_what_was_acknowledged_is_there(own_node: Node) -> None:
+def test_acknowledged_writes_survive_kill_9(own_node: Node) -> None:
     own_node.register("web", "a", "10.0.0.7", ttl=None)
     revision = own_node.request("PUT", "kv/config/a", b"1").json()["revision"]
     own_node.kill()
     own_node.restart()
     assert own_node.query("web.default").addresses == ["10.0.0.7"]
     assert eventually(lambda: own_node.query("n1.discovery.system").addresses) == [HOST]
-    assert int(own_node.request("GET", "/healthz").headers["x-registry-revision"]) == revision  # it kept its own place
-    kept = own_node.request("GET", "kv/config/a")
-    assert (kept.body, int(kept.headers["x-key-revision"])) == (b"1", revision)
+    # the node's own registration was not rewritten
+    assert int(own_node.request("GET", "/healthz").headers["x-registry-revision"]) == revision
+    response = own_node.request("GET", "kv/config/a")
+    assert (response.body, int(response.headers["x-key-revision"])) == (b"1", revision)
 
 
-def test_sigterm_ends_it_with_exit_0_and_a_restart_has_everything(own_node: Node) -> None:
+def test_sigterm_exits_with_0_and_a_restart_has_all_data(own_node: Node) -> None:
     own_node.register("web", "a", "10.0.0.7", ttl=None)
     assert own_node.terminate() == 0
     assert "Traceback" not in own_node.log()
@@ -179,7 +180,7 @@ def test_sigterm_ends_it_with_exit_0_and_a_restart_has_everything(own_node: Node
     assert own_node.query("web.default").addresses == ["10.0.0.7"]
 
 
-def test_a_request_under_way_is_finished_before_the_end(own_node: Node) -> None:
+def test_request_in_flight_completes_during_shutdown(own_node: Node) -> None:
     head = b"PUT /api/v1/kv/late HTTP/1.1\r\nHost: localhost\r\nContent-Length: 6\r\n\r\n"
     with socket.create_connection((HOST, own_node.http_port), timeout=10) as sock:
         sock.sendall(head + b"abc")
@@ -193,7 +194,7 @@ def test_a_request_under_way_is_finished_before_the_end(own_node: Node) -> None:
     assert own_node.request("GET", "kv/late").body == b"abcdef"
 
 
-def test_a_second_process_on_the_same_data_directory_is_refused(own_node: Node, tmp_path: Path) -> None:
+def test_second_process_on_the_same_data_directory_is_refused(own_node: Node, tmp_path: Path) -> None:
     second = Node("n1", tmp_path / "second", options=("--data-dir", str(own_node.data))).start()
     assert second.wait_exit() == 2
     assert f"{own_node.data}: in use by another process" in second.log()
@@ -201,20 +202,20 @@ def test_a_second_process_on_the_same_data_directory_is_refused(own_node: Node, 
 
 
 @pytest.mark.parametrize(
-    ("option", "value", "belongs"), [("--id", "n2", "--id n1"), ("--zone", "other.test", "--zone cluster.local")]
+    ("option", "value", "owner"), [("--id", "n2", "--id n1"), ("--zone", "other.test", "--zone cluster.local")]
 )
-def test_another_id_or_zone_than_the_directorys_is_exit_2(
-    own_node: Node, option: str, value: str, belongs: str
+def test_id_or_zone_that_differs_from_the_data_directory_exits_with_2(
+    own_node: Node, option: str, value: str, owner: str
 ) -> None:
     assert own_node.terminate() == 0
     own_node.options = (option, value)
     own_node.start()
     assert own_node.wait_exit() == 2
-    assert f"belongs to {belongs}" in own_node.log()
+    assert f"belongs to {owner}" in own_node.log()
     assert own_node.output() == ""
 
 
-def test_a_damaged_data_directory_is_exit_1_and_no_loop(own_node: Node) -> None:
+def test_corrupt_data_directory_exits_with_1_without_a_restart_loop(own_node: Node) -> None:
     assert own_node.terminate() == 0
     (own_node.data / "identity.json").write_text("{")
     own_node.start()
@@ -224,7 +225,7 @@ def test_a_damaged_data_directory_is_exit_1_and_no_loop(own_node: Node) -> None:
 
 
 @pytest.mark.parametrize(("option", "key"), [("--http", "http_port"), ("--dns", "dns_port"), ("--raft", "raft_port")])
-def test_a_port_in_use_is_exit_2_and_names_it(own_node: Node, tmp_path: Path, option: str, key: str) -> None:
+def test_port_in_use_exits_with_2_and_names_the_port(own_node: Node, tmp_path: Path, option: str, key: str) -> None:
     second = Node("n2", tmp_path / "second")
     setattr(second, key, getattr(own_node, key))
     second.start()
@@ -233,33 +234,35 @@ def test_a_port_in_use_is_exit_2_and_names_it(own_node: Node, tmp_path: Path, op
     assert f"port {getattr(own_node, key)} is in use by another process" in second.log()
 
 
-def test_a_restart_shows_nobody_the_past_again(own_node: Node) -> None:
-    """Without a snapshot the whole log is applied anew; what it says first is long past."""
+def test_restart_serves_no_outdated_state_during_log_replay(own_node: Node) -> None:
+    """Without a snapshot the entire log is replayed. Serving during the replay would deny names that exist."""
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda number: own_node.register(f"s{number % 50}", f"i{number}", "10.1.0.1"), range(2_000)))
     own_node.register("last", "one", "10.1.0.2", ttl=None)
     own_node.kill()
     own_node.start()
-    seen: list[object] = []
+    results: list[object] = []
 
-    def both() -> bool:
+    def both_succeeded() -> bool:
         with contextlib.suppress(OSError):
-            seen.append(own_node.query("last.default", timeout_s=0.2).rcode)
+            results.append(own_node.query("last.default", timeout_s=0.2).rcode)
         with contextlib.suppress(OSError, http.client.HTTPException):
-            seen.append(own_node.request("GET", "namespaces/default/services/last/instances/one", timeout_s=1).status)
-        return {"NOERROR", 200} <= set(seen)
+            results.append(
+                own_node.request("GET", "namespaces/default/services/last/instances/one", timeout_s=1).status
+            )
+        return {"NOERROR", 200} <= set(results)
 
-    eventually(both, what="an answer of each kind")
-    assert set(seen) <= {"SERVFAIL", "NOERROR", 200}
+    eventually(both_succeeded, what="successful DNS and HTTP responses")
+    assert set(results) <= {"SERVFAIL", "NOERROR", 200}
 
 
-def test_a_process_that_ends_again_and_again_is_seen(own_node: Node) -> None:
+def test_repeated_process_restarts_are_counted(own_node: Node) -> None:
     for count in (2, 3):
         os.kill(own_node.worker_processes()[0], signal.SIGKILL)
 
         def started(count: int = count) -> bool:
             processes = own_node.request("GET", "cluster").json()["processes"]
-            worker = next(one for one in processes if one["name"] == "dns-0")
+            worker = next(process for process in processes if process["name"] == "dns-0")
             return worker == {"name": "dns-0", "starts": count, "held": 0.0} and bool(own_node.worker_processes())
 
         eventually(started, 30, f"start number {count}")

@@ -1,4 +1,4 @@
-"""Seeded chaos on the real engine, log, snapshots, store and lease clocks; a failure prints its seed."""
+"""Seeded simulations of the real engine, log, snapshots, store and lease clocks. A failure prints its seed."""
 
 from __future__ import annotations
 
@@ -13,35 +13,35 @@ from harness.sim.faults import DEFAULT_WEIGHTS, FaultInjector
 from harness.sim.runner import Plan, Report, Simulation, main, simulate
 
 CHUNK = 20
-"""Seeds a test, so that none takes long on a loaded machine. Thousands run with `make simulate`."""
+"""Seeds per test, so that no test takes long on a loaded machine. `make simulate` runs thousands."""
 
 
 @pytest.mark.parametrize("first", range(1, 41, CHUNK))
-def test_three_nodes_keep_every_promise(first):
+def test_invariants_hold_with_three_nodes(first):
     assert main(["--seeds", f"{first}..{first + CHUNK - 1}", "--nodes", "3"]) == 0
 
 
 @pytest.mark.parametrize("first", range(1, 21, CHUNK))
-def test_five_nodes_keep_every_promise(first):
+def test_invariants_hold_with_five_nodes(first):
     assert main(["--seeds", f"{first}..{first + CHUNK - 1}", "--nodes", "5"]) == 0
 
 
-def test_a_node_alone_keeps_every_promise():
+def test_invariants_hold_with_one_node():
     assert main(["--seeds", "1..20", "--nodes", "1"]) == 0
 
 
 @pytest.mark.parametrize("seed", range(1, 7))
-def test_log_time_keeps_its_pace_while_clocks_jump_and_leaders_change(seed):
+def test_log_time_stays_bounded_during_clock_jumps_and_elections(seed):
     weights = (("clock", 6), ("transfer", 2), ("kill", 2), ("power", 1), ("partition", 2), ("pause", 1))
     run = Simulation(seed, Plan(nodes=3, weights=weights, fault_every_s=(0.1, 0.6)))
     run.run()
     assert run.invariants.log_time.checks > 50
 
 
-def test_runs_exercise_what_they_are_there_for():
+def test_runs_exercise_every_checked_behavior():
     reports = [simulate(seed) for seed in range(1, 9)]
     sums = {name: sum(getattr(report, name) for report in reports) for name in Report.__struct_fields__[1:-1]}
-    least = {
+    minimums = {
         "acknowledged": 1000,
         "refused": 5,
         "unknown": 1,
@@ -51,22 +51,22 @@ def test_runs_exercise_what_they_are_there_for():
         "leaders": 16,
         "evictions": 8,
         "checkpoints": 8,
-        "judged": 1000,
-        "fulls": 5,
+        "expiry_checks": 1000,
+        "disk_fulls": 5,
         "failures": 1,
         "installs": 5,
-        "views": 1,
+        "full_syncs": 1,
     }
-    assert {name: count for name, count in least.items() if sums[name] < count} == {}
+    assert {name: count for name, count in minimums.items() if sums[name] < count} == {}
 
 
-def test_every_fault_does_something():
+def test_every_fault_kind_is_injected():
     run = Simulation(1, Plan(chaos_s=30, fault_every_s=(0.05, 0.2)))
     run.run()
     assert {line.split()[3] for line in run.injector.log} == {kind for kind, _ in DEFAULT_WEIGHTS}
 
 
-def test_one_seed_is_one_run_in_every_process():
+def test_seed_reproduces_the_run_in_another_process():
     code = "from harness.sim.runner import simulate, Plan; print(simulate(7, Plan(nodes=3, chaos_s=3.0)))"
     runs = {
         subprocess.run(
@@ -82,9 +82,9 @@ def test_one_seed_is_one_run_in_every_process():
     assert str(simulate(7, Plan(nodes=3, chaos_s=3.0))) in runs.pop()
 
 
-def test_a_run_without_some_faults_keeps_the_others():
-    whole, part = Simulation(5, Plan()), Simulation(5, Plan(), only=[2, 4])
-    assert part.injector.faults == [fault for fault in whole.injector.faults if fault.number in (2, 4)]
+def test_omitting_faults_leaves_the_others_unchanged():
+    full_run, partial_run = Simulation(5, Plan()), Simulation(5, Plan(), only=[2, 4])
+    assert partial_run.injector.faults == [fault for fault in full_run.injector.faults if fault.number in (2, 4)]
 
 
 CHAOS_S = 8.0
@@ -94,19 +94,19 @@ def kinds_of(seed: int) -> list[str]:
     return [fault.kind for fault in Simulation(seed, Plan(chaos_s=CHAOS_S)).injector.faults]
 
 
-def test_a_failing_seed_is_printed_with_what_is_enough_and_its_replay(capsys, monkeypatch):
+def test_failing_seed_prints_minimal_faults_and_replay_command(capsys, monkeypatch):
     def broken(self, fault):
         original(self, fault)
-        if sum(" kill " in line for line in self.story) == 2:
+        if sum(" kill " in line for line in self.log) == 2:
             raise AssertionError("a second kill")
 
     original = FaultInjector._inject
     monkeypatch.setattr(FaultInjector, "_inject", broken)
     seed = next(seed for seed in range(1, 200) if kinds_of(seed).count("kill") >= 3)
     assert main(["--seeds", str(seed), "--nodes", "3", "--chaos-s", str(CHAOS_S)]) == 1
-    printed = capsys.readouterr().out
-    numbers = re.search(rf"replay: .* --seeds {seed} --nodes 3 --chaos-s {CHAOS_S} --faults ([\d,]+)", printed).group(1)
+    output = capsys.readouterr().out
+    numbers = re.search(rf"replay: .* --seeds {seed} --nodes 3 --chaos-s {CHAOS_S} --faults ([\d,]+)", output).group(1)
     assert len(numbers.split(",")) == 2
-    assert printed.count(" kill ") == 2
+    assert output.count(" kill ") == 2
     assert main(["--seeds", str(seed), "--nodes", "3", "--chaos-s", str(CHAOS_S), "--faults", numbers]) == 1
     assert "a second kill" in capsys.readouterr().out

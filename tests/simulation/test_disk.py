@@ -1,4 +1,4 @@
-"""The simulated disk is as bad as a real one may be, and no worse."""
+"""The simulated disk loses as much as a real one may, and no more."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ def crashed(seed: int, *, settle: bool) -> SimDisk:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_was_synced_survives(seed):
+def test_synced_data_survives_a_crash(seed):
     assert crashed(seed, settle=True).read("log") == b"a" * 1000 + b"b" * 4 * BLOCK_BYTES
     assert crashed(seed, settle=False).read("log")[:1000] == b"a" * 1000
 
 
-def test_what_was_not_synced_is_kept_in_any_combination_of_blocks():
+def test_unsynced_blocks_survive_in_any_combination():
     outcomes = {crashed(seed, settle=False).read("log") for seed in range(200)}
     assert len(outcomes) > 8
-    assert any(b"\0" in data for data in outcomes), "a later block may be there without an earlier one"
+    assert any(b"\0" in data for data in outcomes), "a later block may survive without an earlier one"
 
 
-def test_names_survive_only_behind_a_sync_of_the_directory():
+def test_new_file_is_durable_only_after_a_directory_sync():
     lost = 0
     for seed in range(20):
         disk = SimDisk(random.Random(seed))
@@ -51,7 +51,7 @@ def test_names_survive_only_behind_a_sync_of_the_directory():
     assert 0 < lost < 20
 
 
-def test_a_killed_process_loses_nothing_that_the_kernel_has():
+def test_page_cache_survives_a_killed_process():
     disk = SimDisk(random.Random(1))
     disk.create("log")
     disk.append("log", b"x")
@@ -60,7 +60,7 @@ def test_a_killed_process_loses_nothing_that_the_kernel_has():
     assert disk.read("log") == b"x"
 
 
-def test_a_removed_file_is_not_found():
+def test_reading_a_missing_file_raises():
     disk = SimDisk(random.Random(1))
     with pytest.raises(FileNotFoundError):
         disk.read("nothing")

@@ -1,10 +1,10 @@
-"""Members added, removed and replaced under chaos; and that the guard of hazard 15 is what keeps it right."""
+"""Membership changes under injected faults."""
 
 from __future__ import annotations
 
 import pytest
 
-from discovery.raft.core import member
+from discovery.raft.core import engine
 from discovery.raft.core.syncobj import Core
 from harness.sim.membership import main, simulate
 from harness.sim.runner import Plan
@@ -13,20 +13,20 @@ CHUNK = 10
 
 
 @pytest.mark.parametrize("first", range(1, 21, CHUNK))
-def test_three_become_four_and_five_and_three_again_with_a_wiped_one_between(first):
+def test_cluster_grows_to_five_replaces_a_wiped_node_and_shrinks_to_three(first):
     assert main(["--seeds", f"{first}..{first + CHUNK - 1}", "--nodes", "3"]) == 0
 
 
 @pytest.mark.parametrize("first", range(1, 21, CHUNK))
-def test_one_becomes_three(first):
+def test_cluster_grows_from_one_to_three(first):
     assert main(["--seeds", f"{first}..{first + CHUNK - 1}", "--nodes", "1"]) == 0
 
 
-def test_a_wiped_one_is_replaced_also_when_haste_removed_another_meanwhile():
+def test_wiped_node_is_replaced_despite_a_concurrent_removal():
     assert main(["--seeds", "69", "--nodes", "3"]) == 0
 
 
-def test_runs_change_what_they_are_there_to_change():
+def test_runs_exercise_every_kind_of_change():
     runs = [simulate(seed, Plan(chaos_s=14.0)) for seed in range(1, 6)]
     done = " ".join(" ".join(steps) for _, steps, _ in runs)
     assert all(word in done for word in ("n4 added", "n5 added", "wiped", "removed", "n9 removed"))
@@ -34,12 +34,12 @@ def test_runs_change_what_they_are_there_to_change():
     assert sum(report.installs for report, _, _ in runs) > 5
 
 
-def test_one_seed_is_one_run():
+def test_seed_reproduces_the_run():
     assert simulate(3) == simulate(3)
 
 
-def broken(seeds: range) -> int:
-    """How many of the runs break a guarantee, or the program."""
+def count_failures(seeds: range) -> int:
+    """Return the number of runs that violate an invariant or crash."""
     failed = 0
     for seed in seeds:
         try:
@@ -49,7 +49,7 @@ def broken(seeds: range) -> int:
     return failed
 
 
-def test_late_acks_of_removed_members_would_end_leaders(monkeypatch):
-    monkeypatch.setattr(member, "_MEMBER_ONLY_MESSAGES", ())
+def test_mutant_that_accepts_acks_from_removed_members_is_caught(monkeypatch):
+    monkeypatch.setattr(engine, "_MEMBER_ONLY_MESSAGES", ())
     monkeypatch.setattr(Core, "is_member", lambda self, peer: peer in self.links)
-    assert broken(range(1, 4)) > 0
+    assert count_failures(range(1, 4)) > 0

@@ -1,4 +1,4 @@
-"""Each broken node is caught: by chaos where chaos finds it, else by the shortest story that must go wrong."""
+"""Every mutant is caught, by random faults where they suffice, and otherwise by a scripted scenario."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ from msgspec import structs
 from discovery.command import Put, Register, Written, encode
 from discovery.lease.lessor import ExpiredLease
 from discovery.model import Instance
-from discovery.raft.core import install_snapshot, member
+from discovery.raft.core import engine, install_snapshot
 from discovery.raft.core.conf_change import ConfChanges
 from discovery.raft.core.syncobj import Core
 from discovery.raft.protocol import entries, messages
 from discovery.raft.protocol.configuration import Add
 from harness.fakes.raft_network import FakeNetwork
+from harness.sim import mutants
 from harness.sim.invariants import Violation
 from harness.sim.membership import MemberNode, MemberSimulation
 from harness.sim.mutants import (
@@ -53,47 +54,54 @@ from harness.sim.mutants import (
 from harness.sim.node import SimNode
 from harness.sim.runner import Plan, Simulation, small_limits
 
-CAUGHT_BY_CHAOS = {
-    "acknowledges before a quorum has it": (mutant_simulation(AcknowledgesBeforeQuorum), 5, "", {}),
-    "never elects": (mutant_simulation(CountsNoVotes), 1, "nobody leads", {}),
+CAUGHT_BY_RANDOM_FAULTS = {
+    "acknowledges before a quorum has the entry": (mutant_simulation(AcknowledgesBeforeQuorum), 5, "", {}),
+    "never elects": (mutant_simulation(CountsNoVotes), 1, "without a leader", {}),
     "grants a pre-vote after winning one": (
-        mutant_simulation(parts={"PreVoting": GrantsAfterWinning}),
+        mutant_simulation(parts={"PreVoter": GrantsAfterWinning}),
         20,
-        "nobody leads",
+        "without a leader",
         {"chaos_s": 15, "fault_every_s": (1.8, 2.2), "weights": (("absence", 1),), "busy_s": 0.03},
     ),
-    "evicts for a time in which it stood still": (mutant_simulation(registry=CountsStalls), 40, "listened in vain", {}),
-    "looks for dead leases too seldom": (mutant_simulation(registry=ScansTooRarely), 5, "is alive", {}),
+    "counts stalls toward TTLs": (mutant_simulation(registry=CountsStalls), 40, "s after its last renewal", {}),
+    "scans for expired leases too rarely": (mutant_simulation(registry=ScansTooRarely), 5, "is alive", {}),
     "acknowledges a heartbeat during the eviction": (
         mutant_simulation(registry=AcknowledgesDuringEviction),
         30,
         "after an acknowledged heartbeat",
         {},
     ),
-    "forgets Idempotency-Keys": (mutant_simulation(registry=IgnoresIdempotencyKeys), 10, "repeated with its key", {}),
-    "reads what it has and calls it strong": (mutant_simulation(registry=ReadsLocally), 10, "read begun", {}),
-    "lets its own clock into the state": (mutant_simulation(registry=AppliesLocalTime), 3, "", {}),
-    "leaves a revision out of the feed": (mutant_simulation(registry=SkipsGroups), 3, "published revision", {}),
-    "goes on after a sync that failed": (
+    "ignores idempotency keys": (
+        mutant_simulation(registry=IgnoresIdempotencyKeys),
+        10,
+        "repeated with its idempotency key",
+        {},
+    ),
+    "serves strong reads locally": (mutant_simulation(registry=ReadsLocally), 10, "read started", {}),
+    "applies commands with its local time": (mutant_simulation(registry=AppliesLocalTime), 3, "", {}),
+    "omits a revision from the feed": (mutant_simulation(registry=SkipsGroups), 3, "published revision", {}),
+    "ignores failed syncs": (
         mutant_simulation(node=IgnoresFailedSyncs),
         40,
         "",
         {"weights": (("bad_sync", 6), ("power_all", 4), ("kill", 1)), "fault_every_s": (0.05, 0.4)},
     ),
-    "promises what found no room": (
+    "acknowledges writes on a full disk": (
         mutant_simulation(node=AcknowledgesOnFullDisk),
         40,
         "",
         {"weights": (("full_disk", 3), ("power_all", 1), ("kill", 1)), "fault_every_s": (0.05, 0.8)},
     ),
-    "lets anybody vote under a known name": (WipedVoter, 40, "", {"weights": (("kill", 1), ("power_all", 2))}),
-    "answers for a change of members before it is committed": (
-        mutant_simulation(node=MemberNode, kind=MemberSimulation, parts={"Changes": AcknowledgesChangeBeforeCommit}),
+    "lets a wiped node vote": (WipedVoter, 40, "", {"weights": (("kill", 1), ("power_all", 2))}),
+    "acknowledges a membership change before it is committed": (
+        mutant_simulation(
+            node=MemberNode, kind=MemberSimulation, parts={"ConfChanges": AcknowledgesChangeBeforeCommit}
+        ),
         10,
-        "without the changes of members",
+        "without the membership changes",
         {"chaos_s": 14.0, "weights": (("partition", 1),), "fault_every_s": (0.5, 2.5)},
     ),
-    "looks for dead leases too seldom while members change": (
+    "scans for expired leases too rarely during membership changes": (
         mutant_simulation(registry=ScansTooRarely, node=MemberNode, kind=MemberSimulation),
         5,
         "is alive",
@@ -102,53 +110,66 @@ CAUGHT_BY_CHAOS = {
 }
 
 
-@pytest.mark.parametrize("name", CAUGHT_BY_CHAOS)
-def test_chaos_catches_a_node_that(name):
-    kind, seeds, how, plan = CAUGHT_BY_CHAOS[name]
+MUTANTS = [
+    value for value in vars(mutants).values() if isinstance(value, type) and value.__module__ == mutants.__name__
+]
+
+
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
+def test_mutant_overrides_only_existing_methods(mutant):
+    """After a rename in the product, a mutant's method would otherwise be silently unused."""
+    methods = [name for name, value in vars(mutant).items() if callable(value) or isinstance(value, property)]
+    assert methods
+    assert [name for name in methods if not hasattr(mutant.__base__, name)] == []
+
+
+@pytest.mark.parametrize("name", CAUGHT_BY_RANDOM_FAULTS)
+def test_random_faults_catch_mutant(name):
+    kind, seeds, message, plan = CAUGHT_BY_RANDOM_FAULTS[name]
     caught = first_caught(kind, range(1, seeds + 1), Plan(**plan))
     assert caught is not None
-    assert how in caught[1]
+    assert message in caught[1]
 
 
-def test_a_log_that_is_not_synced_is_caught():
+def test_unsynced_log_is_caught():
     assert first_caught(Simulation, range(1, 10), skip_syncs=True) is not None
 
 
 def votes_twice(core_class: type[Core]) -> bool:
-    rig = FakeNetwork(3, core_class=core_class)
-    rig.inject("b", "a", messages.RequestVote(7, 1, 0))
-    rig["a"].restart(power=True)
-    rig.join("a")
-    rig.inject("c", "a", messages.RequestVote(7, 1, 0))
-    return ("a", "c", messages.ResponseVote(7, granted=True)) in rig.queue
+    network = FakeNetwork(3, core_class=core_class)
+    network.inject("b", "a", messages.RequestVote(7, 1, 0))
+    network["a"].restart(power=True)
+    network.join("a")
+    network.inject("c", "a", messages.RequestVote(7, 1, 0))
+    return ("a", "c", messages.ResponseVote(7, granted=True)) in network.queue
 
 
-def test_a_vote_that_is_not_stored_is_caught():
+def test_unstored_vote_is_caught():
     assert not votes_twice(Core)
     assert votes_twice(ForgetsVotes)
 
 
-def acknowledges_what_only_the_leader_has(core_class: type[Core]) -> bool:
-    rig = FakeNetwork(3, core_class=core_class)
-    rig.elect("a")
-    rig.elect("b")
-    rig.elect("a")
-    rig.queue.clear()
-    rig.propose("a", b"x")
-    rig["a"].step()
-    last = rig["a"].status.last_index
-    rig.inject("b", "a", messages.NextIndex(rig["a"].status.term - 2, last + 1, reset=False, success=True))
-    rig["a"].step()
-    return b"x" in rig["a"].results
+def commits_on_a_stale_ack(core_class: type[Core]) -> bool:
+    network = FakeNetwork(3, core_class=core_class)
+    network.elect("a")
+    network.elect("b")
+    network.elect("a")
+    network.queue.clear()
+    network.propose("a", b"x")
+    network["a"].step()
+    last = network["a"].status.last_index
+    network.inject("b", "a", messages.NextIndex(network["a"].status.term - 2, last + 1, reset=False, success=True))
+    network["a"].step()
+    return b"x" in network["a"].results
 
 
-def test_acknowledgements_without_a_term_are_caught():
-    assert not acknowledges_what_only_the_leader_has(Core)
-    assert acknowledges_what_only_the_leader_has(AcceptsStaleAcks)
+def test_accepting_acks_of_an_old_term_is_caught():
+    assert not commits_on_a_stale_ack(Core)
+    assert commits_on_a_stale_ack(AcceptsStaleAcks)
 
 
-class Story:
-    """Three nodes, a leader, an instance with a lease."""
+class Scenario:
+    """Three nodes with a leader, and one instance with a lease."""
 
     def __init__(self, ttl_ms: int = 1000, kind: type[Simulation] = Simulation, seed: int = 1) -> None:
         self.simulation = kind(seed, Plan())
@@ -156,195 +177,197 @@ class Story:
         for node in self.nodes:
             node.start()
         self.run(1.0)
-        self.run_until_led_by(self.nodes)
-        self.leader = self.leading()
+        self.run_until_leader_among(self.nodes)
+        self.leader = self.current_leader()
         self.lease, self.ttl_ms = 77, ttl_ms
         self.simulation.invariants.ttl_s[self.lease] = ttl_ms / 1000
-        self.put(self.leader)
+        self.register(self.leader)
         self.run(0.1)
 
     def run(self, seconds: float) -> None:
         self.world.run_until(self.world.now + seconds)
 
-    def leading(self) -> SimNode:
+    def current_leader(self) -> SimNode:
         return max((node for node in self.nodes if node.engine.status().ready), key=lambda n: n.engine.status().term)
 
-    def run_until_led_by(self, nodes: list[SimNode]) -> None:
+    def run_until_leader_among(self, nodes: list[SimNode]) -> None:
         while not any(node.engine.status().ready for node in nodes):
             self.run(0.01)
 
-    def put(self, node: SimNode) -> None:
+    def register(self, node: SimNode) -> None:
         sent = self.world.now
 
-        def answered(result: Any) -> None:
+        def on_result(result: Any) -> None:
             assert isinstance(result, Written)
             self.simulation.invariants.heartbeat_acknowledged(self.lease, sent)
 
         spec = Instance("default", "web", "i1", ("10.0.0.1",))
-        node.propose(encode(Register(spec, False, self.ttl_ms, True, 0, 0, self.lease)), answered)
+        node.propose(encode(Register(spec, False, self.ttl_ms, True, 0, 0, self.lease)), on_result)
 
-    def beat(self, node: SimNode) -> None:
-        sent, watch = self.world.now, self.simulation.invariants
+    def heartbeat(self, node: SimNode) -> None:
+        sent, invariants = self.world.now, self.simulation.invariants
 
-        def answered(result: Any) -> None:
+        def on_result(result: Any) -> None:
             if not isinstance(result, Exception):
-                watch.heartbeat_acknowledged(self.lease, sent)
+                invariants.heartbeat_acknowledged(self.lease, sent)
 
-        node.call(lambda: node.registry.renew_lease(self.lease), answered)
+        node.call(lambda: node.registry.renew_lease(self.lease), on_result)
 
 
 def loses_a_write_found_in_the_page_cache(node: type[SimNode], seed: int) -> bool:
     """A follower is killed before its sync, restarts, acknowledges the entry, and then loses power."""
-    story = Story(ttl_ms=30_000, kind=mutant_simulation(node=node), seed=seed)
-    follower, absent = (node for node in story.nodes if node is not story.leader)
-    story.run(2.0)
+    scenario = Scenario(ttl_ms=30_000, kind=mutant_simulation(node=node), seed=seed)
+    follower, absent = (node for node in scenario.nodes if node is not scenario.leader)
+    scenario.run(2.0)
     absent.kill(power=False)
-    answers: list[Any] = []
+    results: list[Any] = []
     last_index = follower.engine.status().last_index
-    story.leader.propose(encode(Put("key", b"x" * 4000)), answers.append)
+    scenario.leader.propose(encode(Put("key", b"x" * 4000)), results.append)
     while follower.engine.status().last_index == last_index:
-        story.run(0.00005)
+        scenario.run(0.00005)
     follower.kill(power=False)
     follower.start()
-    while not answers:
-        story.run(0.0001)
-    assert isinstance(answers[0], Written)
-    story.leader.kill(power=False)
+    while not results:
+        scenario.run(0.0001)
+    assert isinstance(results[0], Written)
+    scenario.leader.kill(power=False)
     follower.kill(power=True)
     follower.start()
     absent.start()
-    story.run_until_led_by([follower, absent])
-    return not story.leading().has("key")
+    scenario.run_until_leader_among([follower, absent])
+    return not scenario.current_leader().has("key")
 
 
-def test_a_node_that_takes_the_page_cache_for_durable_is_caught():
+def test_trusting_the_page_cache_is_caught():
     assert not any(loses_a_write_found_in_the_page_cache(SimNode, seed) for seed in range(20))
     assert any(loses_a_write_found_in_the_page_cache(TrustsThePageCache, seed) for seed in range(20))
 
 
 def rejoins_after_a_failed_campaign(core: type[Core]) -> bool:
     """A follower's vote requests are lost, so it comes back with a higher term than the leader's."""
-    story = Story(kind=mutant_simulation(core))
-    candidate = next(node for node in story.nodes if node is not story.leader)
-    network, term = story.simulation.network, story.leader.engine.status().term
+    scenario = Scenario(kind=mutant_simulation(core))
+    candidate = next(node for node in scenario.nodes if node is not scenario.leader)
+    network, term = scenario.simulation.network, scenario.leader.engine.status().term
     for peer in candidate.peers:
         network.block(candidate.name, peer)
     while candidate.engine.status().term == term:
-        candidate.on_message(story.leader.name, messages.Campaign(term))
-        story.run(0.05)
+        candidate.on_message(scenario.leader.name, messages.Campaign(term))
+        scenario.run(0.05)
     for peer in candidate.peers:
         network.cut(candidate.name, peer)
     network.heal()
-    story.run(3.0)
-    story.leader.propose(encode(Put("key", b"")), lambda result: None)
-    story.run(3.0)
+    scenario.run(3.0)
+    scenario.leader.propose(encode(Put("key", b"")), lambda result: None)
+    scenario.run(3.0)
     return candidate.has("key")
 
 
-def test_a_node_that_adopts_no_higher_term_is_caught():
+def test_ignoring_higher_terms_is_caught():
     assert rejoins_after_a_failed_campaign(Core)
     assert not rejoins_after_a_failed_campaign(IgnoresHigherTerms)
 
 
-def registers_again_while_its_eviction_is_decided() -> None:
-    story = Story()
-    lessor = story.leader.registry.lead.lessor
-    due = ExpiredLease(story.lease, lessor.version(story.lease), None)
+def register_again_during_eviction() -> None:
+    scenario = Scenario()
+    lessor = scenario.leader.registry.lead.lessor
+    expired = ExpiredLease(scenario.lease, lessor.version(scenario.lease), None)
     spec = Instance("default", "web", "i1", ("10.0.0.1",))
-    sent = story.world.now
-    story.leader.propose(
-        encode(Register(spec, False, 1000, True, 0, story.lease, 78)),
-        lambda result: story.simulation.invariants.heartbeat_acknowledged(result.lease.id, sent),
+    sent = scenario.world.now
+    scenario.leader.propose(
+        encode(Register(spec, False, 1000, True, 0, scenario.lease, 78)),
+        lambda result: scenario.simulation.invariants.heartbeat_acknowledged(result.lease.id, sent),
     )
-    registry = story.leader.registry
-    story.leader.call(lambda: registry.evictions._propose(registry.lead.term, [due], 0.0), lambda result: None)
-    story.run(0.2)
+    registry = scenario.leader.registry
+    scenario.leader.call(lambda: registry.evictions._propose(registry.lead.term, [expired], 0.0), lambda result: None)
+    scenario.run(0.2)
 
 
-def test_an_eviction_without_conditions_is_caught():
-    registers_again_while_its_eviction_is_decided()
+def test_unconditional_eviction_is_caught():
+    register_again_during_eviction()
     with pytest.raises(Violation, match="after an acknowledged heartbeat"), mutated(EvictsUnconditionally):
-        registers_again_while_its_eviction_is_decided()
+        register_again_during_eviction()
 
 
-def leader_is_cut_off_while_the_living_beat_elsewhere() -> None:
-    story = Story()
-    others = [node for node in story.nodes if node is not story.leader]
+def partition_leader_and_heartbeat_elsewhere() -> None:
+    scenario = Scenario()
+    others = [node for node in scenario.nodes if node is not scenario.leader]
     for other in others:
-        story.simulation.network.block(story.leader.name, other.name)
-        story.simulation.network.block(other.name, story.leader.name)
+        scenario.simulation.network.block(scenario.leader.name, other.name)
+        scenario.simulation.network.block(other.name, scenario.leader.name)
     for _ in range(10):
-        story.run(0.2)
-        story.beat(others[0])
-    story.simulation.network.heal()
-    story.run(0.3)
-    story.beat(others[0])
-    story.run(0.3)
+        scenario.run(0.2)
+        scenario.heartbeat(others[0])
+    scenario.simulation.network.heal()
+    scenario.run(0.3)
+    scenario.heartbeat(others[0])
+    scenario.run(0.3)
 
 
-def test_an_eviction_forwarded_by_a_deposed_leader_is_caught():
-    leader_is_cut_off_while_the_living_beat_elsewhere()
+def test_eviction_forwarded_by_a_deposed_leader_is_caught():
+    partition_leader_and_heartbeat_elsewhere()
     with (
         pytest.raises(Violation, match="after an acknowledged heartbeat"),
         mutated(ForwardsEvictions, EvictsUnconditionally),
     ):
-        leader_is_cut_off_while_the_living_beat_elsewhere()
+        partition_leader_and_heartbeat_elsewhere()
 
 
 def applies_twice_after_an_old_snapshot() -> bool:
-    rig = FakeNetwork(3)
-    rig.elect("a")
+    network = FakeNetwork(3)
+    network.elect("a")
     for command in (b"1", b"2", b"3"):
-        rig.propose("a", command)
-        rig.settle()
-    rig.run(0.2)
-    writer = rig["a"].snapshots.writer(3, 1)
+        network.propose("a", command)
+        network.settle()
+    network.run(0.2)
+    writer = network["a"].snapshots.writer(3, 1)
     writer.append(b"\x92\x00\x91\xc4\x011")
     file = writer.commit_sync()
-    rig.inject("a", "b", messages.SnapshotChunk(1, 3, 1, 0, file.size, file.digest, file.read(0, 10_000)))
-    rig["b"].run_jobs()
-    rig["b"].step()
-    indices = [meta.index for meta in rig["b"].machine.metas]
+    network.inject("a", "b", messages.SnapshotChunk(1, 3, 1, 0, file.size, file.digest, file.read(0, 10_000)))
+    network["b"].run_jobs()
+    network["b"].step()
+    indices = [meta.index for meta in network["b"].machine.metas]
     return len(indices) != len(set(indices))
 
 
-def test_a_snapshot_that_travels_back_is_caught(monkeypatch):
+def test_installing_an_outdated_snapshot_is_caught(monkeypatch):
     assert not applies_twice_after_an_old_snapshot()
-    monkeypatch.setattr(install_snapshot.SnapshotInstaller, "on_chunk", lambda self, peer, message: self._take(message))
+    monkeypatch.setattr(
+        install_snapshot.SnapshotInstaller, "on_chunk", lambda self, peer, message: self._write_chunk(message)
+    )
     monkeypatch.setattr(install_snapshot.SnapshotInstaller, "on_job_done", lambda self, job, result: True)
     assert applies_twice_after_an_old_snapshot()
 
 
-def leader_is_stopped_and_goes_on() -> None:
-    """While it stands still another is elected; then it finds a heartbeat in its queue before it hears of that."""
-    story = Story()
-    others = [node for node in story.nodes if node is not story.leader]
-    story.leader.pause()
-    story.run_until_led_by(others)
-    story.run(0.7)
-    story.beat(story.leader)
-    story.leader.resume()
-    story.run(1.0)
+def pause_and_resume_leader() -> None:
+    """Elect another leader during the pause. The old one then handles a queued heartbeat before it learns of that."""
+    scenario = Scenario()
+    others = [node for node in scenario.nodes if node is not scenario.leader]
+    scenario.leader.pause()
+    scenario.run_until_leader_among(others)
+    scenario.run(0.7)
+    scenario.heartbeat(scenario.leader)
+    scenario.leader.resume()
+    scenario.run(1.0)
 
 
-def test_a_heartbeat_acknowledged_without_confirmation_is_caught():
-    leader_is_stopped_and_goes_on()
+def test_heartbeat_acknowledged_without_confirmation_is_caught():
+    pause_and_resume_leader()
     with pytest.raises(Violation, match="after an acknowledged heartbeat"), mutated(AcknowledgesUnconfirmed):
-        leader_is_stopped_and_goes_on()
+        pause_and_resume_leader()
 
 
 @small_limits()
 def leader_dies_after_renewing_a_checkpointed_lease() -> None:
-    story = Story(ttl_ms=6000)
-    story.run(5.0)
-    assert story.leader.registry.store.lease(story.lease).remaining_ms < 3000
-    story.beat(story.leader)
-    story.run(0.2)
-    story.leader.kill(power=False)
-    story.run(8.0)
+    scenario = Scenario(ttl_ms=6000)
+    scenario.run(5.0)
+    assert scenario.leader.registry.store.lease(scenario.lease).remaining_ms < 3000
+    scenario.heartbeat(scenario.leader)
+    scenario.run(0.2)
+    scenario.leader.kill(power=False)
+    scenario.run(8.0)
 
 
-def test_a_checkpoint_that_is_not_cleared_is_caught():
+def test_uncleared_checkpoint_is_caught():
     leader_dies_after_renewing_a_checkpointed_lease()
     with pytest.raises(Violation, match="after an acknowledged heartbeat"), mutated(KeepsCheckpoints):
         leader_dies_after_renewing_a_checkpointed_lease()
@@ -354,7 +377,7 @@ def test_log_time_that_follows_the_wall_clock_is_caught(monkeypatch):
     monkeypatch.setattr(entries, "LogClock", UsesRawWallClock)
     caught = first_caught(Simulation, range(1, 10))
     assert caught is not None
-    assert "log time fell" in caught[1] or "log time ran ahead" in caught[1]
+    assert "log time decreased" in caught[1] or "log time ran ahead" in caught[1]
 
 
 def test_log_time_that_gains_with_each_entry_is_caught(monkeypatch):
@@ -366,78 +389,78 @@ def test_log_time_that_gains_with_each_entry_is_caught(monkeypatch):
 
 
 X = b"x" * 3000
-"""Longer than a batch: it travels alone."""
+"""Larger than a batch, so it is sent in a message of its own."""
 
 
 def commits_by_count_alone(core_class: type[Core]) -> bool:
-    """Raft figure 8: a majority has X, but nothing of the present term; a later leader may still remove it."""
-    rig = FakeNetwork(5, core_class=core_class)
-    rig.elect("a")
+    """Replay Raft figure 8: a majority has X but no entry of the current term, so a later leader may remove it."""
+    network = FakeNetwork(5, core_class=core_class)
+    network.elect("a")
     for peer in ("c", "d", "e"):
-        rig.isolate(peer)
-    rig.propose("a", X)
-    rig["a"].step()
-    index = rig["a"].status.last_index
-    rig.deliver()
-    rig["b"].step()
-    rig["a"].restart()
-    rig.join("a", "b", "c")
-    rig["a"].engine._prevote.campaign()
+        network.isolate(peer)
+    network.propose("a", X)
+    network["a"].step()
+    index = network["a"].status.last_index
+    network.deliver()
+    network["b"].step()
+    network["a"].restart()
+    network.join("a", "b", "c")
+    network["a"].engine._prevote.campaign()
     for _ in range(20):
         for name in ("a", "b", "c"):
-            rig[name].step()
-        rig.queue = [(source, target, _up_to(index, message)) for source, target, message in rig.queue]
-        rig.deliver()
-    assert rig["a"].core.match[rig["a"].core.nodes["c"]] == index
-    return X in rig["a"].machine.applied
+            network[name].step()
+        network.queue = [(source, target, _up_to(index, message)) for source, target, message in network.queue]
+        network.deliver()
+    assert network["a"].core.match[network["a"].core.nodes["c"]] == index
+    return X in network["a"].machine.applied
 
 
 def _up_to(index: int, message: messages.RaftMessage) -> messages.RaftMessage:
-    """The message without the entries beyond ``index``."""
+    """Return the message without the entries beyond ``index``."""
     if not isinstance(message, messages.AppendEntries):
         return message
     return structs.replace(message, entries=tuple(entry for entry in message.entries if entry[1] <= index))
 
 
-def test_a_commit_by_count_of_an_earlier_term_is_caught():
+def test_committing_an_earlier_term_by_count_is_caught():
     assert not commits_by_count_alone(Core)
     assert commits_by_count_alone(CommitsEarlierTerms)
 
 
-def sends_again_what_was_acknowledged(core_class: type[Core]) -> bool:
-    rig = FakeNetwork(3, core_class=core_class)
-    rig.elect("a")
-    rig.propose("a", b"x")
-    rig.settle()
-    rig["a"].engine.receive("b", messages.NextIndex(rig["a"].status.term, 2, reset=True, success=False))
-    output = rig["a"].begin()
+def resends_acknowledged_entries(core_class: type[Core]) -> bool:
+    network = FakeNetwork(3, core_class=core_class)
+    network.elect("a")
+    network.propose("a", b"x")
+    network.settle()
+    network["a"].engine.receive("b", messages.NextIndex(network["a"].status.term, 2, reset=True, success=False))
+    output = network["a"].begin()
     return any(isinstance(message, messages.AppendEntries) and message.entries for _, message in output.early)
 
 
-def test_a_stale_reset_is_caught():
-    assert not sends_again_what_was_acknowledged(Core)
-    assert sends_again_what_was_acknowledged(ObeysStaleResets)
+def test_obeying_a_stale_reset_is_caught():
+    assert not resends_acknowledged_entries(Core)
+    assert resends_acknowledged_entries(ObeysStaleResets)
 
 
-def both_sides_decide(changes: type[ConfChanges], monkeypatch: pytest.MonkeyPatch) -> bool:
-    """Cut off from its voters, a leader adds two nodes, which carry it, and the voters elect another."""
-    monkeypatch.setattr(member, "ConfChanges", changes)
-    rig = FakeNetwork(5, voters=3)
-    rig.elect("a")
+def both_partitions_commit(changes: type[ConfChanges], monkeypatch: pytest.MonkeyPatch) -> bool:
+    """A partitioned leader adds two nodes that give it a quorum, while the original voters elect another leader."""
+    monkeypatch.setattr(engine, "ConfChanges", changes)
+    network = FakeNetwork(5, voters=3)
+    network.elect("a")
     for name in ("a", "d", "e"):
-        rig.isolate(name, "b", "c")
+        network.isolate(name, "b", "c")
     for name in ("d", "e"):
-        rig.change("a", Add(name, "", ""))
-        rig.run(0.02)
-    rig.propose("a", b"by a")
-    rig.run(0.1)
-    rig.elect("b")
-    rig.propose("b", b"by b")
-    rig.run(0.1)
-    assert b"by b" in rig["c"].machine.applied
-    return b"by a" in rig["a"].machine.applied
+        network.change("a", Add(name, "", ""))
+        network.run(0.02)
+    network.propose("a", b"by a")
+    network.run(0.1)
+    network.elect("b")
+    network.propose("b", b"by b")
+    network.run(0.1)
+    assert b"by b" in network["c"].machine.applied
+    return b"by a" in network["a"].machine.applied
 
 
-def test_a_change_of_members_begun_before_the_last_one_is_committed_is_caught(monkeypatch):
-    assert not both_sides_decide(ConfChanges, monkeypatch)
-    assert both_sides_decide(StartsChangeBeforeCommit, monkeypatch)
+def test_overlapping_membership_changes_are_caught(monkeypatch):
+    assert not both_partitions_commit(ConfChanges, monkeypatch)
+    assert both_partitions_commit(StartsChangeBeforeCommit, monkeypatch)

@@ -1,4 +1,4 @@
-"""The simulated network: what arrives together, what waits, what is lost."""
+"""Batching, blocking and loss in the simulated network."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from discovery.raft.protocol.messages import Campaign
 from harness.sim.network import Network, World
 
 
-class Box:
-    """A host that keeps what it gets, with the time."""
+class RecordingHost:
+    """A host that records each message with its arrival time."""
 
     running = True
 
     def __init__(self, name: str, world: World) -> None:
         self.name, self.world = name, world
-        self.got: list[tuple[float, int]] = []
+        self.received: list[tuple[float, int]] = []
         self.streams = 0
 
     def accepts(self, other) -> bool:
@@ -26,43 +26,43 @@ class Box:
         pass
 
     def on_message(self, peer: str, message) -> None:
-        self.got.append((self.world.now, message.term))
+        self.received.append((self.world.now, message.term))
 
 
-def pair() -> tuple[World, Network, Box]:
+def pair() -> tuple[World, Network, RecordingHost]:
     world = World(1)
     network = Network(world)
-    one, two = Box("one", world), Box("two", world)
+    one, two = RecordingHost("one", world), RecordingHost("two", world)
     network.add(one)
     network.add(two)
     world.run_until(world.now + 1)
     return world, network, two
 
 
-def test_what_one_pass_sends_arrives_together():
+def test_messages_of_one_pass_arrive_together():
     world, network, two = pair()
     network.send_all("one", [("two", Campaign(1)), ("two", Campaign(2)), ("two", Campaign(3))])
     world.run_until(world.now + 1)
-    assert [term for _, term in two.got] == [1, 2, 3]
-    assert len({at for at, _ in two.got}) == 1
+    assert [term for _, term in two.received] == [1, 2, 3]
+    assert len({at for at, _ in two.received}) == 1
 
 
-def test_a_blocked_direction_holds_until_everybody_lets_go():
+def test_blocked_direction_holds_messages_until_all_blocks_are_removed():
     world, network, two = pair()
     network.block("one", "two", by=1)
     network.block("one", "two", by=2)
     network.send("one", "two", Campaign(1))
     network.unblock(1)
     world.run_until(world.now + 1)
-    assert two.got == []
+    assert two.received == []
     assert network.connected_since("one", "two") == float("inf")
     network.unblock(2)
     assert network.connected_since("one", "two") == world.now
     world.run_until(world.now + 1)
-    assert [term for _, term in two.got] == [1]
+    assert [term for _, term in two.received] == [1]
 
 
-def test_what_is_held_is_lost_with_its_stream():
+def test_held_messages_are_lost_when_the_stream_breaks():
     world, network, two = pair()
     network.block("one", "two")
     network.send("one", "two", Campaign(1))
@@ -70,5 +70,5 @@ def test_what_is_held_is_lost_with_its_stream():
     world.run_until(world.now + 1)
     network.heal()
     world.run_until(world.now + 1)
-    assert two.got == []
+    assert two.received == []
     assert two.streams == 2

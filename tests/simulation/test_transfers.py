@@ -49,14 +49,14 @@ class Scenario:
 
     def __init__(self) -> None:
         simulation = Simulation(1, Plan(busy_s=0.001))
-        self.world, self.network, self.watch = simulation.world, simulation.network, simulation.invariants
+        self.world, self.network, self.invariants = simulation.world, simulation.network, simulation.invariants
         self.nodes = simulation.nodes
         for node in self.nodes:
             node.start()
         self.run_until(lambda: all(node.registry.store.history for node in self.nodes))
         self.old, self.new, self.third = sorted(self.nodes, key=lambda node: not node.registry.lead.ready)
-        self.answers: list[Any] = []
-        self.watch.ttl_s[LEASE] = TTL_MS / 1000
+        self.results: list[Any] = []
+        self.invariants.ttl_s[LEASE] = TTL_MS / 1000
         self.old.propose(encode(Grant(LEASE, TTL_MS)), lambda result: None)
         self.run(2.0)
 
@@ -76,17 +76,17 @@ class Scenario:
     def heartbeat(self, node: SimNode) -> None:
         sent = self.world.now
 
-        def answered(result: Any) -> None:
-            self.answers.append(result)
+        def on_result(result: Any) -> None:
+            self.results.append(result)
             if not isinstance(result, Exception):
-                self.watch.heartbeat_acknowledged(LEASE, sent)
+                self.invariants.heartbeat_acknowledged(LEASE, sent)
 
-        node.call(lambda: node.registry.renew_lease(LEASE), answered)
+        node.call(lambda: node.registry.renew_lease(LEASE), on_result)
 
     def expire(self) -> float:
         """Run until the lease is evicted, which the invariants check, and return how long that took."""
         started = self.world.now
-        self.run_until(lambda: LEASE in self.watch.evicted)
+        self.run_until(lambda: LEASE in self.invariants.evicted)
         return self.world.now - started
 
 
@@ -125,7 +125,7 @@ def refused_heartbeats(node: str) -> int:
         scenario.heartbeat(getattr(scenario, node))
         scenario.expire()
         assert scenario.new.registry.lead.ready
-        refused += isinstance(scenario.answers[0], Exception)
+        refused += isinstance(scenario.results[0], Exception)
     return refused
 
 
@@ -145,7 +145,7 @@ def test_a_disconnected_follower_refuses_heartbeats_promptly():
     scenario.network.cut(scenario.third.name, scenario.old.name)
     scenario.heartbeat(scenario.third)
     scenario.run(0.1)
-    assert isinstance(scenario.answers[0], Exception)
+    assert isinstance(scenario.results[0], Exception)
 
 
 @pytest.mark.parametrize("then", ["nothing", "crash", "election"])
@@ -155,7 +155,7 @@ def test_a_heartbeat_after_a_failed_transfer_gets_its_full_ttl(then):
     scenario.old.transfer(scenario.new.name)
     scenario.run(0.4)
     scenario.heartbeat(scenario.old)
-    scenario.run_until(lambda: LEASE in scenario.watch.last_heartbeat)
+    scenario.run_until(lambda: LEASE in scenario.invariants.last_heartbeat)
     if then == "crash":
         scenario.old.kill(power=False)
     elif then == "election":
@@ -186,7 +186,7 @@ def granted_again_behind_the_old_leader(scenario: Scenario) -> None:
         scenario.network.block(node.name, old.name)
     old.propose(encode(Revoke(LEASE)), lambda result: None)
     old.propose(encode(Grant(LEASE, TTL_MS)), lambda result: None)
-    scenario.watch.heartbeat_acknowledged(LEASE, scenario.world.now)
+    scenario.invariants.heartbeat_acknowledged(LEASE, scenario.world.now)
     while not new.registry.lead.ready:
         scenario.run(0.03)
         new.on_message(old.name, messages.Campaign(old.registry.lead.term))
@@ -211,5 +211,8 @@ def test_outdated_ttls_are_ignored(race, mutant):
         scenario.expire()
 
     run()
-    with pytest.raises(Violation, match=r"listened in vain|after an acknowledged heartbeat"), mutants.mutated(mutant):
+    with (
+        pytest.raises(Violation, match=r"s after its last renewal|after an acknowledged heartbeat"),
+        mutants.mutated(mutant),
+    ):
         run()

@@ -1,4 +1,4 @@
-"""CPU time of the processes of a node: on a shared machine the only figure that tells a slow path from a busy host."""
+"""Measure the CPU time of a node's processes. On a shared machine, only this separates slow code from a busy host."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 
 
 def cpu_s(pid: int) -> float:
-    """User and system time of a process, seconds (proc(5), fields 14 and 15 of ``stat``); 0 when it is gone."""
+    """Return a process's user plus system seconds (proc(5), fields 14 and 15 of ``stat``), or 0 if it has exited."""
     with contextlib.suppress(OSError):
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / _TICKS_PER_S
@@ -23,12 +23,12 @@ def cpu_s(pid: int) -> float:
 
 
 def node_cpu_s(node: Node) -> float:
-    """Of a node's supervisor and all its children."""
+    """Return the CPU seconds of a node's supervisor and its children."""
     return sum(map(cpu_s, [node.supervisor, *children(node.supervisor)]))
 
 
 class CpuUsage:
-    """CPU time that node processes and DNS workers of some nodes take from now on, seconds."""
+    """CPU time that the node processes and DNS workers of some nodes have used since this object was created."""
 
     def __init__(self, nodes: Iterable[Node]) -> None:
         self._node_pids = {node.id: node.node_process() for node in nodes}
@@ -39,11 +39,11 @@ class CpuUsage:
         return [*self._node_pids.values(), *(pid for pids in self._worker_pids.values() for pid in pids)]
 
     def node_s(self, id: str) -> float:
-        """Of the node process since then."""
+        """Return the CPU seconds of the node process."""
         return self._used_s(self._node_pids[id])
 
     def workers_s(self, id: str) -> float:
-        """Of its DNS workers together since then."""
+        """Return the total CPU seconds of the node's DNS workers."""
         return sum(map(self._used_s, self._worker_pids[id]))
 
     def _used_s(self, pid: int) -> float:

@@ -1,7 +1,7 @@
-"""A data directory that holds many instances, made without HTTP.
+"""Create a data directory with many instances, without going through HTTP.
 
-They stand in services of :data:`PER_SERVICE` under leases of an hour, as if clients of a living node had registered
-them. The process that made a million needs more than a gigabyte, which goes with it.
+The instances are grouped in services of :data:`PER_SERVICE` and have one-hour leases, as if clients had registered
+them. Creating a million takes over a gigabyte of memory, so use :func:`populate_in_subprocess` for large counts.
 """
 
 from __future__ import annotations
@@ -27,45 +27,45 @@ _BATCH_SIZE: Final = 5_000
 
 
 def service_of(number: int) -> str:
-    """Where instance ``i<number>`` of the namespace ``default`` is."""
+    """Return the service of instance ``i<number>`` in the namespace ``default``."""
     return f"svc{number // PER_SERVICE}"
 
 
 def address_of(number: int) -> str:
-    """Of its own."""
+    """Return the unique address of instance ``i<number>``."""
     return f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}"
 
 
 async def populate(folder: Path, node: str, count: int, times: int = 1) -> None:
-    """Register ``count`` instances ``times`` times in the data directory ``folder`` of a cluster of one, ``node``."""
-    machine = service.Registry(node, server.FeedHub(), history=lambda: "0123456789abcdef")
-    raft = Raft(RaftConfig(node, ZONE, folder, {}, f"{HOST}:1"), machine)
-    machine.attach(raft)
-    await machine.start()
+    """Register ``count`` instances ``times`` times in ``folder``, the data directory of a single-node cluster."""
+    registry = service.Registry(node, server.FeedHub(), history=lambda: "0123456789abcdef")
+    raft = Raft(RaftConfig(node, ZONE, folder, {}, f"{HOST}:1"), registry)
+    registry.attach(raft)
+    await registry.start()
     with socket.create_server((HOST, 0)) as sock:
         await raft.start([sock])
-        await wait_until(lambda: bool(machine.store.history), "the founding")
-        for again in range(times):
-            for begin in range(0, count, _BATCH_SIZE):
-                commands = (_register(number, again) for number in range(begin, min(count, begin + _BATCH_SIZE)))
+        await wait_until(lambda: bool(registry.store.history), "the bootstrap")
+        for generation in range(times):
+            for start in range(0, count, _BATCH_SIZE):
+                commands = (_register(number, generation) for number in range(start, min(count, start + _BATCH_SIZE)))
                 await asyncio.gather(*(raft.propose(encode(command), 30) for command in commands))
-        await machine.stop()
+        await registry.stop()
         await raft.stop()
 
 
-def _register(number: int, again: int) -> Register:
-    meta = (("version", str(again)), ("zone", "a"))
+def _register(number: int, generation: int) -> Register:
+    meta = (("version", str(generation)), ("zone", "a"))
     ports = (Port("http", 8080),)
     instance = Instance("default", service_of(number), f"i{number}", (address_of(number),), ports, meta=meta)
-    lease = number + 1 + again * 10_000_000
+    lease = number + 1 + generation * 10_000_000
     return Register(instance, status_given=False, ttl_ms=3_600_000, ttl_given=True, join=0, holder=0, new_lease=lease)
 
 
 def populate_in_subprocess(folder: Path, count: int) -> None:
-    """The same by a process of its own; the folder's name is the node's."""
+    """Run :func:`populate` in a child process. The folder's name is used as the node ID."""
     subprocess.run([sys.executable, "-P", "-m", __spec__.name, str(folder), str(count)], check=True)  # noqa: S603
 
 
 if __name__ == "__main__":
-    place = Path(sys.argv[1])
-    asyncio.run(populate(place, place.name, int(sys.argv[2])))
+    data_dir = Path(sys.argv[1])
+    asyncio.run(populate(data_dir, data_dir.name, int(sys.argv[2])))

@@ -1,4 +1,4 @@
-"""Questions by the hundred thousand and what they cost: a generator, a probe of latency, the CPU time of a server."""
+"""DNS load generator, latency probe, and measurement of a server's CPU time and memory."""
 
 from __future__ import annotations
 
@@ -15,23 +15,25 @@ from discovery.dns.transport.mmsg import SLOTS, Slots
 
 _SO_TIMESTAMPNS: Final = 35  # asm-generic/socket.h
 _IP_PKTINFO: Final = 8  # linux/in.h
-_PKTINFO: Final = struct.Struct("=I4s4s")  # interface, the local address, that of the header
+_PKTINFO: Final = struct.Struct("=I4s4s")  # interface, local address, header destination address
 _TIMESPEC: Final = struct.Struct("@qq")
-_RESPONSE_TIMEOUT_S: Final = 5.0  # an answer that takes longer is lost
+_RESPONSE_TIMEOUT_S: Final = 5.0  # a query without a response by then counts as lost
 _PACE_S: Final = 0.0005
-_BACKGROUND_SOCKETS: Final = 16  # a network each: of 60,000 questions a second none asks so much that it is limited
+# Each socket uses its own client network, so that 60,000 queries per second stay below the rate limit.
+_BACKGROUND_SOCKETS: Final = 16
 
 
 class Generator:
-    """Keeps questions open on each of its sockets; an answer is written over with the next one.
+    """A load generator that keeps queries outstanding. Each response is overwritten in place with the next query.
 
     Args:
-        port: of a name server on loopback.
-        questions: packets, asked in turn.
-        start: index of the first.
-        sockets, outstanding: how many, and how many questions are open on each.
-        networks: whether each open question comes from a network (/24) of its own, as of so many clients: a question
-            is sent from the address that the answer before it came to. Otherwise each socket has one.
+        port: the port of a DNS server on loopback.
+        queries: packets to send in rotation.
+        start: index of the first packet.
+        sockets: number of sockets.
+        outstanding: number of outstanding queries per socket.
+        networks: give each outstanding query its own /24 source network, to simulate that many clients. A query is then
+            sent from the address that received the previous response. Otherwise each socket has one address.
     """
 
     def __init__(
@@ -52,7 +54,7 @@ class Generator:
         self._queries, self._position = queries, start
         self._poll = select.poll()
         for number, sock in enumerate(self._socks, 1):
-            sock.bind(("0.0.0.0" if networks else f"127.{number}.0.1", 0))  # noqa: S104 -- answers to all of 127/8
+            sock.bind(("0.0.0.0" if networks else f"127.{number}.0.1", 0))  # noqa: S104 -- receives responses to all of 127/8
             if networks:
                 sock.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
             self._slots.append(self._make_slots(sock, port, networks))
@@ -60,7 +62,7 @@ class Generator:
 
     @staticmethod
     def _make_slots(sock: socket.socket, port: int, networks: bool) -> Slots:
-        """Slots whose datagrams go to the server also before anything was received into them."""
+        """Return slots that are addressed to the server even before they have received anything."""
         slots = Slots(sock, control=networks)
         address = struct.pack("=H", socket.AF_INET) + struct.pack("!H", port) + socket.inet_aton("127.0.0.1") + bytes(8)
         stride = len(slots._names) // SLOTS
@@ -76,23 +78,26 @@ class Generator:
 
     def _prime(self) -> None:
         for number, sock in enumerate(self._socks, 1):
-            for place, packet in enumerate(self._next(self._outstanding)):
-                own = _PKTINFO.pack(0, bytes((127, number, place, 1)), bytes(4))
-                control = [(socket.IPPROTO_IP, _IP_PKTINFO, own)] if self._networks else []
+            for index, packet in enumerate(self._next(self._outstanding)):
+                pktinfo = _PKTINFO.pack(0, bytes((127, number, index, 1)), bytes(4))
+                control = [(socket.IPPROTO_IP, _IP_PKTINFO, pktinfo)] if self._networks else []
                 sock.sendmsg([packet], control, 0, self._address)
 
-    def run(self, seconds: float, meanwhile: Callable[[], None]) -> int:
-        """Ask for that long; how many answers came. What is lost is replaced when all falls silent."""
+    def run(self, seconds: float, background: Callable[[], None]) -> int:
+        """Send queries for ``seconds`` and return the number of responses.
+
+        Lost queries are replaced after a silence.
+        """
         self._prime()
-        answers = 0
-        until = time.monotonic() + seconds
-        while time.monotonic() < until:
-            meanwhile()
-            got = sum(map(self._exchange, self._slots))
-            answers += got
-            if not got and not self._poll.poll(100):
+        responses = 0
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
+            background()
+            received = sum(map(self._exchange, self._slots))
+            responses += received
+            if not received and not self._poll.poll(100):
                 self._prime()
-        return answers + self._drain()
+        return responses + self._drain()
 
     def _exchange(self, slots: Slots) -> int:
         count = slots.receive()
@@ -109,14 +114,14 @@ class Generator:
             slots.lengths[slot] = len(packet)
 
     def _drain(self) -> int:
-        """Take what is still on its way, so that the next round begins clean."""
-        answers = 0
+        """Read the responses still in flight, so that they do not count in the next round."""
+        responses = 0
         while self._poll.poll(20):
-            answers += sum(slots.receive() for slots in self._slots)
-        return answers
+            responses += sum(slots.receive() for slots in self._slots)
+        return responses
 
     def burst(self, count: int) -> None:
-        """Send ``count`` questions, spread over the sockets; take the answers that are there."""
+        """Discard pending responses and send ``count`` queries, spread over the sockets."""
         for slots in self._slots:
             slots.receive()
         share = min(SLOTS, -(-count // len(self._slots)))
@@ -125,18 +130,17 @@ class Generator:
             slots.send(share, gaps=False)
 
     def close(self) -> None:
-        """Close its sockets."""
         for sock in self._socks:
             sock.close()
 
 
 class Probe:
-    """Measures single answers: sent by our clock, received by the kernel's, so that a busy prober adds nothing."""
+    """A latency probe. The kernel timestamps each response, so delays in this process do not add to the result."""
 
     def __init__(self, port: int, queries: Sequence[bytes]) -> None:
         self._sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self._sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
-        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2**22)  # after a pause all answers come at once
+        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2**22)  # after a pause, all responses arrive at once
         self._sock.connect(("127.0.0.1", port))
         self._queries = queries
         self._sent: dict[int, float] = {}
@@ -144,7 +148,7 @@ class Probe:
         self.times: list[float] = []
 
     def send(self) -> None:
-        """Ask one question."""
+        """Send one query."""
         self._number += 1
         ident = self._number & 0xFFFF
         packet = self._queries[self._number % len(self._queries)]
@@ -152,7 +156,7 @@ class Probe:
         self._sock.send(ident.to_bytes(2, "big") + packet[2:])
 
     def receive(self) -> None:
-        """Take the answers that are there."""
+        """Read the pending responses and record their latencies."""
         while True:
             try:
                 reply, control, _, _ = self._sock.recvmsg(4096, 128)
@@ -165,34 +169,33 @@ class Probe:
 
     @property
     def lost(self) -> int:
-        """Questions without an answer, so far."""
+        """The number of queries without a response so far."""
         return len(self._sent)
 
     def close(self) -> None:
-        """Close its socket."""
         self._sock.close()
 
 
 def measure_latencies(
-    port: int, questions: Sequence[bytes], seconds: float, *, background_per_s: int = 0, probes_per_s: int = 1000
+    port: int, queries: Sequence[bytes], seconds: float, *, background_per_s: int = 0, probes_per_s: int = 1000
 ) -> tuple[list[float], int]:
-    """Ask single questions, and so many others a second besides.
+    """Measure query latency under a background load of ``background_per_s`` queries per second.
 
     Returns:
-        Seconds that the single answers took, in order, and how many were lost.
+        The sorted latencies in seconds, and the number of lost probes.
     """
-    probe, generator = Probe(port, questions), Generator(port, questions, 0, sockets=_BACKGROUND_SOCKETS)
-    began = now = time.monotonic()
-    asked = probed = 0
+    probe, generator = Probe(port, queries), Generator(port, queries, 0, sockets=_BACKGROUND_SOCKETS)
+    started = now = time.monotonic()
+    background_sent = probes_sent = 0
     try:
-        while now - began < seconds:
-            due = int((now - began) * background_per_s) - asked
+        while now - started < seconds:
+            due = int((now - started) * background_per_s) - background_sent
             if due > 0:
                 generator.burst(min(due, 64))
-                asked += due
-            if probed < (now - began) * probes_per_s:
+                background_sent += due
+            if probes_sent < (now - started) * probes_per_s:
                 probe.send()
-                probed += 1
+                probes_sent += 1
             probe.receive()
             time.sleep(_PACE_S)
             now = time.monotonic()
@@ -205,22 +208,26 @@ def measure_latencies(
     return sorted(probe.times), probe.lost
 
 
-def median_round_latencies(port: int, questions: Sequence[bytes]) -> tuple[list[float], int]:
-    """Of three seconds the one with the middle p99, and what was lost in all: a pause of the machine spoils one."""
-    rounds = [measure_latencies(port, questions, 1.0, probes_per_s=500) for _ in range(3)]
+def median_round_latencies(port: int, queries: Sequence[bytes]) -> tuple[list[float], int]:
+    """Run three one-second rounds and return the one with the median p99, and the total of lost probes.
+
+    This tolerates a machine pause that spoils one round.
+    """
+    rounds = [measure_latencies(port, queries, 1.0, probes_per_s=500) for _ in range(3)]
     ranked = sorted(
-        (times for times, _ in rounds), key=lambda one: quantile(one, 0.99) if len(one) > 100 else _RESPONSE_TIMEOUT_S
+        (times for times, _ in rounds),
+        key=lambda times: quantile(times, 0.99) if len(times) > 100 else _RESPONSE_TIMEOUT_S,
     )
     return ranked[1], sum(lost for _, lost in rounds)
 
 
 def quantile(ordered: Sequence[float], share: float) -> float:
-    """The value below which ``share`` of ``ordered`` lies."""
+    """Return the value below which ``share`` of the sorted values lie."""
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))] if ordered else float("nan")
 
 
 def process_tree(pid: int) -> Iterator[int]:
-    """A process and all below it."""
+    """Yield a process and all its descendants."""
     yield pid
     for thread in Path(f"/proc/{pid}/task").iterdir():
         for child in (thread / "children").read_text().split():
@@ -234,12 +241,12 @@ def _threads(pids: Sequence[int]) -> Iterator[Path]:
 
 
 def on_cpu_s(pids: Sequence[int]) -> float:
-    """Seconds on a CPU so far, of all threads of the process trees, by the scheduler's own count."""
+    """Return the CPU seconds of all threads of the process trees, as counted by the scheduler."""
     return sum(int((thread / "schedstat").read_text().split()[0]) for thread in _threads(pids)) / 1e9
 
 
 def user_system_s(pids: Sequence[int]) -> tuple[float, float]:
-    """User and system seconds, by ticks: rough, for their proportion."""
+    """Return user and system seconds. They are counted in clock ticks, so only their ratio is useful."""
     stats = [Path(f"/proc/{process}/stat").read_text() for pid in pids for process in process_tree(pid)]
     fields = [text.rpartition(")")[2].split() for text in stats]
     ticks = os.sysconf("SC_CLK_TCK")
@@ -247,13 +254,13 @@ def user_system_s(pids: Sequence[int]) -> tuple[float, float]:
 
 
 def rss_mib(pids: Sequence[int]) -> float:
-    """Resident memory of the process trees; what processes share counts once a process."""
+    """Return the resident memory of the process trees. Shared pages count once per process."""
     processes = [process for pid in pids for process in process_tree(pid)]
     pages = sum(int(Path(f"/proc/{process}/statm").read_text().split()[1]) for process in processes)
     return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
 
 
 def pin(pids: Sequence[int], cpu: int) -> None:
-    """Keep all threads of the process trees on one CPU."""
+    """Pin all threads of the process trees to one CPU."""
     for thread in _threads(pids):
         os.sched_setaffinity(int(thread.name), {cpu})

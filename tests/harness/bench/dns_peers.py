@@ -1,4 +1,4 @@
-"""Other name servers on a zone of our own making, for comparison: NSD, Knot and BIND, each with one serving thread."""
+"""Run NSD, Knot and BIND on a generated zone for comparison, each with one serving thread."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
-START_ATTEMPTS: Final = 5  # the port that was found free may be taken when the server binds it
+START_ATTEMPTS: Final = 5  # another process may take the free port before the server binds it
 STOP_TIMEOUT_S: Final = 10.0
 
 
 class Server(NamedTuple):
-    """A name server on loopback: its port, and the processes below which all of it runs."""
+    """A DNS server on loopback: its port and the roots of its process trees."""
 
     name: str
     port: int
@@ -27,7 +27,10 @@ class Server(NamedTuple):
 
 
 class ReferenceServer(NamedTuple):
-    """How a server is started. ``arguments`` and ``conf`` are formats of ``folder`` and ``port``."""
+    """The command and configuration of a third-party server.
+
+    ``arguments`` and ``conf`` are format strings with the fields ``folder`` and ``port``.
+    """
 
     name: str
     package: str
@@ -36,14 +39,14 @@ class ReferenceServer(NamedTuple):
     conf: str
 
     def version(self) -> str:
-        """Name and version, or that it is not installed."""
+        """Return the name and version, or a note that the server is not installed."""
         program = _find_program(self)
         if program is None:
             return f"{self.name} (not installed)"
         flag = "--version" if self.name == "Knot" else "-v"
-        asked = subprocess.run([program, flag], capture_output=True, text=True)  # noqa: S603 -- from PEERS
-        found = re.search(r"\d+\.\d+\.\d+", asked.stdout + asked.stderr)
-        return f"{self.name} {found.group() if found else 'of unknown version'}"
+        result = subprocess.run([program, flag], capture_output=True, text=True)  # noqa: S603 -- from PEERS
+        match = re.search(r"\d+\.\d+\.\d+", result.stdout + result.stderr)
+        return f"{self.name} {match.group() if match else '(unknown version)'}"
 
 
 REFERENCE_SERVERS: Final = (
@@ -168,10 +171,10 @@ remote:
     address: 127.0.0.1@%PRIMARY%
     key: %KEY%
 acl:
-  - id: told
+  - id: by-address
     address: 127.0.0.1
     action: [notify, transfer]
-  - id: told-by-name
+  - id: by-key
     key: %KEY%
     action: [notify, transfer]
 zone:
@@ -179,13 +182,16 @@ zone:
     storage: "{folder}"
     file: secondary
     master: primary
-    acl: [told, told-by-name]
+    acl: [told, by-key]
 """,
 }
 
 
 def secondary(name: str, primary: int, key: tuple[str, str, str]) -> ReferenceServer:
-    """NSD or Knot as a secondary of the server on that port of loopback; ``key``: name, algorithm, secret in base64."""
+    """Configure NSD or Knot as a secondary of the server on loopback port ``primary``.
+
+    ``key`` is the TSIG key's name, algorithm and base64 secret.
+    """
     (peer,) = (peer for peer in REFERENCE_SERVERS if peer.name == name)
     conf = _SECONDARIES[name]
     for word, value in zip(("KEY", "ALGORITHM", "SECRET", "PRIMARY"), (*key, str(primary)), strict=True):
@@ -195,18 +201,18 @@ def secondary(name: str, primary: int, key: tuple[str, str, str]) -> ReferenceSe
 
 @contextmanager
 def running(peer: ReferenceServer, folder: Path, zone: str, check: Callable[[Server], None]) -> Iterator[Server | None]:
-    """The server on that zone (text of a zone file), or ``None`` where it is not installed; gone afterwards.
+    """Run a server on the zone file text ``zone``. Yield ``None`` if it is not installed.
 
     Args:
-        folder: for its files; is made.
-        check: raises ``OSError`` while the server does not answer, anything else when it answers wrongly.
+        folder: a directory to create for its files.
+        check: raises ``OSError`` while the server does not respond, and any other exception on a wrong response.
 
     Raises:
-        RuntimeError: it does not start.
+        RuntimeError: the server did not start.
     """
     program = _find_program(peer)
     if program is None:
-        print(f"{peer.name} is not installed (Debian: apt-get install {peer.package}): no comparison", file=sys.stderr)
+        print(f"{peer.name} is not installed, skipping it (apt-get install {peer.package})", file=sys.stderr)
         yield None
         return
     folder.mkdir()
@@ -239,7 +245,7 @@ def _start(
             return server, process
         process.kill()
         process.wait()
-    raise RuntimeError(f"{peer.name} does not start")
+    raise RuntimeError(f"{peer.name} failed to start")
 
 
 def _wait_until_serving(server: Server, process: subprocess.Popen[bytes], check: Callable[[Server], None]) -> bool:
@@ -257,7 +263,7 @@ def _wait_until_serving(server: Server, process: subprocess.Popen[bytes], check:
 
 
 def _free_port() -> int:
-    """Free for UDP and TCP a moment ago."""
+    """Return a port that was just free for both UDP and TCP."""
     while True:
         with socket.socket() as stream, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as datagrams:
             datagrams.bind(("127.0.0.1", 0))

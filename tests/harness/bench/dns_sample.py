@@ -1,4 +1,4 @@
-"""The zone that benchmarks serve, and the questions they ask: services of five instances with SRV records and names."""
+"""The zone and queries of the DNS benchmark: services of five instances, with SRV records and instance names."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ ns.dns A 127.0.0.1
 
 
 def record(service: int, number: int, moved: int = 0) -> InstanceRecord:
-    """The instance so numbered; ``moved``: how often its address has changed."""
+    """Return one instance of a service. ``moved`` is the number of times its address has changed."""
     address = f"10.{service >> 8}.{service & 255}.{number + 1 + 8 * (moved % 30)}"
     return instance_record(instance(f"svc{service}", f"i{number}", address, ports={"http": 8080}))
 
 
 def records(services: int = SERVICES) -> list[InstanceRecord]:
-    """Every instance of so many services."""
+    """Return all instances of the first ``services`` services."""
     return [record(service, number) for service in range(services) for number in range(INSTANCES)]
 
 
 def zone_file(services: int = SERVICES) -> str:
-    """The same for other name servers, as the text of a zone file."""
+    """Return the same records as a zone file, for third-party servers."""
     lines = [ZONE_HEAD]
     for service in range(services):
         for number in range(INSTANCES):
@@ -45,31 +45,31 @@ def zone_file(services: int = SERVICES) -> str:
 
 
 def query_mixes(services: int = SERVICES, seed: int = 1) -> dict[str, list[bytes]]:
-    """Questions are drawn in advance, with a seed: every run and every contender is asked the same."""
-    draw = random.Random(seed)  # noqa: S311 -- questions, no secrets
+    """Return lists of query packets by name. They come from a seed, so every run and every server gets the same."""
+    rng = random.Random(seed)  # noqa: S311 -- not used for secrets
 
     def name() -> str:
-        return f"svc{draw.randrange(services)}.{SUFFIX}"
+        return f"svc{rng.randrange(services)}.{SUFFIX}"
 
     kinds: dict[str, Callable[[], bytes]] = {
         "A": lambda: query_packet(name()),
         "AAAA": lambda: query_packet(name(), "AAAA"),
         "SRV": lambda: query_packet(f"_http._tcp.{name()}", "SRV"),
-        "instance": lambda: query_packet(f"i{draw.randrange(INSTANCES)}.{name()}"),
-        "nxdomain": lambda: query_packet(f"x{draw.getrandbits(40):x}.{SUFFIX}"),
+        "instance": lambda: query_packet(f"i{rng.randrange(INSTANCES)}.{name()}"),
+        "nxdomain": lambda: query_packet(f"x{rng.getrandbits(40):x}.{SUFFIX}"),
     }
-    a = [kinds["A"]() for _ in range(QUERIES)]
+    a_queries = [kinds["A"]() for _ in range(QUERIES)]
     shares = [("A", 60), ("AAAA", 20), ("SRV", 10), ("instance", 5), ("nxdomain", 5)]
-    drawn = draw.choices([kind for kind, _ in shares], [share for _, share in shares], k=QUERIES)
+    chosen_kinds = rng.choices([kind for kind, _ in shares], [share for _, share in shares], k=QUERIES)
     return {
-        "A": a,
-        "mixed": [kinds[kind]() for kind in drawn],
-        "random case": [random_case(packet, draw) for packet in a],
+        "A": a_queries,
+        "mixed": [kinds[kind]() for kind in chosen_kinds],
+        "random case": [random_case(packet, rng) for packet in a_queries],
         "NXDOMAIN flood": [kinds["nxdomain"]() for _ in range(QUERIES)],
     }
 
 
-def random_case(packet: bytes, draw: random.Random) -> bytes:
-    """A question whose name has letters of either case, as resolvers send them that look for forged answers (0x20)."""
-    name = bytes(byte ^ 0x20 if 97 <= byte <= 122 and draw.random() < 0.5 else byte for byte in packet[12:-4])
+def random_case(packet: bytes, rng: random.Random) -> bytes:
+    """Randomize the letter case of the query name, as resolvers do to detect forged responses (DNS 0x20)."""
+    name = bytes(byte ^ 0x20 if 97 <= byte <= 122 and rng.random() < 0.5 else byte for byte in packet[12:-4])
     return packet[:12] + name + packet[-4:]

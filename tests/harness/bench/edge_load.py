@@ -1,8 +1,10 @@
-"""Many edges of one node in one process: ``python -m harness.bench.edge_load URL COUNT``.
+"""Run many edges of one node in one process: ``python -m harness.bench.edge_load URL COUNT``.
 
-Each has a connection, a state and the following code of a real edge, but neither DNS workers nor an API: as many whole
-edges would be three hundred processes. Lines on stdin: ``expect KEY``, and once it was written ``measure MOMENT``;
-the answer is JSON. Moments are monotonic seconds, which all processes of a machine share.
+Each edge has a real connection, replica and feed client, but no DNS workers and no API. A hundred complete edges would
+need three hundred processes.
+
+Commands on stdin are ``expect KEY`` and, after the key was written, ``measure TIME``. Each gets a line of JSON in
+response. Times are monotonic seconds, which are the same for all processes of a machine.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ DELIVERY_TIMEOUT_S: Final = 60.0
 
 
 class ObservedEdge:
-    """Looks at what one edge knows whenever that changes; ``at`` is when the key expected was there."""
+    """One edge. ``received_at`` is when the expected key appeared in its replica."""
 
     def __init__(self, load: EdgeLoad, url: str, number: int) -> None:
         self._load = load
@@ -35,65 +37,65 @@ class ObservedEdge:
         self.received_at = 0.0
 
     def applied(self, group: Group) -> None:
-        """A revision was applied."""
+        """Look for the key after a revision was applied."""
         self.replaced()
 
     def replaced(self) -> None:
-        """The state is another."""
+        """Look for the key after the state was replaced."""
         if not self.received_at and self._replica.store.key(self._load.key) is not None:
             self.received_at = time.monotonic()
             self._load.count_receipt()
 
     def closed(self) -> None:
-        """Of no interest."""
+        """Do nothing."""
 
 
 class EdgeLoad:
-    """All of them; ``key`` is the one that is expected."""
+    """All edges of this process. ``key`` is the key that they wait for."""
 
     def __init__(self, url: str, count: int) -> None:
         self.key = ""
         self._missing = 0
         self._all_received = asyncio.Event()
         self._edges = [ObservedEdge(self, url, number) for number in range(count)]
-        self._tasks = [asyncio.create_task(ear.follower.run()) for ear in self._edges]
+        self._tasks = [asyncio.create_task(edge.follower.run()) for edge in self._edges]
 
     def expect(self, key: str) -> None:
-        """The next key that is to come."""
+        """Start waiting for a new key."""
         self.key = key
         self._missing = len(self._edges)
         self._all_received.clear()
-        for ear in self._edges:
-            ear.received_at = 0.0
+        for edge in self._edges:
+            edge.received_at = 0.0
 
     def count_receipt(self) -> None:
-        """One more has it."""
+        """Record that one more edge has received the key."""
         self._missing -= 1
         if not self._missing:
             self._all_received.set()
 
-    async def latencies_ms(self, begun: float) -> list[float]:
-        """Once all have it: after how many milliseconds each, sorted. Raises TimeoutError."""
+    async def latencies_ms(self, started: float) -> list[float]:
+        """Wait until all edges have the key and return their sorted delays. Raises TimeoutError."""
         async with asyncio.timeout(DELIVERY_TIMEOUT_S):
             await self._all_received.wait()
-        return sorted(round((ear.received_at - begun) * 1000, 1) for ear in self._edges)
+        return sorted(round((edge.received_at - started) * 1000, 1) for edge in self._edges)
 
 
 async def main() -> None:
-    """Answer the lines."""
+    """Execute the commands on stdin."""
     parser = argparse.ArgumentParser()
     parser.add_argument("url")
     parser.add_argument("count", type=int)
-    given = parser.parse_args()
-    load = EdgeLoad(given.url, given.count)
+    options = parser.parse_args()
+    load = EdgeLoad(options.url, options.count)
     while line := await asyncio.to_thread(sys.stdin.readline):
-        word, value = line.split()
-        answer: object = "done"
-        if word == "expect":
+        command, value = line.split()
+        response: object = "done"
+        if command == "expect":
             load.expect(value)
         else:
-            answer = await load.latencies_ms(float(value))
-        print(json.dumps(answer), flush=True)
+            response = await load.latencies_ms(float(value))
+        print(json.dumps(response), flush=True)
 
 
 if __name__ == "__main__":

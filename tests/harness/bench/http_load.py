@@ -1,4 +1,4 @@
-"""A node's HTTP API under as much load as it takes: ``python -m harness.bench.http_load URL``."""
+"""Put a node's HTTP API under maximum load: ``python -m harness.bench.http_load URL``."""
 
 from __future__ import annotations
 
@@ -18,30 +18,30 @@ _CLIENTS: Final = 32
 
 
 async def register(url: str) -> None:
-    """Instances of :data:`SERVICES` services, as the benchmark's zone has them."""
+    """Register the instances of the first :data:`SERVICES` services of the benchmark zone."""
 
-    async def one(number: int) -> None:
+    async def register_one(number: int) -> None:
         service, host = divmod(number, INSTANCES)
         spec = record(service, host).spec
         path = f"/api/v1/namespaces/default/services/{spec.service}/instances/{spec.id}"
         body = {"address": spec.addresses[0], "ports": {"http": 8080}, "ttl": 3600}
         async with http.put(url + path, json=body) as response:
             if response.status != 201:
-                raise RuntimeError(f"registration answered {response.status}: {await response.text()}")
+                raise RuntimeError(f"registration failed with status {response.status}: {await response.text()}")
 
     async with session() as http:
         for start in range(0, SERVICES * INSTANCES, 50):
-            await asyncio.gather(*map(one, range(start, start + 50)))
+            await asyncio.gather(*map(register_one, range(start, start + 50)))
 
 
 @contextmanager
 def http_load(url: str, cpu: int) -> Iterator[None]:
-    """Another process that asks the node's HTTP API for as much as it gives."""
+    """Load the node's HTTP API from a child process that is pinned to ``cpu``."""
     process = subprocess.Popen([sys.executable, "-P", "-m", __spec__.name, url], stdout=subprocess.PIPE)  # noqa: S603
     try:
         os.sched_setaffinity(process.pid, {cpu})
         if process.stdout is None or not process.stdout.readline():
-            raise RuntimeError("the HTTP load does not begin")
+            raise RuntimeError("the HTTP load generator failed to start")
         yield
     finally:
         process.kill()
@@ -49,7 +49,7 @@ def http_load(url: str, cpu: int) -> Iterator[None]:
 
 
 async def _run(url: str) -> None:
-    """Lists, look-ups and heartbeat-like writes by turns, until killed."""
+    """Alternate between listing instances and writing keys until killed."""
     paths = [f"/api/v1/namespaces/default/services/svc{number}/instances" for number in range(SERVICES)]
 
     async def client(number: int) -> None:
@@ -59,7 +59,7 @@ async def _run(url: str) -> None:
             async with http.put(f"{url}/api/v1/kv/load/{number}", data=b"x") as response:
                 await response.read()
             if turn == number == 0:
-                print("begun", flush=True)
+                print("started", flush=True)
 
     async with session() as http, asyncio.TaskGroup() as tasks:
         for number in range(_CLIENTS):

@@ -1,7 +1,4 @@
-"""What a benchmark found, as a page shows it: tables in Markdown, and of each promise whether it holds.
-
-Pure.
-"""
+"""Format benchmark results as Markdown tables and compare them with goals. No I/O."""
 
 from __future__ import annotations
 
@@ -10,14 +7,12 @@ import statistics
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-BEGIN: Final = "<!-- figures begin -->"
-END: Final = "<!-- figures end -->"
 EN_DASH: Final = "\u2013"
-GOAL_COLUMNS: Final = ("promise", "goal", "figure", "range", "holds")
+GOAL_COLUMNS: Final = ("measurement", "goal", "result", "range", "met")
 
 
 class Range(NamedTuple):
-    """A figure with the least and the most that single rounds gave."""
+    """The median, minimum and maximum over the rounds of a measurement."""
 
     median: float
     minimum: float
@@ -25,7 +20,7 @@ class Range(NamedTuple):
 
     @classmethod
     def of(cls, values: Sequence[float]) -> Range:
-        """The median of some values; of none nothing that holds."""
+        """Summarize values. Without values the result is NaN, which meets no goal."""
         if not values:
             return cls(math.nan, math.nan, math.nan)
         return cls(statistics.median(values), min(values), max(values))
@@ -35,7 +30,7 @@ class Range(NamedTuple):
 
 
 class Report:
-    """Tables that fill row by row; they are shown in the order in which they were begun."""
+    """A set of result tables, printed in the order in which they were added."""
 
     def __init__(self) -> None:
         self._tables: dict[str, list[tuple[str, ...]]] = {}
@@ -43,40 +38,40 @@ class Report:
         self._goals: list[tuple[str, ...]] = [GOAL_COLUMNS]
 
     def note(self, text: str) -> None:
-        """A paragraph before the tables: where and when."""
+        """Add a paragraph before the tables."""
         self._notes.append(text)
 
     def table(self, title: str, *head: str) -> None:
-        """Begin a table, unless it has been begun."""
+        """Add a table unless it already exists."""
         self._tables.setdefault(title, [head])
 
     def row(self, title: str, *cells: str) -> None:
-        """A row of a table that was begun."""
+        """Add a row to an existing table."""
         self._tables[title].append(cells)
 
     def check_goal(
-        self, promise: str, found: Range, goal: float, unit: str = "", *, invalid: str = "", at_least: bool = False
+        self, name: str, result: Range, goal: float, unit: str = "", *, invalid: str = "", at_least: bool = False
     ) -> bool:
-        """Whether a figure is at most what was promised; it is noted.
+        """Record and return whether the median is at most ``goal``.
 
         Args:
-            void: why this run cannot tell, when it cannot.
-            least: more is better: it must be at least that.
+            invalid: the reason why this run cannot be evaluated, if any.
+            at_least: higher is better, so the median must be at least ``goal``.
         """
-        holds = not invalid and (found.median >= goal if at_least else found.median <= goal)
+        met = not invalid and (result.median >= goal if at_least else result.median <= goal)
         digits = 0 if unit else 2
-        figure, lowest, highest = (f"{value:,.{digits}f}" for value in found)
-        verdict = f"not judged: {invalid}" if invalid else "yes" if holds else "**no**"
-        shown = (
+        median, lowest, highest = (f"{value:,.{digits}f}" for value in result)
+        status = f"invalid: {invalid}" if invalid else "yes" if met else "**no**"
+        goal_text = (
             f"{'≥' if at_least else '≤'} {goal:,.{digits}f}{unit}" if unit else f"{'≥' if at_least else '≤'} {goal:g}"
         )
-        self._goals.append((promise, shown, figure + unit, f"{lowest}{EN_DASH}{highest}", verdict))
-        return holds
+        self._goals.append((name, goal_text, median + unit, f"{lowest}{EN_DASH}{highest}", status))
+        return met
 
-    def text(self) -> str:
-        """All of it, verdicts first."""
+    def text(self, *, goals: bool = True) -> str:
+        """Return the notes, the table of goals unless ``goals`` is false, and the other tables."""
         parts = list(self._notes)
-        if len(self._goals) > 1:
+        if goals and len(self._goals) > 1:
             parts.append(_markdown(self._goals))
         parts += [f"**{title}**\n\n{_markdown(rows)}" for title, rows in self._tables.items() if len(rows) > 1]
         return "\n\n".join(parts) + "\n"
@@ -88,14 +83,14 @@ def _markdown(rows: Sequence[Sequence[str]]) -> str:
     return "\n".join(lines)
 
 
-def insert_results(page: str, text: str) -> str:
-    """The page with ``text`` in the place of what stood between :data:`BEGIN` and :data:`END`.
+def insert_results(page: str, benchmark: str, text: str) -> str:
+    """Return the page with ``text`` between the benchmark's markers, replacing the previous results.
 
     Raises:
-        ValueError: the page has no such place.
+        ValueError: the page has no markers for this benchmark.
     """
-    before, begin, rest = page.partition(BEGIN)
-    _, end, after = rest.partition(END)
-    if not begin or not end:
-        raise ValueError(f"no place for figures, between {BEGIN} and {END}")
-    return f"{before}{BEGIN}\n\n{text.strip()}\n\n{END}{after}"
+    begin, end = f"<!-- {benchmark} results begin -->", f"<!-- {benchmark} results end -->"
+    before, _, rest = page.partition(begin)
+    if end not in rest:
+        raise ValueError(f"cannot insert the results: the page needs the markers {begin} and {end}")
+    return f"{before}{begin}\n\n{text.strip()}\n\n{end}{rest.partition(end)[2]}"

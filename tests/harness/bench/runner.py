@@ -1,4 +1,4 @@
-"""What all benchmarks do around their rows: arguments, machine and load, printing, and the figures' place in a page."""
+"""Code shared by the benchmark scripts: options, a description of the machine, and output of the results."""
 
 from __future__ import annotations
 
@@ -6,46 +6,48 @@ import argparse
 import datetime
 import os
 import platform
+import subprocess
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+from discovery import __version__
 from harness.bench import report as reports
 from harness.bench.report import Report
 
 
 class Options(NamedTuple):
-    """What the caller asked for: beginnings of rows (none: all), and the page for the tables."""
+    """Command-line options: prefixes of the rows to measure (empty for all), and the page to update."""
 
     rows: tuple[str, ...]
     page: Path | None
 
     def selects(self, row: str) -> bool:
-        """Whether a row is to be measured."""
+        """Return whether the row should be measured."""
         return not self.rows or row.startswith(self.rows)
 
 
-def parse_options(what: str, rows: Iterable[str]) -> Options:
-    """The command line of a benchmark whose rows have these names."""
-    parser = argparse.ArgumentParser(description=what)
-    parser.add_argument("rows", nargs="*", help=f"beginnings of {', '.join(rows)}; none: all")
-    parser.add_argument("--page", type=Path, help="put the tables into this page")
+def parse_options(description: str, rows: Iterable[str]) -> Options:
+    """Parse the command line of a benchmark that has these rows."""
+    parser = argparse.ArgumentParser(description=description)
+    parser.add_argument("rows", nargs="*", help=f"prefixes of the rows to measure (default: all): {', '.join(rows)}")
+    parser.add_argument("--page", type=Path, help="Markdown page to update with the results")
     options = parser.parse_args()
     return Options(tuple(options.rows), options.page)
 
 
 @contextmanager
-def publishing(report: Report, page: Path | None, *programs: str) -> Iterator[None]:
-    """Fill the report within; then it is printed, and put into the page, with where and when it was measured."""
-    before, began = os.getloadavg()[0], time.monotonic()
+def publishing(benchmark: str, report: Report, page: Path | None, *programs: str) -> Iterator[None]:
+    """Let the block fill the report. Then add the date and hardware, print it and update the page."""
+    load_before, started = os.getloadavg()[0], time.monotonic()
     yield
-    load = f"Load average {before:.1f} before, {os.getloadavg()[0]:.1f} after"
-    report.note(f"{_describe_environment(programs)} {load}; {time.monotonic() - began:.0f} s.")
+    load = f"Load average {load_before:.1f} before, {os.getloadavg()[0]:.1f} after"
+    report.note(f"{_describe_environment(programs)} {load}; {time.monotonic() - started:.0f} s.")
     print(report.text(), flush=True)
     if page:
-        page.write_text(reports.insert_results(page.read_text(), report.text()))
+        page.write_text(reports.insert_results(page.read_text(), benchmark, report.text(goals=False)))
 
 
 def _describe_environment(programs: Iterable[str]) -> str:
@@ -53,4 +55,8 @@ def _describe_environment(programs: Iterable[str]) -> str:
     model = next((line.partition(":")[2].strip() for line in cpuinfo.splitlines() if "model name" in line), "CPU")
     kernel = ".".join(platform.release().split(".")[:2])
     versions = ", ".join([f"CPython {platform.python_version()}", *programs])
-    return f"{datetime.datetime.now(datetime.UTC).date()}; {os.cpu_count()} x {model}; Linux {kernel}; {versions}."
+    git = ["git", "describe", "--always", "--dirty"]
+    commit = subprocess.run(git, cwd=Path(__file__).parent, capture_output=True, text=True, check=False).stdout  # noqa: S603
+    build = f"discovery {__version__} ({commit.strip() or 'unknown commit'})"
+    today = datetime.datetime.now(datetime.UTC).date()
+    return f"{today}; {build}; {os.cpu_count()} x {model}; Linux {kernel}; {versions}."

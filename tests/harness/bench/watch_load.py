@@ -1,8 +1,8 @@
-"""Thousands who follow one service of one node, from a process of their own: ``python -m harness.bench.watch_load``.
+"""Run thousands of clients that follow one service on one node: ``python -m harness.bench.watch_load``.
 
-Each has a connection and hears of a change by a watch, or by a blocking query which it repeats at once, as clients do.
-Commands come on stdin, see :func:`main`; what was measured goes to stdout as JSON. Moments are monotonic seconds, which
-all processes of a machine share.
+Each client has its own connection and uses a watch, or a blocking query that it repeats immediately. Commands are read
+from stdin (see :func:`main`) and results are written to stdout as JSON. Times are monotonic seconds, which are the same
+for all processes of a machine.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ PATHS: Final = {
 
 
 class WatchConnection(asyncio.Protocol):
-    """One connection; ``at`` is when the change was heard of."""
+    """One client connection. ``received_at`` is when it received the change."""
 
     def __init__(self, load: WatchLoad) -> None:
         self._load = load
@@ -38,41 +38,39 @@ class WatchConnection(asyncio.Protocol):
         self.received_at = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Ask at once."""
-        self._transport = cast(asyncio.Transport, transport)  # uvloop has transports of its own
+        self._transport = cast(asyncio.Transport, transport)  # uvloop has its own transport classes
         self.send_request()
 
     def send_request(self) -> None:
-        """Send the request."""
         assert self._transport is not None
         self._transport.write(b"GET %s HTTP/1.1\r\nHost: localhost\r\n\r\n" % self._load.path.encode())
 
     def data_received(self, data: bytes) -> None:
-        """What holds the change counts."""
+        """Record the time at which the expected change arrives."""
         if self.received_at:
             return
-        self._buffer += data  # an answer may come in parts
+        self._buffer += data  # a response may arrive in chunks
         if self._load.marker and self._load.marker in self._buffer:
             self.received_at = time.monotonic()
             if self._load.count_receipt(
                 self._buffer
-            ):  # what has arrived for others is read first, as on hosts of their own
+            ):  # Defer the next request until the other connections have been read, as if each client had its own host.
                 asyncio.get_running_loop().call_soon(self.send_request)
             self._buffer = b""
         elif not self._load.blocking:
             self._buffer = self._buffer[-len(self._load.marker) :]
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Nobody may be cut off."""
+        """Count the lost connection. The node must not close any."""
         self._load.lost += 1
 
 
 class WatchLoad:
-    """All of them.
+    """All client connections of this process.
 
     Attributes:
-        mark: the bytes by which a change is known.
-        lost: connections that ended.
+        marker: bytes that identify the expected change.
+        lost: the number of connections that were closed.
     """
 
     def __init__(self, port: int, count: int, service: str, kind: str) -> None:
@@ -85,13 +83,13 @@ class WatchLoad:
         self._missing = 0
         self._all_received = asyncio.Event()
 
-    def count_receipt(self, answer: bytes) -> bool:
-        """One more has heard of the change; whether it has to ask for the next one, as blocking queries have."""
+    def count_receipt(self, response: bytes) -> bool:
+        """Record that one more client has the change. Return whether it must send another blocking query."""
         self._missing -= 1
         if not self._missing:
             self._all_received.set()
         if self.blocking:
-            (index,) = INDEX.findall(answer)
+            (index,) = INDEX.findall(response)
             self._set_index(int(index))
         return self.blocking
 
@@ -99,7 +97,10 @@ class WatchLoad:
         self.path = PATHS[self._kind].format(service=self._service, index=index)
 
     async def connect(self, index: int) -> None:
-        """Open all connections, in portions, from several addresses: a node bounds those of one client."""
+        """Open all connections in batches.
+
+        Use several source addresses, because a node limits connections per client.
+        """
         self._set_index(index)
         loop = asyncio.get_running_loop()
         for start in range(0, self._count, CONNECT_BATCH):
@@ -107,49 +108,53 @@ class WatchLoad:
             self._connections += await asyncio.gather(*(self._connect_one(loop, number) for number in numbers))
 
     async def _connect_one(self, loop: asyncio.AbstractEventLoop, number: int) -> WatchConnection:
-        own = (f"127.0.1.{1 + number // PER_ADDRESS}", 0)
-        _, follower = await loop.create_connection(
-            lambda: WatchConnection(self), "127.0.0.1", self._port, local_addr=own
+        local_address = (f"127.0.1.{1 + number // PER_ADDRESS}", 0)
+        _, connection = await loop.create_connection(
+            lambda: WatchConnection(self), "127.0.0.1", self._port, local_addr=local_address
         )
-        return follower
+        return connection
 
-    def expect(self, mark: str) -> None:
-        """The next change holds this."""
-        self.marker = mark.encode()
+    def expect(self, marker: str) -> None:
+        """Start waiting for a change that contains ``marker``."""
+        self.marker = marker.encode()
         self._missing = len(self._connections)
         self._all_received.clear()
-        for follower in self._connections:
-            follower.received_at = 0.0
+        for connection in self._connections:
+            connection.received_at = 0.0
 
-    async def measure(self, begun: float) -> dict[str, float]:
-        """Once all have heard of the change: after how long, milliseconds. Raises TimeoutError."""
+    async def measure(self, started: float) -> dict[str, float]:
+        """Wait until all clients have the change and return the delays in milliseconds. Raises TimeoutError."""
         async with asyncio.timeout(DELIVERY_TIMEOUT_S):
             await self._all_received.wait()
-        after = sorted((follower.received_at - begun) * 1000 for follower in self._connections)
-        at = {"p50": len(after) // 2, "p99": len(after) * 99 // 100, "max": -1}
-        return {"count": len(after), "lost": self.lost, **{name: round(after[place], 1) for name, place in at.items()}}
+        delays = sorted((connection.received_at - started) * 1000 for connection in self._connections)
+        positions = {"p50": len(delays) // 2, "p99": len(delays) * 99 // 100, "max": -1}
+        return {
+            "count": len(delays),
+            "lost": self.lost,
+            **{name: round(delays[position], 1) for name, position in positions.items()},
+        }
 
 
 async def main() -> None:
-    """Commands on stdin: ``connect INDEX``, ``expect MARK``, ``measure MOMENT``; each is answered by a line."""
+    """Execute ``connect INDEX``, ``expect MARKER`` and ``measure TIME`` from stdin. Print one line for each."""
     parser = argparse.ArgumentParser()
     parser.add_argument("port", type=int)
     parser.add_argument("count", type=int)
     parser.add_argument("service")
     parser.add_argument("kind", choices=PATHS)
-    given = parser.parse_args()
-    load = WatchLoad(given.port, given.count, given.service, given.kind)
+    options = parser.parse_args()
+    load = WatchLoad(options.port, options.count, options.service, options.kind)
     loop = asyncio.get_running_loop()
     while line := await loop.run_in_executor(None, sys.stdin.readline):
-        word, value = line.split()
-        answer: object = "done"
-        if word == "connect":
+        command, value = line.split()
+        response: object = "done"
+        if command == "connect":
             await load.connect(int(value))
-        elif word == "expect":
+        elif command == "expect":
             load.expect(value)
         else:
-            answer = await load.measure(float(value))
-        print(json.dumps(answer), flush=True)
+            response = await load.measure(float(value))
+        print(json.dumps(response), flush=True)
 
 
 if __name__ == "__main__":

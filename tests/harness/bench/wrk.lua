@@ -1,9 +1,9 @@
--- Sends ready requests, one after the other: whom they are for makes no difference to the one who sends them.
-local requests, at = {}, -1 -- the first call only shows wrk what requests look like: it is not sent
+-- Sends prepared requests in rotation, so that the client's work is the same for every server.
+local requests, at = {}, -1 -- wrk only inspects the result of the first call and does not send it
 
 function init(arguments)
    local file = assert(io.open(arguments[1], "rb"))
-   for one in file:read("*a"):gmatch("([^%z]+)%z") do requests[#requests + 1] = one end
+   for raw in file:read("*a"):gmatch("([^%z]+)%z") do requests[#requests + 1] = raw end
    file:close()
 end
 

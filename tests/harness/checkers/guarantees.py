@@ -1,7 +1,7 @@
-"""Clients at work on a real cluster while a fault strikes, and whether what they were promised was kept.
+"""Run clients against a real cluster during a fault, and check the guarantees of ``docs/guarantees.md``.
 
-Writers put keys at all nodes in turn, instances heartbeat, and every node is asked for their names. Afterwards no
-acknowledged write may be missing anywhere, no living instance may have been evicted, and every node names them all.
+Writers put keys on all nodes in turn, instances send heartbeats, and every node is queried for their names. Afterwards
+every node must have all acknowledged writes and resolve all instances, and no live instance may have been evicted.
 """
 
 from __future__ import annotations
@@ -23,24 +23,24 @@ POLL_S: Final = 0.02
 
 
 async def wait_until(condition: Callable[[], bool], what: str, timeout_s: float = TIMEOUT_S) -> None:
-    """Wait for a condition. Raises :class:`AssertionError` with ``what`` when it stays false."""
+    """Wait for a condition. Raises :class:`AssertionError` with the description ``what`` on timeout."""
     deadline = time.monotonic() + timeout_s
     while not condition():
-        assert time.monotonic() < deadline, f"{what} did not come true in {timeout_s:g} s"
+        assert time.monotonic() < deadline, f"timed out after {timeout_s:g} s waiting for {what}"
         await asyncio.sleep(POLL_S)
 
 
 def drill_leftovers(node: Node) -> tuple[list[str], list[str]]:
-    """Services that have instances, and keys, which a drill should have removed."""
+    """Return the non-empty services and the keys that a drill should have removed."""
     services = node.request("GET", "namespaces/drill/services").json()["services"]
     default = node.request("GET", "namespaces/default/services").json()["services"]
-    services += [one for one in default if one["name"].startswith("drill-storm-")]
+    services += [item for item in default if item["name"].startswith("drill-storm-")]
     keys = node.request("GET", "kv/drill?prefix=true").json()["items"]
-    return [one["name"] for one in services if one["instances"]], [one["key"] for one in keys]
+    return [item["name"] for item in services if item["instances"]], [item["key"] for item in keys]
 
 
 class GuaranteeChecker:
-    """What the clients of one cluster were told. ``ttl_s`` is that of the living instances."""
+    """Clients of one cluster and the responses they received. ``ttl_s`` is the TTL of the live instances."""
 
     def __init__(self, cluster: Cluster, ttl_s: float = TTL_S) -> None:
         self.cluster = cluster
@@ -51,39 +51,41 @@ class GuaranteeChecker:
 
     @asynccontextmanager
     async def checking(self) -> AsyncIterator[GuaranteeChecker]:
-        """Let the clients loose for the length of a block, and hold the cluster to its word at the end."""
+        """Run the clients for the duration of the block, then check the guarantees."""
         async with session() as http:
             await self.live_instances.register(http)
             self.started = time.monotonic()
             clients = [
                 self.writers.run(http),
                 self.live_instances.run(http),
-                *(one.run() for one in self.probes.values()),
+                *(probe.run() for probe in self.probes.values()),
             ]
             async with running(*clients):
                 await self.wait_for_writes(20)
                 yield self
                 await self.wait_for_writes(20)
             self._assert_resolved(time.monotonic())
-            assert not self.live_instances.re_registered, "a living instance was evicted"
+            assert not self.live_instances.re_registered, "a live instance was evicted"
             for node in self.cluster:
                 await self._assert_writes_present(http, node)
 
     async def wait_for_writes(self, count: int) -> float:
-        """Wait for so many more acknowledged writes; seconds until the first of them."""
+        """Wait for ``count`` more acknowledged writes and return the seconds until the first."""
         since = time.monotonic()
         await wait_until(lambda: self.writers.acknowledged_since(since) >= count, f"{count} more acknowledged writes")
-        answered = (one.answered for one in self.writers.attempts if one.acknowledged and one.sent >= since)
-        return min(answered) - since
+        completion_times = (
+            attempt.answered for attempt in self.writers.attempts if attempt.acknowledged and attempt.sent >= since
+        )
+        return min(completion_times) - since
 
     def _assert_resolved(self, ended: float) -> None:
         for node, probe in self.probes.items():
             for name, addresses in self.live_instances.names().items():
                 wrong = probe.wrong_replies(name, set(addresses), self.started, ended)
-                assert not wrong, f"{node} left living instances out: {wrong[:2]}"
+                assert not wrong, f"{node} omitted live instances from DNS answers: {wrong[:2]}"
 
     async def _assert_writes_present(self, http: aiohttp.ClientSession, node: Node) -> None:
-        """Every acknowledged write is at the node, read linearizably."""
+        """Check with a linearizable read that the node has every acknowledged write."""
         path = f"{node.url}/api/v1/kv/promised?prefix=true&consistency=strong&limit=10000"
         deadline = time.monotonic() + TIMEOUT_S
         while True:
@@ -91,30 +93,29 @@ class GuaranteeChecker:
                 status, body = response.status, await response.json()
             if status == 200:
                 break
-            assert time.monotonic() < deadline, f"{node.id} does not serve: {body}"
+            assert time.monotonic() < deadline, f"{node.id} does not serve strong reads: {body}"
             await asyncio.sleep(POLL_S)
-        held = {item["key"] for item in body["items"]}
-        lost = sorted(set(self.writers.acknowledged()) - held)
+        present = {item["key"] for item in body["items"]}
+        lost = sorted(set(self.writers.acknowledged()) - present)
         assert not lost, f"{node.id} lost acknowledged writes: {lost[:5]}"
 
 
 class ExpiringInstance:
-    """An instance that is registered at a node and never heard of again."""
+    """An instance that registers and never sends a heartbeat."""
 
     def __init__(self, ttl_s: float) -> None:
         self.ttl_s = ttl_s
         self._sent = 0.0
 
     async def register(self, node: Node) -> None:
-        """Its first and last sign of life."""
         self._sent = time.monotonic()
-        answer = await asyncio.to_thread(node.register, "doomed", "one", "10.66.6.6", ttl=self.ttl_s)
-        assert answer.status in (200, 201), answer.body
+        response = await asyncio.to_thread(node.register, "doomed", "one", "10.66.6.6", ttl=self.ttl_s)
+        assert response.status in (200, 201), response.body
 
     async def wait_for_removal(self, node: Node) -> float:
-        """Wait until DNS of a node does not name it any more; seconds after its TTL, by the clock of this process."""
+        """Wait until the node's DNS omits the instance. Return the seconds since its TTL ended, by the local clock."""
         deadline = time.monotonic() + TIMEOUT_S
         while (await asyncio.to_thread(node.query, "doomed.default")).addresses:
-            assert time.monotonic() < deadline, "what is dead stays in the answers"
+            assert time.monotonic() < deadline, "the expired instance is still in DNS answers"
             await asyncio.sleep(POLL_S)
         return time.monotonic() - self._sent - self.ttl_s

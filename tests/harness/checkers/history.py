@@ -1,8 +1,11 @@
-"""What concurrent clients asked and what they were told, with the times of both: the evidence for linearizability.
+"""Record the requests and responses of concurrent clients, with their times, for the linearizability checker.
 
-An operation ends in one of three ways. *ok*: the answer is known. *failed*: it surely did not take place (503, or no
-connection was made); it is left out, and if its effect surfaces all the same the checker finds a value that nobody
-wrote. *unknown*: it may have taken place at any moment since it was sent, or still may.
+An operation has one of three outcomes:
+
+- *ok*: the response is known.
+- *failed*: it definitely did not happen (503, or no connection). It is left out of the history, so if it takes effect
+  anyway, the checker finds a value that was never written.
+- *unknown*: it may have taken effect at any time since it was sent, or may still do so.
 """
 
 from __future__ import annotations
@@ -19,10 +22,10 @@ from harness.checkers.models import Input, Operation, Output
 
 
 class History:
-    """Records operations as they begin and end; one instance for all clients of a thread.
+    """A recorder of operations, shared by all clients in one thread.
 
     Args:
-        clock: monotonic seconds.
+        clock: returns monotonic seconds.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -37,30 +40,30 @@ class History:
         return len(self._done)
 
     def invoke(self, client: int, call: Input) -> int:
-        """An operation is about to be sent; the number to end it with."""
+        """Record that an operation is about to be sent, and return the number that identifies it."""
         self._number += 1
         self._open[self._number] = Operation(client, call, self._clock())
         return self._number
 
     def ok(self, number: int, output: Output, note: str = "") -> None:
-        """Its answer has arrived; ``note`` says from whom."""
+        """Record an operation's response. ``note`` names the node that sent it."""
         operation = self._open.pop(number)
         self._done.append(msgspec.structs.replace(operation, returned=self._clock(), output=output, note=note))
         self.outcomes["ok"] += 1
 
     def failed(self, number: int) -> None:
-        """It surely did not take place; kept apart, for whoever doubts that."""
+        """Record that an operation definitely did not happen. It is listed in ``refused`` for debugging."""
         self.refused.append(msgspec.structs.replace(self._open.pop(number), returned=self._clock()))
         self.outcomes["failed"] += 1
 
     def unknown(self, number: int) -> None:
-        """Nobody knows."""
+        """Record that an operation's outcome is unknown."""
         self._done.append(self._open.pop(number))
         self.outcomes["unknown"] += 1
 
     def operations(self) -> list[Operation]:
-        """All that may have taken place, by the time of invocation; those still open count as unknown."""
-        return sorted([*self._done, *self._open.values()], key=lambda one: one.invoked)
+        """Return all operations that may have taken effect, by invocation time. Open ones count as unknown."""
+        return sorted([*self._done, *self._open.values()], key=lambda operation: operation.invoked)
 
 
 _encoder: Final = msgspec.json.Encoder()
@@ -68,10 +71,10 @@ _decoder: Final[msgspec.json.Decoder[Operation]] = msgspec.json.Decoder(Operatio
 
 
 def save(path: Path, operations: Iterable[Operation]) -> None:
-    """Write operations as lines of JSON, to look at or to check again."""
+    """Write operations as JSON lines, for inspection or a later check."""
     path.write_bytes(_encoder.encode_lines(list(operations)))
 
 
 def load(path: Path) -> list[Operation]:
-    """Read what :func:`save` wrote. Raises :class:`msgspec.MsgspecError`."""
+    """Read a file written by :func:`save`. Raises :class:`msgspec.MsgspecError`."""
     return _decoder.decode_lines(path.read_bytes())

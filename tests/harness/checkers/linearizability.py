@@ -1,14 +1,14 @@
-"""Whether a concurrent history is linearizable: each operation seems to take effect at one moment while it is open.
+"""Check that a history is linearizable: each operation appears to take effect at one instant while it is open.
 
-Pure. The search of Wing and Gong ("Testing and verifying concurrent objects", 1993) with the two savings of Lowe
-("Testing for linearizability", 2017) and porcupine: states already seen are not searched again, and an operation is
-put in its place only when an answer forces it ("just in time"). Linearizability is local (Herlihy and Wing), so a
-history is parted by key; keys that a transaction touches together stay together.
+No I/O. This is the search of Wing and Gong ("Testing and verifying concurrent objects", 1993) with two optimizations
+from Lowe ("Testing for linearizability", 2017) and porcupine. Visited states are not searched again, and an operation
+is linearized only when a response forces it ("just in time"). Linearizability is local (Herlihy and Wing), so the
+history is partitioned by key. Keys that one transaction touches stay in the same partition.
 
-A *configuration* is what may be true at a moment: which of the open operations have taken effect, and the state.
-Operations of unknown outcome stay open for ever and may take effect at any later time or never. So of two
-configurations that differ only in them, the one that has used fewer can do all that the other can, and the other is
-dropped: without that, every unknown write would double the search.
+A *configuration* is one possibility at a point in time: the open operations that have taken effect, and the state. An
+operation with an unknown outcome stays open forever and may take effect at any later time, or never. If two
+configurations differ only in such operations, the one that has used a subset dominates the other, which is dropped.
+Without this, every unknown write would double the search.
 """
 
 from __future__ import annotations
@@ -37,20 +37,21 @@ class Model(Protocol):
         """The state before the first operation."""
 
     def step(self, state: Any, call: Any, output: Any) -> Sequence[Hashable]:
-        """The states after ``call`` was answered ``output``; none: it cannot have been."""
+        """Return the possible states after ``call`` returned ``output``. An empty result means it is impossible."""
 
     def clock(self, state: Any) -> float:
-        """A number that no step lowers."""
+        """Return a logical time that no step decreases."""
 
     def deadline(self, output: Any) -> float:
-        """The highest clock of a state in which ``output`` may be answered; infinity where nothing is known."""
+        """Return the highest clock at which ``output`` is possible, or infinity if there is no bound."""
 
 
 class CheckResult(msgspec.Struct, frozen=True):
-    """What the checker found. ``undecided``: the search was given up after its limit of steps.
+    """The result of a check. ``undecided`` means that the search reached its step limit.
 
-    ``operations`` is the shortest beginning of the history of ``keys`` that is no linearizable one already: what was
-    sent until the fatal answer, those that were answered later as unknown. The last answered one is the fatal one.
+    For a violation, ``operations`` is the shortest non-linearizable prefix of the history of ``keys``. It holds the
+    operations sent before the offending response; those that completed later are marked unknown. The last completed
+    operation is the offending one.
     """
 
     outcome: Literal["linearizable", "violation", "undecided"]
@@ -62,24 +63,26 @@ class CheckResult(msgspec.Struct, frozen=True):
         return self.outcome == "linearizable"
 
     def __str__(self) -> str:
-        answered = [one for one in self.operations if one.returned is not None]
-        shown = [*answered[-PRINTED_MAX:], *[one for one in self.operations if one.returned is None]]
-        left_out = len(answered) - PRINTED_MAX
+        completed = [op for op in self.operations if op.returned is not None]
+        printed = [*completed[-PRINTED_MAX:], *[op for op in self.operations if op.returned is None]]
+        omitted = len(completed) - PRINTED_MAX
         head = f"{self.outcome} after {self.steps} steps; keys: {', '.join(self.keys) or 'none'}"
-        return "\n".join([head, *([f"({left_out} earlier ones)"] if left_out > 0 else []), *map(str, shown)])
+        return "\n".join(
+            [head, *([f"({omitted} earlier operations omitted)"] if omitted > 0 else []), *map(str, printed)]
+        )
 
 
 class StepLimitExceeded(Exception):
-    """The search was given up."""
+    """The search reached its step limit."""
 
 
 def check(operations: Iterable[Operation], model: Model | None = None, steps_max: int = STEPS_MAX) -> CheckResult:
-    """Judge a history; the first part that is not linearizable decides.
+    """Check a history and report the first partition that is not linearizable.
 
     Args:
-        operations: those that surely did not take place left out (``History.operations``).
-        model: of one part; :class:`RegistryModel` when not given.
-        steps_max: how often the model may be asked, in all.
+        operations: the history without failed operations, as returned by ``History.operations``.
+        model: the specification of one partition. The default is :class:`RegistryModel`.
+        steps_max: the limit on search steps for all partitions together.
     """
     model = model or RegistryModel()
     steps = 0
@@ -97,78 +100,78 @@ def check(operations: Iterable[Operation], model: Model | None = None, steps_max
 
 
 def partition(operations: Iterable[Operation]) -> list[tuple[tuple[str, ...], list[Operation]]]:
-    """The history by key; keys that one operation touches together are one part."""
-    found = list(operations)
-    leader: dict[str, str] = {}
+    """Split the history by key. Keys that one operation touches together share a partition (union-find)."""
+    history = list(operations)
+    parent: dict[str, str] = {}
 
     def root(key: str) -> str:
-        while leader.setdefault(key, key) != key:
-            key = leader[key]
+        while parent.setdefault(key, key) != key:
+            key = parent[key]
         return key
 
-    for operation in found:
+    for operation in history:
         first, *others = keys_of(operation.call)
         for key in others:
-            leader[root(key)] = root(first)
+            parent[root(key)] = root(first)
         root(first)
     parts: defaultdict[str, list[Operation]] = defaultdict(list)
-    for operation in found:
+    for operation in history:
         parts[root(keys_of(operation.call)[0])].append(operation)
     names: defaultdict[str, list[str]] = defaultdict(list)
-    for key in sorted(leader):
+    for key in sorted(parent):
         names[root(key)].append(key)
     return [(tuple(names[key]), part) for key, part in parts.items()]
 
 
 def shortest_violation(operations: Sequence[Operation], model: Model, steps_max: int) -> list[Operation]:
-    """The shortest beginning of a bad history that is bad: what follows a bad one is bad too, so it can be halved."""
-    moments = sorted({one.returned for one in operations if one.returned is not None})
+    """Return the shortest non-linearizable prefix. Every longer prefix fails too, so binary search finds it."""
+    times = sorted({op.returned for op in operations if op.returned is not None})
 
-    def bad(moment: float) -> bool:
+    def violates(time: float) -> bool:
         try:
-            return not Search(model, resolve_unknown(history_until(operations, moment)), steps_max).run()
+            return not Search(model, resolve_unknown(history_until(operations, time)), steps_max).run()
         except StepLimitExceeded:
             return False
 
     return history_until(
-        operations, moments[bisect(range(len(moments) - 1), False, key=lambda place: bad(moments[place]))]
+        operations, times[bisect(range(len(times) - 1), False, key=lambda index: violates(times[index]))]
     )
 
 
 def history_until(operations: Iterable[Operation], end: float) -> list[Operation]:
-    """The history up to a moment: later calls left out, later answers not yet known."""
-    began = [one for one in operations if one.invoked <= end]
-    unanswered = msgspec.structs.replace
-    cut = [
-        one if one.returned is not None and one.returned <= end else unanswered(one, returned=None, output=None)
-        for one in began
+    """Return the history as known at time ``end``: later calls are omitted and later responses are unknown."""
+    invoked = [op for op in operations if op.invoked <= end]
+    replace = msgspec.structs.replace
+    prefix = [
+        op if op.returned is not None and op.returned <= end else replace(op, returned=None, output=None)
+        for op in invoked
     ]
-    return sorted(cut, key=lambda one: (one.returned is None, one.returned or 0.0, one.invoked))
+    return sorted(prefix, key=lambda op: (op.returned is None, op.returned or 0.0, op.invoked))
 
 
 Configuration = tuple[int, int, Hashable]
-"""Open operations with an answer that have taken effect, likewise those without (bit sets), and the state."""
+"""Bit sets of the open operations that have taken effect (with a known and an unknown outcome), and the state."""
 
 
 class Frontier:
-    """Configurations of which none can do all that another can: see the head of this module."""
+    """A set of configurations in which none dominates another. See the module docstring."""
 
     def __init__(self) -> None:
         self._minimal: defaultdict[tuple[int, Hashable], list[int]] = defaultdict(list)
 
     def add(self, configuration: Configuration) -> bool:
-        """Take it, unless one that can do as much is there."""
+        """Add a configuration and return True, unless an existing one dominates it."""
         known, unknown, state = configuration
-        least = self._minimal[known, state]
-        if any(other & ~unknown == 0 for other in least):
+        minimal = self._minimal[known, state]
+        if any(other & ~unknown == 0 for other in minimal):
             return False
-        least[:] = [other for other in least if unknown & ~other]
-        least.append(unknown)
+        minimal[:] = [other for other in minimal if unknown & ~other]
+        minimal.append(unknown)
         return True
 
 
 class Search:
-    """The search over one part of a history: the furthest configuration is followed first, then the next one."""
+    """The search over one partition. It always continues from the configuration that has advanced furthest."""
 
     def __init__(self, model: Model, operations: Sequence[Operation], steps_max: int) -> None:
         self._model = model
@@ -176,7 +179,7 @@ class Search:
         self._steps_max = steps_max
         self._responses, self._open = _timeline(operations)
         self._equivalent = _equivalent_predecessors(operations)
-        self._deadlines = [model.deadline(one.output) for one in operations]
+        self._deadlines = [model.deadline(op.output) for op in operations]
         self._later_deadlines = _earliest_later_deadlines(operations, self._responses, self._deadlines)
         self._seen = [Frontier() for _ in self._responses]
         self._heap: list[tuple[int, int, int, bool, Configuration]] = []
@@ -184,48 +187,48 @@ class Search:
         self.steps = 0
 
     def run(self) -> bool:
-        """Whether there is an order that explains every answer. Raises :class:`StepLimitExceeded`."""
+        """Return whether some order explains every response. Raises :class:`StepLimitExceeded`."""
         self._reach(0, (0, 0, self._model.initial))
         while not self._done:
             if not self._heap:
                 return False
-            place, uncertain, _, last, configuration = heapq.heappop(self._heap)
-            self._expand(-place, configuration, last)
-            if not last:
-                heapq.heappush(self._heap, (place, uncertain + 1, self._step(), True, configuration))
+            position, unknown_count, _, try_unknown, configuration = heapq.heappop(self._heap)
+            self._expand(-position, configuration, try_unknown)
+            if not try_unknown:
+                heapq.heappush(self._heap, (position, unknown_count + 1, self._step(), True, configuration))
         return True
 
-    def _reach(self, place: int, configuration: Configuration) -> None:
-        """A configuration before the answer number ``place``; answers to what has taken effect pass at once."""
+    def _reach(self, position: int, configuration: Configuration) -> None:
+        """Queue a configuration before response number ``position``, skipping responses that it already explains."""
         known, unknown, state = configuration
-        while place < len(self._responses) and known >> self._responses[place] & 1:
-            known &= ~(1 << self._responses[place])
-            place += 1
-        if place < len(self._responses) and not self._feasible(place, known | unknown, state):
+        while position < len(self._responses) and known >> self._responses[position] & 1:
+            known &= ~(1 << self._responses[position])
+            position += 1
+        if position < len(self._responses) and not self._feasible(position, known | unknown, state):
             return
-        self._done = self._done or place == len(self._responses)
-        if not self._done and self._seen[place].add((known, unknown, state)):
-            heapq.heappush(self._heap, (-place, unknown.bit_count(), self._step(), False, (known, unknown, state)))
+        self._done = self._done or position == len(self._responses)
+        if not self._done and self._seen[position].add((known, unknown, state)):
+            heapq.heappush(self._heap, (-position, unknown.bit_count(), self._step(), False, (known, unknown, state)))
 
-    def _feasible(self, place: int, used: int, state: Hashable) -> bool:
-        """Whether all that was answered and has yet to take effect still can, by the clock."""
+    def _feasible(self, position: int, used: int, state: Hashable) -> bool:
+        """Return whether the clock still allows every completed operation that has yet to take effect."""
         clock = self._model.clock(state)
-        if self._later_deadlines[place] < clock:
+        if self._later_deadlines[position] < clock:
             return False
-        return all(used >> bit & 1 or self._deadlines[bit] >= clock for bit in self._open[place])
+        return all(used >> bit & 1 or self._deadlines[bit] >= clock for bit in self._open[position])
 
-    def _expand(self, place: int, configuration: Configuration, uncertain: bool) -> None:
-        """Let each open operation take effect next: those with an answer, or later, if that led nowhere, the others."""
+    def _expand(self, position: int, configuration: Configuration, try_unknown: bool) -> None:
+        """Try each open operation as the next one. Those with an unknown outcome are tried in a second pass."""
         known, unknown, state = configuration
         used = known | unknown
-        for bit in self._open[place]:
+        for bit in self._open[position]:
             operation = self._operations[bit]
-            if uncertain is not (operation.returned is None) or used >> bit & 1 or self._equivalent[bit] & ~used:
+            if try_unknown is not (operation.returned is None) or used >> bit & 1 or self._equivalent[bit] & ~used:
                 continue
             self._step()
-            for after in self._model.step(state, operation.call, operation.output):
-                now = (known, unknown | 1 << bit) if uncertain else (known | 1 << bit, unknown)
-                self._reach(place, (*now, after))
+            for next_state in self._model.step(state, operation.call, operation.output):
+                applied = (known, unknown | 1 << bit) if try_unknown else (known | 1 << bit, unknown)
+                self._reach(position, (*applied, next_state))
 
     def _step(self) -> int:
         self.steps += 1
@@ -235,38 +238,41 @@ class Search:
 
 
 def _timeline(operations: Sequence[Operation]) -> tuple[list[int], list[tuple[int, ...]]]:
-    """The operations by the time of their answers, and for each answer those that are open just before it."""
-    events = [(one.invoked, 0, bit) for bit, one in enumerate(operations)]
-    events += [(one.returned, 1, bit) for bit, one in enumerate(operations) if one.returned is not None]
-    answers, open_then = [], []
+    """Return the operations in order of response, and for each response the operations open just before it."""
+    events = [(op.invoked, 0, bit) for bit, op in enumerate(operations)]
+    events += [(op.returned, 1, bit) for bit, op in enumerate(operations) if op.returned is not None]
+    responses, open_at_response = [], []
     open_now: dict[int, None] = {}
-    for _, answered, bit in sorted(events):  # at the same moment calls come first: they overlap then
-        if answered:
-            answers.append(bit)
-            open_then.append(tuple(open_now))
+    for _, is_response, bit in sorted(events):  # at equal times calls sort first, so the operations overlap
+        if is_response:
+            responses.append(bit)
+            open_at_response.append(tuple(open_now))
             del open_now[bit]
         else:
             open_now[bit] = None
-    return answers, open_then
+    return responses, open_at_response
 
 
 def _equivalent_predecessors(operations: Sequence[Operation]) -> list[int]:
-    """For each operation of unknown outcome the earlier ones that do the same: they go first, whoever sent them."""
-    alike, same = [0] * len(operations), defaultdict[Any, int](int)
-    for _, bit in sorted((one.invoked, bit) for bit, one in enumerate(operations) if one.returned is None):
-        alike[bit] = same[operations[bit].call]
-        same[operations[bit].call] |= 1 << bit
-    return alike
+    """Return, for each unknown operation, the bit set of earlier unknown operations with an identical call.
+
+    Identical calls are interchangeable, so the search uses them only in the order of invocation.
+    """
+    predecessors, by_call = [0] * len(operations), defaultdict[Any, int](int)
+    for _, bit in sorted((op.invoked, bit) for bit, op in enumerate(operations) if op.returned is None):
+        predecessors[bit] = by_call[operations[bit].call]
+        by_call[operations[bit].call] |= 1 << bit
+    return predecessors
 
 
 def _earliest_later_deadlines(
-    operations: Sequence[Operation], answers: Sequence[int], deadlines: Sequence[float]
+    operations: Sequence[Operation], responses: Sequence[int], deadlines: Sequence[float]
 ) -> list[float]:
-    """For each answer the earliest deadline of the operations that were sent after it."""
+    """Return, for each response, the earliest deadline of the operations invoked after it."""
     unsent = sorted(range(len(operations)), key=lambda bit: operations[bit].invoked)
-    later, least = [], inf
-    for bit in reversed(answers):
+    later, earliest = [], inf
+    for bit in reversed(responses):
         while unsent and operations[unsent[-1]].invoked > (operations[bit].returned or 0.0):
-            least = min(least, deadlines[unsent.pop()])
-        later.append(least)
+            earliest = min(earliest, deadlines[unsent.pop()])
+        later.append(earliest)
     return later[::-1]

@@ -1,10 +1,12 @@
-"""What a registry of keys may answer when one thing happens after the other: the sequential half of linearizability.
+"""The sequential specification of the key-value store, for the linearizability checker. No I/O.
 
-Pure. :meth:`RegistryModel.step` says into which states an operation may lead from a state, given what the caller was told;
-none means that the answer is impossible there. Revisions are part of the specification: one counter that every change
-raises, so a write's revision is above all that was seen before it, and a reading names the revision it was made at.
-Where an answer is unknown the revision is open until somebody reads it, and a comparison with it may turn out either
-way: the model then errs on the side of the registry.
+:meth:`RegistryModel.step` returns the states that an operation can lead to, given its response. An empty result means
+that the response is impossible in that state.
+
+Revisions are part of the specification. One counter increases with every change, so a write's revision exceeds all
+revisions observed before it, and a read reports the revision at which it was served. After a write with an unknown
+outcome, the key's revision is unknown until a client reads it. A comparison with it may then go either way, so the
+model errs toward accepting the history.
 """
 
 from __future__ import annotations
@@ -16,13 +18,13 @@ import msgspec
 
 
 class Get(msgspec.Struct, frozen=True, tag=True):
-    """A strong reading of one key."""
+    """A strong read of one key."""
 
     key: str
 
 
 class Put(msgspec.Struct, frozen=True, tag=True):
-    """A write; ``if_revision`` makes it a compare-and-swap, 0: the key must not exist."""
+    """A write. ``if_revision`` makes it a compare-and-swap; 0 means that the key must not exist."""
 
     key: str
     value: str
@@ -30,14 +32,14 @@ class Put(msgspec.Struct, frozen=True, tag=True):
 
 
 class Delete(msgspec.Struct, frozen=True, tag=True):
-    """A removal; of what is absent it changes nothing."""
+    """A deletion. Deleting an absent key changes nothing."""
 
     key: str
     if_revision: int | None = None
 
 
 class Txn(msgspec.Struct, frozen=True, tag=True):
-    """If every key of ``compare`` has that revision (0: is absent) then ``then``, else ``orelse``; in one revision."""
+    """A transaction. It runs ``then`` if each key in ``compare`` has that revision (0: absent), else ``orelse``."""
 
     compare: tuple[tuple[str, int], ...]
     then: tuple[Get | Put | Delete, ...]
@@ -45,7 +47,7 @@ class Txn(msgspec.Struct, frozen=True, tag=True):
 
 
 class GetResult(msgspec.Struct, frozen=True, tag=True):
-    """What a reading saw: the value (``None``: absent), its revision, and the registry's revision at that moment."""
+    """The result of a read: the value (``None`` if absent), its revision, and the store's revision at that time."""
 
     value: str | None
     revision: int = 0
@@ -53,25 +55,25 @@ class GetResult(msgspec.Struct, frozen=True, tag=True):
 
 
 class PutResult(msgspec.Struct, frozen=True, tag=True):
-    """A write took place. ``created``: whether the key was absent before, where the answer says so."""
+    """A successful write. ``created`` is whether the key was absent before, if the response reports that."""
 
     revision: int | None = None
     created: bool | None = None
 
 
 class DeleteResult(msgspec.Struct, frozen=True, tag=True):
-    """A removal took place. ``count`` and ``revision`` where the answer says so."""
+    """A successful deletion. ``count`` and ``revision`` are set if the response reports them."""
 
     count: int | None = None
     revision: int | None = None
 
 
 class ConditionFailed(msgspec.Struct, frozen=True, tag=True):
-    """The condition did not hold; nothing changed."""
+    """The result of a conditional operation whose condition was false. Nothing changed."""
 
 
 class TxnResult(msgspec.Struct, frozen=True, tag=True):
-    """A transaction was done: which branch, its revision, and what each operation of the branch answered."""
+    """The result of a transaction: the branch taken, the revision, and the result of each operation."""
 
     succeeded: bool
     revision: int
@@ -83,9 +85,9 @@ Output = GetResult | PutResult | DeleteResult | ConditionFailed | TxnResult
 
 
 class Operation(msgspec.Struct, frozen=True):
-    """One operation of one client as it was seen from outside, with monotonic times in seconds.
+    """One operation as a client observed it, with times in monotonic seconds.
 
-    ``returned`` and ``output`` are ``None`` when its outcome is unknown; ``note`` says which node answered.
+    ``returned`` and ``output`` are ``None`` if the outcome is unknown. ``note`` names the node that responded.
     """
 
     client: int
@@ -97,14 +99,13 @@ class Operation(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         end = "…" if self.returned is None else f"{self.returned:.4f}"
-        told = "unknown" if self.output is None else str(self.output)
-        return (
-            f"[{self.invoked:.4f} - {end}] client {self.client}{self.note and f' at {self.note}'}: {self.call} → {told}"
-        )
+        result = "unknown" if self.output is None else str(self.output)
+        node = f" at {self.note}" if self.note else ""
+        return f"[{self.invoked:.4f} - {end}] client {self.client}{node}: {self.call} → {result}"
 
 
 class Cell(msgspec.Struct, frozen=True):
-    """A present key. ``revision`` is ``None`` while nobody has told it; it is above ``above`` then."""
+    """An existing key. ``revision`` is ``None`` until a client observes it, and is then known to exceed ``above``."""
 
     value: str
     revision: int | None
@@ -112,22 +113,22 @@ class Cell(msgspec.Struct, frozen=True):
 
 
 class State(msgspec.Struct, frozen=True):
-    """Present keys, and the highest revision that anybody has seen (``floor``)."""
+    """The existing keys, and the highest revision that any client has observed (``floor``)."""
 
     floor: int = 0
     cells: tuple[tuple[str, Cell], ...] = ()
 
     def cell(self, key: str) -> Cell | None:
-        """The key's cell, ``None`` when it is absent."""
+        """Return the key's cell, or ``None`` if the key is absent."""
         return next((cell for name, cell in self.cells if name == key), None)
 
     def with_cell(self, key: str, cell: Cell | None) -> State:
-        """The same with this key changed; ``None`` removes it."""
+        """Return a copy with this key changed. ``None`` removes the key."""
         others = [item for item in self.cells if item[0] != key]
         return State(self.floor, tuple(sorted([*others, (key, cell)] if cell else others, key=_name)))
 
     def observe(self, revision: int | None) -> State:
-        """The same after somebody was told a revision."""
+        """Return the state after a client has observed a revision."""
         return self if revision is None or revision <= self.floor else State(revision, self.cells)
 
 
@@ -141,7 +142,7 @@ EITHER: Final = (True, False)
 
 
 def _matches(state: State, key: str, revision: int | None) -> tuple[bool, ...]:
-    """How a comparison with a key's revision may turn out."""
+    """Return the possible results of comparing a key's revision."""
     cell = state.cell(key)
     if revision is None:
         return YES
@@ -153,7 +154,7 @@ def _matches(state: State, key: str, revision: int | None) -> tuple[bool, ...]:
 
 
 def keys_of(operation: Input) -> tuple[str, ...]:
-    """The keys that an operation touches."""
+    """Return the keys that an operation touches."""
     if not isinstance(operation, Txn):
         return (operation.key,)
     inner = [op.key for op in (*operation.then, *operation.orelse)]
@@ -161,16 +162,19 @@ def keys_of(operation: Input) -> tuple[str, ...]:
 
 
 class RegistryModel:
-    """The sequential registry: keys, compare-and-swap, removal, transactions; instances are keys with one rule more."""
+    """A sequential store with compare-and-swap, deletion and transactions.
+
+    Instances are modeled as keys whose writes also report whether they created the key.
+    """
 
     initial: Final = State()
 
     def clock(self, state: State) -> float:
-        """A number that no step lowers."""
+        """Return a logical time that no step decreases."""
         return state.floor
 
     def deadline(self, output: Output | None) -> float:
-        """The highest clock at which this may still be answered."""
+        """Return the highest clock at which ``output`` is possible."""
         match output:
             case GetResult(as_of=int(as_of)):
                 return as_of
@@ -181,20 +185,20 @@ class RegistryModel:
         return inf
 
     def step(self, state: State, call: Input, output: Output | None) -> list[State]:
-        """The states that ``call`` may lead to when its caller is told ``output``.
+        """Return the states that ``call`` can lead to if it returned ``output``.
 
         Args:
-            output: ``None`` when the caller was told nothing: then only states that a change leads to are given, as
-                an operation without an answer need not have happened.
+            output: ``None`` if the outcome is unknown. Only changed states are returned then, because the search
+                already covers the case that the operation never happened.
         """
         if isinstance(call, Get):
             return _get(state, call, output)
         if isinstance(call, Txn):
             return _txn(state, call, output)
-        may = _matches(state, call.key, call.if_revision)
+        comparison = _matches(state, call.key, call.if_revision)
         if isinstance(output, ConditionFailed):
-            return [state] if False in may else []
-        if True not in may:
+            return [state] if False in comparison else []
+        if True not in comparison:
             return []
         state = state.observe(call.if_revision)
         return _put(state, call, output) if isinstance(call, Put) else _delete(state, call, output)
@@ -229,12 +233,12 @@ def _put(state: State, call: Put, output: Output | None) -> list[State]:
 
 
 def _delete(state: State, call: Delete, output: Output | None) -> list[State]:
-    there = state.cell(call.key) is not None
+    exists = state.cell(call.key) is not None
     if output is None:
-        return [state.with_cell(call.key, None)] if there else []
-    if not isinstance(output, DeleteResult) or (output.count is not None and output.count != there):
+        return [state.with_cell(call.key, None)] if exists else []
+    if not isinstance(output, DeleteResult) or (output.count is not None and output.count != exists):
         return []
-    if output.revision is not None and output.revision < state.floor + (1 if there else 0):
+    if output.revision is not None and output.revision < state.floor + (1 if exists else 0):
         return []
     return [state.with_cell(call.key, None).observe(output.revision)]
 
@@ -242,18 +246,18 @@ def _delete(state: State, call: Delete, output: Output | None) -> list[State]:
 def _txn(state: State, call: Txn, output: Output | None) -> list[State]:
     if output is not None and not isinstance(output, TxnResult):
         return []
-    ways = [_matches(state, key, revision) for key, revision in call.compare]
-    branches = [True] if all(True in way for way in ways) else []
-    branches += [False] if any(False in way for way in ways) else []
-    found = []
+    comparisons = [_matches(state, key, revision) for key, revision in call.compare]
+    branches = [True] if all(True in comparison for comparison in comparisons) else []
+    branches += [False] if any(False in comparison for comparison in comparisons) else []
+    states = []
     for succeeded in branches:
         if output is None or output.succeeded == succeeded:
-            found += _branch(_learn_revisions(state, call) if succeeded else state, call, succeeded, output)
-    return found
+            states += _branch(_learn_revisions(state, call) if succeeded else state, call, succeeded, output)
+    return states
 
 
 def _learn_revisions(state: State, call: Txn) -> State:
-    """A comparison that held tells the revision of its key."""
+    """Record the revisions revealed by the transaction's successful comparisons."""
     for key, revision in call.compare:
         cell = state.cell(key)
         if cell is not None and cell.revision is None:
@@ -272,7 +276,7 @@ def _branch(state: State, call: Txn, succeeded: bool, output: TxnResult | None) 
     if output is not None and [type(result) for result in output.results] != [_RESULT_TYPES[type(op)] for op in ops]:
         return []
     for position, op in enumerate(ops):
-        there = state.cell(op.key)
+        cell = state.cell(op.key)
         result = output.results[position] if output is not None else None
         if isinstance(op, Get):
             states = [state] if result is None else _get(state, op, result)
@@ -283,9 +287,9 @@ def _branch(state: State, call: Txn, succeeded: bool, output: TxnResult | None) 
             changed = True
             state = state.with_cell(op.key, Cell(op.value, revision, state.floor if revision is None else 0))
         else:
-            if isinstance(result, DeleteResult) and result.count is not None and result.count != (there is not None):
+            if isinstance(result, DeleteResult) and result.count is not None and result.count != (cell is not None):
                 return []
-            changed = changed or there is not None
+            changed = changed or cell is not None
             state = state.with_cell(op.key, None)
     if output is None:
         return [state] if state.cells != before.cells else []

@@ -1,4 +1,4 @@
-"""Operations of a history as requests of the HTTP API, and its answers as theirs."""
+"""Translate history operations to HTTP requests, and HTTP responses to operation results."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ INSTANCE_PREFIX: Final = "instance:"
 
 @dataclass(frozen=True)
 class Request:
-    """One HTTP request, the statuses of good answers, and how to read those."""
+    """An HTTP request, the statuses expected on success, and a parser for the response."""
 
     method: str
     path: str
@@ -26,7 +26,7 @@ class Request:
 
 
 def request_of(call: Input) -> Request:
-    """The request that carries out an operation; a key that begins with ``instance:`` names an instance."""
+    """Return the request for an operation. A key that starts with ``instance:`` names an instance."""
     if isinstance(call, Txn):
         return Request("POST", "txn", _txn_body(call), (200,), _parse_txn)
     if call.key.startswith(INSTANCE_PREFIX):
@@ -58,30 +58,30 @@ def _condition(call: Put | Delete) -> str:
     return "" if call.if_revision is None else f"?if_revision={call.if_revision}"
 
 
-def _parse_get_key(told: HttpResponse) -> Output:
-    as_of = int(told.headers["x-registry-revision"])
-    if told.status == 404:
+def _parse_get_key(response: HttpResponse) -> Output:
+    as_of = int(response.headers["x-registry-revision"])
+    if response.status == 404:
         return GetResult(None, 0, as_of)
-    return GetResult(told.body.decode(), int(told.headers["x-key-revision"]), as_of)
+    return GetResult(response.body.decode(), int(response.headers["x-key-revision"]), as_of)
 
 
-def _parse_get_instance(told: HttpResponse) -> Output:
-    as_of = int(told.headers["x-registry-revision"])
-    if told.status == 404:
+def _parse_get_instance(response: HttpResponse) -> Output:
+    as_of = int(response.headers["x-registry-revision"])
+    if response.status == 404:
         return GetResult(None, 0, as_of)
-    return GetResult(told.json()["meta"]["value"], told.json()["revision"], as_of)
+    return GetResult(response.json()["meta"]["value"], response.json()["revision"], as_of)
 
 
-def _parse_put(told: HttpResponse) -> Output:
-    return PutResult(told.json()["revision"])
+def _parse_put(response: HttpResponse) -> Output:
+    return PutResult(response.json()["revision"])
 
 
-def _parse_registration(told: HttpResponse) -> Output:
-    return PutResult(told.json()["revision"], told.status == 201)
+def _parse_registration(response: HttpResponse) -> Output:
+    return PutResult(response.json()["revision"], response.status == 201)
 
 
-def _parse_delete(told: HttpResponse) -> Output:
-    return DeleteResult(told.json()["deleted"], told.json()["revision"])
+def _parse_delete(response: HttpResponse) -> Output:
+    return DeleteResult(response.json()["deleted"], response.json()["revision"])
 
 
 def _txn_body(call: Txn) -> bytes:
@@ -100,17 +100,17 @@ def _txn_op(op: Get | Put | Delete) -> dict[str, Any]:
             return {"get": {"key": op.key}}
 
 
-def _parse_txn(told: HttpResponse) -> Output:
-    body = told.json()
+def _parse_txn(response: HttpResponse) -> Output:
+    body = response.json()
     return TxnResult(body["succeeded"], body["revision"], tuple(map(_txn_result, body["results"])))
 
 
 def _txn_result(result: Mapping[str, Any]) -> GetResult | PutResult | DeleteResult:
-    [(kind, told)] = result.items()
+    [(kind, fields)] = result.items()
     if kind == "put":
-        return PutResult(told["revision"])
+        return PutResult(fields["revision"])
     if kind == "delete":
-        return DeleteResult(told["deleted"])
-    for item in told["items"]:
+        return DeleteResult(fields["deleted"])
+    for item in fields["items"]:
         return GetResult(base64.b64decode(item["value_base64"]).decode(), item["revision"])
     return GetResult(None)

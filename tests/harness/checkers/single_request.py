@@ -1,7 +1,8 @@
-"""An HTTP request that is sent once, by a client that knows how far it came.
+"""An HTTP client that sends each request exactly once and reports whether it may have been received.
 
-Client libraries repeat by themselves what broke (aiohttp does for PUT and DELETE, on new connections too): a write
-that was applied before its server died then ends in "connection refused", and looks as if it had never been sent.
+Client libraries retry failed requests on their own; aiohttp does so for PUT and DELETE, even on new connections. A
+write that was applied just before its server died then ends in "connection refused" and appears never to have been
+sent.
 """
 
 from __future__ import annotations
@@ -16,16 +17,16 @@ from harness.cluster.nodes import HttpResponse
 
 
 class NotSent(OSError):
-    """No connection was made: nothing can have happened."""
+    """The connection could not be established, so the request had no effect."""
 
 
 class IncompleteResponse(OSError):
-    """The connection ended before the answer was whole."""
+    """The connection closed before the response was complete."""
 
 
 @dataclass(frozen=True)
 class SingleRequestClient:
-    """Where to send, and how long to wait, seconds; each :meth:`send` is one connection and one request."""
+    """A client that opens one connection for each request. ``connect_s`` is the connect timeout."""
 
     url: str
     connect_s: float = 0.5
@@ -33,11 +34,11 @@ class SingleRequestClient:
     async def send(
         self, method: str, path: str, body: bytes = b"", headers: Mapping[str, str] | None = None, timeout_s: float = 5
     ) -> HttpResponse:
-        """The answer, its header names in lower case.
+        """Send a request and return the response, with header names in lower case.
 
         Raises:
-            NotSent: surely nothing happened.
-            OSError, TimeoutError: anything may have happened.
+            NotSent: the request definitely had no effect.
+            OSError, TimeoutError: the outcome is unknown.
         """
         host, _, port = self.url.removeprefix("http://").rpartition(":")
         try:
@@ -56,12 +57,12 @@ class SingleRequestClient:
 
 
 def parse_response(received: bytes) -> HttpResponse:
-    """The one answer of a connection that has ended. Raises :class:`IncompleteResponse`."""
+    """Parse the only response of a closed connection. Raises :class:`IncompleteResponse`."""
     head, end, body = received.partition(b"\r\n\r\n")
     status, _, lines = head.partition(b"\r\n")
     if not end:
-        raise IncompleteResponse(f"{len(received)} bytes of an answer")
+        raise IncompleteResponse(f"incomplete response head: got {len(received)} bytes")
     headers = {name.lower(): value for name, value in http.client.parse_headers(io.BytesIO(lines + end)).items()}
     if len(body) != int(headers.get("content-length", 0)):
-        raise IncompleteResponse(f"{len(body)} bytes of a body of {headers.get('content-length')}")
+        raise IncompleteResponse(f"incomplete body: got {len(body)} of {headers.get('content-length')} bytes")
     return HttpResponse(int(status.split()[1]), headers, body)

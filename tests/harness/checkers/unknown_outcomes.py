@@ -1,8 +1,8 @@
-"""What readings tell about writes of unknown outcome, so that the search for an order need not guess it. Pure.
+"""Infer the outcome of unknown writes from reads, so that the search does not have to guess it. No I/O.
 
-A value that one operation alone writes, and that was read under one revision, was written by that operation, at that
-revision, before the first such reading ended. Values that nobody read are all the same to everybody. Neither changes
-which histories are linearizable; both keep the search small when many outcomes are unknown.
+If only one operation writes a value, and reads return it with one revision, then that operation wrote it at that
+revision before the first such read ended. Values that were never read are interchangeable. Neither rule changes which
+histories are linearizable. Both keep the search small when many outcomes are unknown.
 """
 
 from __future__ import annotations
@@ -15,23 +15,25 @@ import msgspec
 
 from harness.checkers.models import Delete, Get, GetResult, Input, Operation, Output, Put, PutResult, Txn, TxnResult
 
-UNREAD: Final = "(a value that nobody read)"
+UNREAD: Final = "(unread value)"
 
 _Value = tuple[str, str]
 _ReadEnds = Mapping[int, float]
-"""Revisions that a value was read under, with the earliest end of such a reading."""
+"""For each revision at which a value was read, the earliest end of such a read."""
 
 
 def resolve_unknown(operations: Sequence[Operation]) -> list[Operation]:
-    """The same operations in the same order, what is known of them by their readers put in."""
-    writers = Counter((op.key, op.value) for one in operations for op in _puts(one.call))
-    readings: dict[_Value, dict[int, float]] = {}
-    for one in operations:
-        for key, found in _reads(one):
-            if found.value is not None and one.returned is not None:
-                ends = readings.setdefault((key, found.value), {})
-                ends[found.revision] = min(one.returned, ends.get(found.revision, one.returned))
-    return [one if one.output is not None else _resolve(one, writers, readings) for one in operations]
+    """Return the operations in the same order, with the outcomes that reads imply filled in."""
+    writers = Counter((op.key, op.value) for operation in operations for op in _puts(operation.call))
+    reads: dict[_Value, dict[int, float]] = {}
+    for operation in operations:
+        for key, result in _reads(operation):
+            if result.value is not None and operation.returned is not None:
+                ends = reads.setdefault((key, result.value), {})
+                ends[result.revision] = min(operation.returned, ends.get(result.revision, operation.returned))
+    return [
+        operation if operation.output is not None else _resolve(operation, writers, reads) for operation in operations
+    ]
 
 
 def _puts(call: Input) -> list[Put]:
@@ -39,31 +41,31 @@ def _puts(call: Input) -> list[Put]:
     return [op for op in ops if isinstance(op, Put)]
 
 
-def _reads(one: Operation) -> Iterator[tuple[str, GetResult]]:
-    if isinstance(one.call, Get) and isinstance(one.output, GetResult):
-        yield one.call.key, one.output
-    elif isinstance(one.call, Txn) and isinstance(one.output, TxnResult):
-        branch = one.call.then if one.output.succeeded else one.call.orelse
-        for op, result in zip(branch, one.output.results, strict=False):
+def _reads(operation: Operation) -> Iterator[tuple[str, GetResult]]:
+    if isinstance(operation.call, Get) and isinstance(operation.output, GetResult):
+        yield operation.call.key, operation.output
+    elif isinstance(operation.call, Txn) and isinstance(operation.output, TxnResult):
+        branch = operation.call.then if operation.output.succeeded else operation.call.orelse
+        for op, result in zip(branch, operation.output.results, strict=False):
             if isinstance(result, GetResult):
                 yield op.key, result
 
 
-def _resolve(one: Operation, writers: Mapping[_Value, int], readings: Mapping[_Value, _ReadEnds]) -> Operation:
-    """An operation of unknown outcome; as it was where its readers contradict each other, for the search to reject."""
+def _resolve(operation: Operation, writers: Mapping[_Value, int], reads: Mapping[_Value, _ReadEnds]) -> Operation:
+    """Resolve one unknown operation. If its reads conflict, return it unchanged for the search to reject."""
     ends: dict[int, float] = {}
-    for op in _puts(one.call):
-        for revision, end in readings.get((op.key, op.value), {}).items():
+    for op in _puts(operation.call):
+        for revision, end in reads.get((op.key, op.value), {}).items():
             if writers[op.key, op.value] != 1:
-                return one
+                return operation
             ends[revision] = min(end, ends.get(revision, end))
     if not ends:
-        return msgspec.structs.replace(one, call=_mask_values(one.call))
+        return msgspec.structs.replace(operation, call=_mask_values(operation.call))
     [(revision, end), *others] = ends.items()
-    output = _output(one.call, revision)
-    if others or output is None or end < one.invoked:
-        return one
-    return msgspec.structs.replace(one, returned=end, output=output)
+    output = _output(operation.call, revision)
+    if others or output is None or end < operation.invoked:
+        return operation
+    return msgspec.structs.replace(operation, returned=end, output=output)
 
 
 def _output(call: Input, revision: int) -> Output | None:

@@ -1,4 +1,4 @@
-"""Clients that watch real nodes, each in a thread: they hop from node to node, some read slowly, a judge hears all."""
+"""Threads that watch real nodes, switch between them, and pass every event to a :class:`WatchChecker`."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ POLL_S: Final = 0.1
 
 
 class WatchClient(threading.Thread):
-    """Watches until it is told to stop.
+    """A thread that watches until it is stopped.
 
     Args:
-        urls: of the nodes, which it hops between.
-        query: what it watches.
-        seed: of its hops.
-        sse: as Server-Sent Events.
-        slow: reads a little at a time, over small buffers.
-        stay_s: longest time on one connection.
+        urls: the nodes to switch between.
+        query: the parameters of the watch.
+        seed: seeds the choice of nodes and connection times.
+        sse: use Server-Sent Events.
+        slow: read slowly, through small buffers.
+        stay_s: the longest time on one connection.
 
     Attributes:
-        wrong: what the judge found, if anything.
-        compacted: how often a node said 410.
-        begun: whether it goes on from where its judge stands.
+        violation: the violation that the checker found, if any.
+        compacted: the number of 410 responses.
+        resume: start from the checker's revision instead of from the current state.
     """
 
     def __init__(
@@ -63,38 +63,37 @@ class WatchClient(threading.Thread):
         self._stopped = threading.Event()
 
     def run(self) -> None:
-        """Watch."""
-        anew = not self.resume
+        restart = not self.resume
         while not self._stopped.is_set():
             try:
                 with contextlib.suppress(OSError, http.client.HTTPException):
-                    anew = self._watch_once(None if anew else self.checker.since)
-            except WatchViolation as wrong:
-                self.violation = wrong
+                    restart = self._watch_once(None if restart else self.checker.since)
+            except WatchViolation as violation:
+                self.violation = violation
                 return
             self._stopped.wait(0.02)
 
     def stop(self) -> None:
-        """Let go. Raises what the judge found."""
+        """Stop the thread and raise the checker's violation, if any."""
         self._stopped.set()
         self.join(TIMEOUT_S)
         self.check()
 
     def check(self) -> None:
-        """Raise what the judge found."""
+        """Raise the checker's violation, if any."""
         if self.violation is not None:
             raise self.violation
 
     def _watch_once(self, since: int | None) -> bool:
-        """One connection; whether the next one has to begin anew."""
+        """Watch on one connection. Return whether the next one must start from the current state."""
         query = self._query if since is None else {**self._query, "since": str(since)}
         accept = "Accept: text/event-stream\r\n" if self._sse else ""
         with self._connect() as sock:
             sock.sendall(f"GET /api/v1/watch?{urlencode(query)} HTTP/1.0\r\n{accept}\r\n".encode())
-            parts = self._receive(sock, time.monotonic() + TIMEOUT_S)
+            chunks = self._receive(sock, time.monotonic() + TIMEOUT_S)
             head = b""
             while b"\r\n\r\n" not in head:
-                head += next(parts, b"") or _raise_incomplete()
+                head += next(chunks, b"") or _raise_incomplete()
             head, _, rest = head.partition(b"\r\n\r\n")
             status = int(head.split()[1])
             if status == http.client.OK:
@@ -108,17 +107,17 @@ class WatchClient(threading.Thread):
         sock.settimeout(TIMEOUT_S)
         if self._slow:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SLOW_BUFFER_BYTES)
-        where = urlsplit(self._random.choice(self._urls))
+        url = urlsplit(self._random.choice(self._urls))
         try:
-            sock.connect((where.hostname, where.port))
+            sock.connect((url.hostname, url.port))
         except OSError:
             sock.close()
             raise
         return sock
 
-    def _receive(self, sock: socket.socket, until: float) -> Iterator[bytes]:
-        """What comes, until the answer breaks off or the time is over."""
-        while not self._stopped.is_set() and time.monotonic() < until:
+    def _receive(self, sock: socket.socket, deadline: float) -> Iterator[bytes]:
+        """Yield received data until the response ends or the deadline passes."""
+        while not self._stopped.is_set() and time.monotonic() < deadline:
             if select.select([sock], [], [], POLL_S)[0]:
                 data = sock.recv(SLOW_BUFFER_BYTES if self._slow else 65_536)
                 if not data:
@@ -127,47 +126,47 @@ class WatchClient(threading.Thread):
                 if self._slow:
                     time.sleep(SLOW_READ_PAUSE_S)
 
-    def _read_lines(self, kept: bytes, parts: Iterator[bytes]) -> None:
-        for data in chain([b""], parts):
-            *whole, kept = (kept + data).split(b"\n")
-            for line in whole:
+    def _read_lines(self, buffer: bytes, chunks: Iterator[bytes]) -> None:
+        for data in chain([b""], chunks):
+            *lines, buffer = (buffer + data).split(b"\n")
+            for line in lines:
                 if self._sse:
                     self._on_sse_line(line)
                 else:
                     self.checker.receive(json.loads(line))
 
     def _on_sse_line(self, line: bytes) -> None:
-        """Of an event the data is told, after its id."""
+        """Pass a ``data`` line to the checker, and check that an ``id`` line does not go backward."""
         if line.startswith(b"data: "):
             self.checker.receive(json.loads(line[6:]))
         elif line.startswith(b"id: ") and int(line[4:]) < (self.checker.since or 0):
-            raise WatchViolation(f"{self.name}: the id {line!r} is before {self.checker.since}")
+            raise WatchViolation(f"{self.name}: event id {line!r} is lower than revision {self.checker.since}")
 
 
 def _raise_incomplete() -> bytes:
-    raise ConnectionError("the answer broke off before it began")
+    raise ConnectionError("the connection closed before the response head")
 
 
 def read_current_state(node: Node, query: Mapping[str, str]) -> dict[ResourceId, int]:
-    """Everything that a watch with this query should have come to, read linearizably."""
+    """Return the revision of every resource that matches a watch query, using a linearizable read."""
     if "key_prefix" in query:
         path, after = f"kv/{query['key_prefix']}?prefix=true&limit=10000&consistency=strong", ""
-        found: dict[ResourceId, int] = {}
+        revisions: dict[ResourceId, int] = {}
         while True:
             page = _require_ok(node.request("GET", path + after)).json()
-            found |= {("key", one["key"]): one["revision"] for one in page["items"]}
+            revisions |= {("key", item["key"]): item["revision"] for item in page["items"]}
             if "next" not in page:
-                return found
+                return revisions
             after = "&" + urlencode({"after": page["next"]})
     page = _require_ok(node.request("GET", "instances?limit=10000&consistency=strong")).json()
     return {
-        ("instance", one["namespace"], one["service"], one["id"]): one["revision"]
-        for one in page["instances"]
-        if all(one[name] == value for name, value in query.items())
+        ("instance", item["namespace"], item["service"], item["id"]): item["revision"]
+        for item in page["instances"]
+        if all(item[name] == value for name, value in query.items())
     }
 
 
-def _require_ok(answer: HttpResponse) -> HttpResponse:
-    if answer.status != http.client.OK:
-        raise OSError(f"{answer.status}: {answer.body!r}")
-    return answer
+def _require_ok(response: HttpResponse) -> HttpResponse:
+    if response.status != http.client.OK:
+        raise OSError(f"{response.status}: {response.body!r}")
+    return response

@@ -1,9 +1,8 @@
-"""The judge of watches: what one client was told, over all its connections, must be what happened.
+"""Check that the events a watch client received, across all its connections, match what happened. No I/O.
 
-Pure. It is fed every object in the order in which the client read it, and told when the client connected anew and after
-which revision. It finds a gap, a change that comes twice, one out of order, a torn group and a wrong state: versions of
-keys are counted by the registry, so each change of a key proves that none before it is missing, and what is registered
-anew, or removed, must have been seen before.
+The checker gets every event in the order in which the client read it, and the resume revision of each connection. It
+detects gaps, duplicates, reordering, split groups and a wrong final state. The registry counts the versions of a key,
+so each change proves that no earlier one is missing. An instance that is updated or removed must have been seen before.
 """
 
 from __future__ import annotations
@@ -15,19 +14,19 @@ ResourceId = tuple[str, ...]
 
 
 class WatchViolation(AssertionError):
-    """A watch told what did not happen so."""
+    """A watch delivered events that do not match what happened."""
 
 
 class WatchChecker:
-    """Judges one client.
+    """The checker for one watch client.
 
     Args:
-        name: of the client, for people.
+        name: identifies the client in error messages.
 
     Attributes:
-        things: what there is by what was told.
-        since: the revision to resume after: of the last whole group.
-        whole: whether the first state has come whole.
+        resources: the state according to the events received.
+        since: the revision of the last complete group, after which the client must resume.
+        synced: whether the initial state has been received completely.
     """
 
     def __init__(self, name: str) -> None:
@@ -40,99 +39,105 @@ class WatchChecker:
         self._group: list[Mapping[str, Any]] = []
 
     def connected(self, since: int | None) -> None:
-        """A connection began that asked for what came after ``since``; ``None``: for the present state."""
+        """Record a new connection that resumes after ``since``, or starts from the current state if it is ``None``."""
         self.connections += 1
         self._group = []
         if since is None:
             self.restarts += self.since is not None
             self.resources, self.since, self.synced = {}, None, False
         elif since != self.since:
-            self._fail(f"resumed after {since}, but the last whole group was {self.since}")
+            self._fail(f"resumed after {since}, but the last complete group was {self.since}")
 
-    def receive(self, one: Mapping[str, Any]) -> None:
-        """The client read an object. Raises Wrong."""
-        kind = one["kind"]
+    def receive(self, event: Mapping[str, Any]) -> None:
+        """Process one event. Raises :class:`WatchViolation`."""
+        kind = event["kind"]
         if kind in ("put", "delete"):
-            self._on_change(one)
+            self._on_change(event)
         elif self._group and kind != "end":
             self._fail(f"{kind} in the middle of revision {self._group[0]['revision']}")
         elif kind == "end":
-            self._on_end(one)
+            self._on_end(event)
         elif kind in ("synced", "progress"):
-            if self.since is not None and one["revision"] < self.since:
-                self._fail(f"{kind} fell from {self.since} to {one['revision']}")
-            self.since = one["revision"]
+            if self.since is not None and event["revision"] < self.since:
+                self._fail(f"{kind} went back from {self.since} to {event['revision']}")
+            self.since = event["revision"]
             self.synced |= kind == "synced"
         else:
-            self._fail(f"an object of kind {kind}")
+            self._fail(f"unknown event kind {kind}")
 
-    def _on_end(self, one: Mapping[str, Any]) -> None:
-        """It says after which revision to resume: nothing may be told twice then, or not at all."""
-        self.ends[one["reason"]] = self.ends.get(one["reason"], 0) + 1
-        revision = one["revision"]
+    def _on_end(self, event: Mapping[str, Any]) -> None:
+        """Check the resume revision of an ``end`` event. Resuming from it must neither repeat nor skip a change."""
+        self.ends[event["reason"]] = self.ends.get(event["reason"], 0) + 1
+        revision = event["revision"]
         if revision < (self.since or 0) or (self._group and revision >= self._group[0]["revision"]):
-            self._fail(f"the end says revision {revision}, the last whole group was {self.since}")
+            self._fail(f"end event has revision {revision}, but the last complete group was {self.since}")
         if self.since is not None:
             self.since = revision
         self._group = []
 
-    def _on_change(self, one: Mapping[str, Any]) -> None:
-        revision = one["revision"]
+    def _on_change(self, event: Mapping[str, Any]) -> None:
+        revision = event["revision"]
         if self._group and revision != self._group[0]["revision"]:
             self._fail(f"revision {revision} in the middle of {self._group[0]['revision']}")
         if self.since is not None and revision <= self.since:
             self._fail(f"revision {revision} after {self.since}")
-        self._group.append(one)
-        if not one.get("more"):
+        self._group.append(event)
+        if not event.get("more"):
             for change in self._group:
                 self._apply(change)
             self._group = []
             self.since = revision
 
-    def _apply(self, one: Mapping[str, Any]) -> None:
+    def _apply(self, event: Mapping[str, Any]) -> None:
         self.changes += 1
-        thing, known = resource_id(one), self.resources.get(resource_id(one))
-        if one["kind"] == "delete":
-            if known is None and self.synced:
-                self._fail(f"{thing} is removed at {one['revision']}, but was not there")
-            self.resources.pop(thing, None)
+        resource, previous = resource_id(event), self.resources.get(resource_id(event))
+        if event["kind"] == "delete":
+            if previous is None and self.synced:
+                self._fail(f"{resource} was removed at {event['revision']} but did not exist")
+            self.resources.pop(resource, None)
             return
-        if thing[0] == "key":
-            self._check_key(thing, one, known)
-        elif thing[0] == "instance":
-            self._check_instance(thing, one, known)
-        self.resources[thing] = one
+        if resource[0] == "key":
+            self._check_key(resource, event, previous)
+        elif resource[0] == "instance":
+            self._check_instance(resource, event, previous)
+        self.resources[resource] = event
 
-    def _check_key(self, thing: ResourceId, one: Mapping[str, Any], known: Mapping[str, Any] | None) -> None:
-        if known is not None and (one["create_revision"], one["version"]) != (
-            known["create_revision"],
-            known["version"] + 1,
+    def _check_key(self, resource: ResourceId, event: Mapping[str, Any], previous: Mapping[str, Any] | None) -> None:
+        if previous is not None and (event["create_revision"], event["version"]) != (
+            previous["create_revision"],
+            previous["version"] + 1,
         ):
-            self._fail(f"{thing} went from version {known['version']} to {one['version']} at {one['revision']}")
-        if known is None and self.synced and one["version"] != 1:
-            self._fail(f"{thing} is first seen in version {one['version']} at {one['revision']}")
+            self._fail(
+                f"{resource} went from version {previous['version']} to {event['version']} at {event['revision']}"
+            )
+        if previous is None and self.synced and event["version"] != 1:
+            self._fail(f"{resource} first appeared with version {event['version']} at {event['revision']}")
 
-    def _check_instance(self, thing: ResourceId, one: Mapping[str, Any], known: Mapping[str, Any] | None) -> None:
-        instance = one["instance"]
-        if instance["revision"] != one["revision"]:
-            self._fail(f"{thing} of revision {instance['revision']} came at {one['revision']}")
-        created = known["instance"]["created_revision"] if known is not None else one["revision"]
-        if (known is not None or self.synced) and instance["created_revision"] != created:
-            self._fail(f"{thing} at {one['revision']} is another than the one that was seen")
+    def _check_instance(
+        self, resource: ResourceId, event: Mapping[str, Any], previous: Mapping[str, Any] | None
+    ) -> None:
+        instance = event["instance"]
+        if instance["revision"] != event["revision"]:
+            self._fail(f"{resource} with revision {instance['revision']} arrived in revision {event['revision']}")
+        created = previous["instance"]["created_revision"] if previous is not None else event["revision"]
+        if (previous is not None or self.synced) and instance["created_revision"] != created:
+            self._fail(f"{resource} at {event['revision']} has an unexpected created_revision")
 
-    def assert_matches(self, things: Mapping[ResourceId, int]) -> None:
-        """Compare to what there is: each thing with the revision of its last change. Raises Wrong."""
-        mine = {thing: one["revision"] for thing, one in self.resources.items()}
-        if mine != dict(things):
-            odd = sorted(set(mine.items()) ^ set(things.items()))[:6]
-            self._fail(f"holds {len(mine)} things at {self.since} where there are {len(things)}; differing: {odd}")
+    def assert_matches(self, expected: Mapping[ResourceId, int]) -> None:
+        """Compare the state with the expected revision of each resource. Raises :class:`WatchViolation`."""
+        actual = {resource: event["revision"] for resource, event in self.resources.items()}
+        if actual != dict(expected):
+            differences = sorted(set(actual.items()) ^ set(expected.items()))[:6]
+            self._fail(
+                f"has {len(actual)} resources at {self.since}, expected {len(expected)}; differing: {differences}"
+            )
 
     def _fail(self, text: str) -> None:
         raise WatchViolation(f"{self.name}, connection {self.connections}: {text}")
 
 
-def resource_id(one: Mapping[str, Any]) -> ResourceId:
-    """What a change is of."""
-    if one["resource"] == "key":
-        return ("key", one["key"])
-    return (one["resource"], one["namespace"], one["service"], one.get("id", ""))
+def resource_id(event: Mapping[str, Any]) -> ResourceId:
+    """Return the ID of the resource that an event changes."""
+    if event["resource"] == "key":
+        return ("key", event["key"])
+    return (event["resource"], event["namespace"], event["service"], event.get("id", ""))

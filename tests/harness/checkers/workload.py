@@ -1,9 +1,14 @@
-"""Clients that contend for a few keys and instances, and record what they were told: the makers of a history.
+"""Concurrent clients that contend for a few keys and instances and record a history.
 
-They differ as clients do (:data:`ROLES`). Some wait long and send each request once, without a key, so that nothing but
-the daemon keeps it from being applied twice. Some give up soon and, after an unknown outcome, repeat the write at
-another node under the same ``Idempotency-Key``: still the same operation, however many requests it took. Some only
-read, and stay at their node whatever it is cut off from. Now and then one hangs up before its answer can have come.
+There are three kinds of client (:data:`ROLES`):
+
+- Some have a long timeout and send each request once, without an idempotency key. Only the daemon can then prevent it
+  from being applied twice.
+- Some have a short timeout and retry an unknown outcome on another node with the same ``Idempotency-Key``. All the
+  attempts count as one operation.
+- Some only read, and stay on their node even when it is partitioned.
+
+Writers occasionally disconnect before the response can arrive.
 """
 
 from __future__ import annotations
@@ -40,7 +45,7 @@ CONDITION_STATUS: Final = 412
 
 @dataclass(frozen=True)
 class Role:
-    """A kind of client: how long it waits, how often it sends an operation, how often it hangs up before the answer."""
+    """A kind of client: its timeout, its attempts per operation, and how often it disconnects early."""
 
     timeout_s: float
     requests: int = 1
@@ -56,12 +61,12 @@ ROLES: Final = (SINGLE_ATTEMPT, RETRYING, READER, SINGLE_ATTEMPT, RETRYING)
 
 @dataclass
 class Workload:
-    """Clients over all nodes, contending for ``keys``, two keys that transactions bind together, and ``instances``.
+    """Clients on all nodes that contend for ``keys`` keys, ``instances`` instances and two keys used in transactions.
 
     Args:
-        urls: of all nodes; a client goes on with another when its own does not answer.
-        name: makes the keys of this history its own.
-        seed: of what they do; what they are told, and so what follows, is not repeatable.
+        urls: all nodes. A writer moves to the next node when its own does not respond.
+        name: a prefix that makes the keys of this history unique.
+        seed: seeds the choice of operations. The responses, and so the history, are not reproducible.
     """
 
     urls: Sequence[str]
@@ -76,40 +81,40 @@ class Workload:
     _written: int = 0
 
     async def run(self) -> None:
-        """Contend until cancelled."""
+        """Run the clients until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             for client in range(self.clients):
                 tasks.create_task(self._client(client))
 
     async def _client(self, client: int) -> None:
-        """Operations one after the other; a new one elsewhere when the last was not answered, but for readers."""
-        chance = random.Random(f"{self.seed} {client}")  # noqa: S311 -- no secret
+        """Run operations in sequence. A writer moves to the next node after one without a response."""
+        rng = random.Random(f"{self.seed} {client}")  # noqa: S311 -- no secret
         nodes = len(self.urls)
         role, node = ROLES[client // nodes % len(ROLES)], client % nodes
         while True:
-            call = self._choose(chance, role)
+            call = self._choose(rng, role)
             number = self.history.invoke(client, call)
-            hangs_up_s = chance.random() * DISCONNECT_S if chance.random() < role.disconnect_probability else None
-            if not await self._execute(number, call, node, role, hangs_up_s) and not role.reads_only:
+            disconnect_s = rng.random() * DISCONNECT_S if rng.random() < role.disconnect_probability else None
+            if not await self._execute(number, call, node, role, disconnect_s) and not role.reads_only:
                 node = (node + 1) % nodes
-            await asyncio.sleep(chance.random() * 2 * self.pause_s)
+            await asyncio.sleep(rng.random() * 2 * self.pause_s)
 
-    def _choose(self, chance: random.Random, role: Role) -> Input:
-        """The next operation. Conditions name the revision last seen by anybody, so that several use the same one."""
+    def _choose(self, rng: random.Random, role: Role) -> Input:
+        """Choose the next operation. Conditions use the last revision seen by any client, so that they conflict."""
         names = [f"{self.name}/key{number}" for number in range(self.keys)]
         names += [f"{INSTANCE_PREFIX}{self.name}-{number}" for number in range(self.instances)]
         names += (pair := [f"{self.name}/pair{number}" for number in range(2)])
-        key = chance.choice(names)
+        key = rng.choice(names)
         if role.reads_only:
             return Get(key)
         self._written += 1
         value = f"v{self._written}"
-        seen = self.revisions.get(key, 0)
-        if key in pair and chance.random() < 0.5:
-            compare = tuple((one, self.revisions.get(one, 0)) for one in pair)
-            return Txn(compare, tuple(Put(one, value) for one in pair), tuple(Get(one) for one in pair))
-        kinds: list[Input] = [Get(key), Put(key, value), Put(key, value, seen), Delete(key)]
-        return chance.choices(kinds, (5, 3, 4, 1))[0]
+        last_revision = self.revisions.get(key, 0)
+        if key in pair and rng.random() < 0.5:
+            compare = tuple((name, self.revisions.get(name, 0)) for name in pair)
+            return Txn(compare, tuple(Put(name, value) for name in pair), tuple(Get(name) for name in pair))
+        kinds: list[Input] = [Get(key), Put(key, value), Put(key, value, last_revision), Delete(key)]
+        return rng.choices(kinds, (5, 3, 4, 1))[0]
 
     async def _execute(
         self,
@@ -117,17 +122,17 @@ class Workload:
         call: Input,
         node: int,
         role: Role,
-        hangs_up_s: float | None,
+        disconnect_s: float | None,
     ) -> bool:
-        """Send until the outcome is known or the client gives it up; whether it was known."""
+        """Send an operation until its outcome is known or its attempts run out. Return whether a result arrived."""
         request = request_of(call)
-        certain = True  # no request so far can have taken effect
+        not_applied = True  # no attempt so far can have taken effect
         for attempt in range(role.requests):
             url = self.urls[(node + attempt) % len(self.urls)]
             key = f"{self.name}-{number}" if role.requests > 1 else ""
-            patience_s = role.timeout_s if attempt or hangs_up_s is None else hangs_up_s
+            timeout_s = role.timeout_s if attempt or disconnect_s is None else disconnect_s
             try:
-                output = await _send(url, request, key, patience_s)
+                output = await _send(url, request, key, timeout_s)
             except NotSent:
                 output = REFUSED_STATUS
             except (OSError, TimeoutError):
@@ -136,8 +141,8 @@ class Workload:
                 self._record_revisions(call, output)
                 self.history.ok(number, output, url)
                 return True
-            certain = certain and output == REFUSED_STATUS
-            if certain or isinstance(call, Get):
+            not_applied = not_applied and output == REFUSED_STATUS
+            if not_applied or isinstance(call, Get):
                 self.history.failed(number)
                 return False
             await asyncio.sleep(self.pause_s)
@@ -156,20 +161,21 @@ class Workload:
 
 
 class UnexpectedResponse(Exception):
-    """An answer that no client should ever get."""
+    """A response that a correct server never sends."""
 
 
-async def _send(url: str, request: Request, idempotency: str, patience_s: float) -> Output | int:
-    """What was answered, or the status when it says that there is no answer (503, 504)."""
-    headers = {"Idempotency-Key": idempotency} if idempotency else {}
-    told = await SingleRequestClient(url).send(
-        request.method, f"/api/v1/{request.path}", request.body, headers, patience_s
+async def _send(url: str, request: Request, idempotency_key: str, timeout_s: float) -> Output | int:
+    """Return the operation's result, or the status if it is 503 or 504."""
+    headers = {"Idempotency-Key": idempotency_key} if idempotency_key else {}
+    response = await SingleRequestClient(url).send(
+        request.method, f"/api/v1/{request.path}", request.body, headers, timeout_s
     )
-    if told.status in (REFUSED_STATUS, UNKNOWN_STATUS):
-        return told.status
-    if told.status == CONDITION_STATUS:
+    if response.status in (REFUSED_STATUS, UNKNOWN_STATUS):
+        return response.status
+    if response.status == CONDITION_STATUS:
         return ConditionFailed()
-    ours = "x-registry-index" in told.headers or told.status != 404  # not: no such route
-    if told.status not in request.expected_statuses or not ours:
-        raise UnexpectedResponse(f"{request.method} {url} {request.path}: {told.status} {told.body!r}")
-    return request.parse(told)
+    # a 404 without the header means an unknown route
+    known_route = "x-registry-index" in response.headers or response.status != 404
+    if response.status not in request.expected_statuses or not known_route:
+        raise UnexpectedResponse(f"{request.method} {url} {request.path}: {response.status} {response.body!r}")
+    return request.parse(response)

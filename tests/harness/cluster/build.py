@@ -1,4 +1,4 @@
-"""Small programs of tests in languages that are compiled: built once on a machine, kept until their source changes."""
+"""Compile small test programs, and cache them until their source changes."""
 
 from __future__ import annotations
 
@@ -11,41 +11,41 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-OUT: Final = "{out}"  # stands for what the command makes
+OUT: Final = "{out}"  # placeholder for the output path
 
 
 def build(source: Path, command: Sequence[str], environment: Mapping[str, str] | None = None) -> Path:
-    """What ``command`` makes of ``source``, which is given to it as the last word; ``{out}`` in it is where.
+    """Run ``command`` with ``source`` as its last argument and return the output path, which replaces ``{out}``.
 
     Raises:
-        RuntimeError: the command failed; with what it said.
+        RuntimeError: the command failed. The message includes its output.
     """
-    sign = hashlib.sha256(source.read_bytes() + "\0".join(command).encode()).hexdigest()[:16]
-    made = cache() / f"{source.stem}-{sign}"
-    if not made.exists():
-        fresh = Path(tempfile.mkdtemp(dir=cache())) / source.stem
-        line = [*(word.replace(OUT, str(fresh)) for word in command), str(source)]
-        done = subprocess.run(  # noqa: S603
-            line, capture_output=True, text=True, check=False, env={**os.environ, **(environment or {})}
+    digest = hashlib.sha256(source.read_bytes() + "\0".join(command).encode()).hexdigest()[:16]
+    target = cache() / f"{source.stem}-{digest}"
+    if not target.exists():
+        temporary = Path(tempfile.mkdtemp(dir=cache())) / source.stem
+        argv = [*(argument.replace(OUT, str(temporary)) for argument in command), str(source)]
+        result = subprocess.run(  # noqa: S603
+            argv, capture_output=True, text=True, check=False, env={**os.environ, **(environment or {})}
         )
-        if done.returncode:
-            raise RuntimeError(f"{' '.join(line)}: {done.stderr}{done.stdout}")
-        _install(fresh, made)
-    return made
+        if result.returncode:
+            raise RuntimeError(f"{' '.join(argv)}: {result.stderr}{result.stdout}")
+        _install(temporary, target)
+    return target
 
 
 def cache() -> Path:
-    """The folder for what is built, and for what compilers keep; of this user alone."""
+    """Return this user's private directory for build outputs and compiler caches."""
     folder = Path(tempfile.gettempdir()) / f"discovery-built-{os.getuid()}"
     folder.mkdir(mode=0o700, exist_ok=True)
     return folder
 
 
-def _install(fresh: Path, made: Path) -> None:
-    """Move what was made to its place; somebody else may have been there first, with the same."""
+def _install(temporary: Path, target: Path) -> None:
+    """Move a build output into place. Another process may already have installed an identical one."""
     try:
-        fresh.rename(made)
+        temporary.rename(target)
     except OSError:
-        if not made.exists():
+        if not target.exists():
             raise
-    shutil.rmtree(fresh.parent, ignore_errors=True)
+    shutil.rmtree(temporary.parent, ignore_errors=True)

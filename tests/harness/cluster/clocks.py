@@ -1,7 +1,7 @@
-"""A wall clock that a test sets while a process runs: a shim of C before the real one, and the file it reads.
+"""Change the wall clock of a running process with an LD_PRELOAD shim that reads an offset from a file.
 
-libfaketime also rewrites waits on condition variables. Python's own lock is one: a program under load then stands still
-for seconds, which no clock would cost it. This shim changes what the time is, and nothing else.
+libfaketime also rewrites waits on condition variables, which Python's GIL uses. A program under load then stalls for
+seconds, which a real clock change would not cause. This shim changes only the reported time.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ SOURCE: Final = r"""
 #include <time.h>
 #include <unistd.h>
 
-static volatile const long *ahead; /* seconds, mapped from the dial */
+static volatile const long *ahead; /* seconds, mapped from the offset file */
 
-__attribute__((constructor)) static void begin(void)
+__attribute__((constructor)) static void map_offset(void)
 {
-    int file = open(getenv("CLOCK_DIAL"), O_RDONLY | O_CLOEXEC);
-    void *found = mmap(0, sizeof(long), PROT_READ, MAP_SHARED, file, 0);
-    if (file < 0 || found == MAP_FAILED)
+    int file = open(getenv("CLOCK_OFFSET_FILE"), O_RDONLY | O_CLOEXEC);
+    void *mapping = mmap(0, sizeof(long), PROT_READ, MAP_SHARED, file, 0);
+    if (file < 0 || mapping == MAP_FAILED)
         abort();
-    ahead = found;
+    ahead = mapping;
     close(file);
 }
 
@@ -64,7 +64,7 @@ time_t time(time_t *where)
 
 
 def build(gcc: str, folder: Path) -> Path:
-    """Compile the shim; its shared library."""
+    """Compile the shim and return the path of the shared library."""
     source, library = folder / "clock.c", folder / "clock.so"
     source.write_text(SOURCE)
     subprocess.run([gcc, "-O2", "-shared", "-fPIC", "-o", library, source], check=True)  # noqa: S603
@@ -72,15 +72,15 @@ def build(gcc: str, folder: Path) -> Path:
 
 
 class ClockOffset:
-    """How far the wall clock of some processes is ahead of the host's."""
+    """An adjustable offset between the wall clock of some processes and that of the host."""
 
     def __init__(self, file: Path, library: Path) -> None:
         file.write_bytes(bytes(8))
         with file.open("r+b") as opened:
             self._page = mmap.mmap(opened.fileno(), 8)
-        self.prefix: tuple[str, ...] = ("env", f"LD_PRELOAD={library}", f"CLOCK_DIAL={file}")
-        """What stands before the command of such a process."""
+        self.prefix: tuple[str, ...] = ("env", f"LD_PRELOAD={library}", f"CLOCK_OFFSET_FILE={file}")
+        """The command prefix that makes a process use this offset."""
 
     def set(self, seconds: int) -> None:
-        """From now on it is so many seconds ahead (below 0: behind)."""
+        """Set the clock ``seconds`` ahead of the host's, or behind it if negative."""
         self._page[:] = struct.pack("q", seconds)

@@ -1,4 +1,4 @@
-"""Real edges on one host, as :mod:`harness.cluster.nodes` has nodes."""
+"""Run real edges on one host, like the nodes of :mod:`harness.cluster.nodes`."""
 
 from __future__ import annotations
 
@@ -15,42 +15,42 @@ from harness.cluster.nodes import Node, eventually
 
 @dataclass
 class Edge(Node):
-    """One edge: supervisor, its process, DNS workers; ``follow`` are the URLs of nodes."""
+    """One edge: supervisor, edge process and DNS workers. ``follow`` lists the URLs of the nodes."""
 
     follow: Sequence[str] = ()
 
     def command(self) -> list[str]:
-        """The command line."""
-        line = [*self.prefix, str(Path(sys.executable).with_name("discovery")), "edge", "--id", self.id]
-        line += ["--data-dir", str(self.data), "--dns-workers", str(self.workers)]
-        line += ["--http", f"{self.host}:{self.http_port}", "--dns", f"{self.host}:{self.dns_port}"]
+        """Return the ``discovery edge`` command line."""
+        argv = [*self.prefix, str(Path(sys.executable).with_name("discovery")), "edge", "--id", self.id]
+        argv += ["--data-dir", str(self.data), "--dns-workers", str(self.workers)]
+        argv += ["--http", f"{self.host}:{self.http_port}", "--dns", f"{self.host}:{self.dns_port}"]
         for url in self.follow:
-            line += ["--follow", url]
-        return [*line, *self.options]
+            argv += ["--follow", url]
+        return [*argv, *self.options]
 
     def node_process(self) -> int:
-        """Process id of its own process, which follows the nodes."""
-        return eventually(lambda: self._children("discovery.edge"), what="the process of an edge")[0]
+        """Return the process ID of the edge process."""
+        return eventually(lambda: self._children("discovery.edge"), what="the edge process")[0]
 
     def followed_url(self) -> str:
-        """URL of the node that it follows now, or nothing."""
-        found = re.findall(r'edge_following{url="(.+)"} 1', self.request("GET", "/metrics").body.decode())
-        return str(found[0]) if found else ""
+        """Return the URL of the node that the edge currently follows, or an empty string."""
+        matches = re.findall(r'edge_following{url="(.+)"} 1', self.request("GET", "/metrics").body.decode())
+        return str(matches[0]) if matches else ""
 
     def followed_node(self, nodes: Iterable[Node]) -> Node | None:
-        """Which of these it follows now, if any."""
+        """Return the node among ``nodes`` that the edge currently follows, if any."""
         url = self.followed_url()
         return next((node for node in nodes if node.url == url), None)
 
     def full_syncs(self) -> int:
-        """How many whole states it has read since it began."""
-        found = re.findall(r"edge_states_total (\d+)", self.request("GET", "/metrics").body.decode())
-        return int(found[0]) if found else 0
+        """Return the number of full states that the edge has downloaded since it started."""
+        matches = re.findall(r"edge_states_total (\d+)", self.request("GET", "/metrics").body.decode())
+        return int(matches[0]) if matches else 0
 
 
 @contextlib.contextmanager
 def running_edge(folder: Path, follow: Sequence[str], id: str = "e1", **settings: Any) -> Iterator[Edge]:
-    """A started edge that leaves no process behind."""
+    """Run an edge for the duration of the block."""
     edge = Edge(id, folder, follow=follow, **settings)
     try:
         edge.start().wait_ready()

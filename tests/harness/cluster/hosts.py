@@ -1,8 +1,8 @@
-"""Hosts of a network of their own: namespaces joined by a bridge, which the test cuts and heals as it likes.
+"""Simulate hosts with network namespaces joined by a bridge, which a test can partition and heal.
 
-The bridge lives in a namespace too, so nothing of the machine itself is touched: neither its links nor its rules. Who
-is :meth:`Hosts.inside` stands at the bridge: he reaches every host always, also those that no longer reach each other.
-Needs root, ``ip`` (iproute2) and ``nft`` (nftables).
+The bridge has its own namespace, so the machine's links and firewall rules are not touched. Code that runs in
+:meth:`Hosts.inside` is attached to the bridge and reaches every host, even during a partition. Needs root, ``ip``
+(iproute2) and ``nft`` (nftables).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _numbers: Final = itertools.count()
 
 
 class Hosts:
-    """Some hosts, numbered from 0; :func:`hosts` makes and removes them."""
+    """A network of hosts numbered from 0. Use :func:`hosts` to create and remove it."""
 
     def __init__(self, count: int) -> None:
         self.count = count
@@ -36,15 +36,15 @@ class Hosts:
         self.names = [f"{name}-{number}" for number in range(count)]
 
     def address(self, number: int) -> str:
-        """IPv4 address of a host."""
+        """Return the IPv4 address of a host."""
         return f"{NETWORK}.{number + 1}"
 
     def prefix(self, number: int) -> tuple[str, ...]:
-        """What stands before a command to run it on a host."""
+        """Return the command prefix that runs a program on a host."""
         return "ip", "netns", "exec", self.names[number]
 
     def create(self) -> None:
-        """Make namespaces, links and bridge."""
+        """Create the namespaces, links and bridge."""
         for name in (self.bridge, *self.names):
             run("ip", "netns", "add", name)
             run("ip", "-n", name, "link", "set", "lo", "up")
@@ -59,68 +59,68 @@ class Hosts:
         run("ip", "-n", self.bridge, "link", "set", "br0", "up")
 
     def remove(self) -> None:
-        """Remove what :meth:`create` made, as far as it came."""
+        """Remove the namespaces, even if :meth:`create` failed halfway."""
         for name in (self.bridge, *self.names):
             if (Path("/run/netns") / name).exists():
                 run("ip", "netns", "del", name)
 
     def inside(self) -> contextlib.AbstractContextManager[None]:
-        """Let this thread, and threads and processes that it starts, stand at the bridge meanwhile."""
+        """Run this thread, and the threads and processes it starts, in the bridge's namespace during the block."""
         return in_namespace(self.bridge)
 
     # Faults
 
     def cut(self, pairs: Sequence[tuple[int, int]]) -> None:
-        """From now on drop what goes from the first to the second host of each pair, and nothing else."""
+        """Drop packets from the first to the second host of each pair. This replaces all earlier rules."""
         self._set_rules(" ".join(f"iifname v{source} oifname v{target} drop;" for source, target in pairs))
 
     def isolate(self, number: int, *, receives: bool = False, sends: bool = False) -> None:
-        """Cut a host off from the others, or only one way: it still ``hears`` them, or still ``speaks`` to them."""
+        """Partition a host from the others. Set ``receives`` or ``sends`` to keep one direction working."""
         others = [other for other in range(self.count) if other != number]
-        silent = [] if sends else [(number, other) for other in others]
-        deaf = [] if receives else [(other, number) for other in others]
-        self.cut([*silent, *deaf])
+        outbound = [] if sends else [(number, other) for other in others]
+        inbound = [] if receives else [(other, number) for other in others]
+        self.cut([*outbound, *inbound])
 
     def heal(self) -> None:
-        """Let everything pass again."""
+        """Remove all partitions and packet loss."""
         self.cut([])
 
     def drop_packets(self, percent: int) -> None:
-        """From now on drop so many of a hundred packets between hosts, by chance; :meth:`heal` ends it."""
+        """Drop a random ``percent`` of the packets between hosts until :meth:`heal` is called."""
         self._set_rules(f"numgen random mod 100 < {percent} drop;")
 
     def unplug(self, number: int) -> None:
-        """Take a host's cable out: also who stands at the bridge does not reach it."""
+        """Take a host's link down, so that it is unreachable from the bridge as well."""
         run("ip", "-n", self.bridge, "link", "set", f"v{number}", "down")
 
     def plug(self, number: int) -> None:
-        """Put it in again."""
+        """Bring a host's link up again."""
         run("ip", "-n", self.bridge, "link", "set", f"v{number}", "up")
 
     def reset_connections(self, number: int, port: int) -> None:
-        """From now on answer every packet from and to a TCP port of a host with a reset."""
-        table = f"chain answer {{ type filter hook input priority 0; tcp dport {port} reject with tcp reset; "
+        """Reject every packet from or to a TCP port of a host with a reset."""
+        table = f"chain input {{ type filter hook input priority 0; tcp dport {port} reject with tcp reset; "
         table += f"tcp sport {port} reject with tcp reset; }};"
         run(*self.prefix(number), "nft", "-f", "-", text=f"table inet resets {{ {table} }};\n")
 
     def stop_resets(self, number: int) -> None:
-        """End :meth:`reset_connections`."""
+        """Undo :meth:`reset_connections`."""
         run(*self.prefix(number), "nft", "delete", "table", "inet", "resets")
 
     def set_mtu(self, number: int, size: int) -> None:
-        """Set the largest packet of a host, bytes; larger ones to it vanish, nobody is told (1500 is usual)."""
-        for name in self.names:  # a packet that the network would cut passes whole between namespaces
+        """Set a host's MTU (normally 1500). Larger packets to it are dropped silently."""
+        for name in self.names:  # otherwise segmentation offload passes oversized packets between namespaces
             run("ip", "-n", name, "link", "set", "eth0", "gso_max_segs", "1")
         run("ip", "-n", self.names[number], "link", "set", "eth0", "mtu", str(size))
 
     def limit_bandwidth(self, number: int, rate: str) -> None:
-        """Let no more than ``rate`` (as tc writes it: ``1mbit``) reach a host; nothing of it: all again."""
-        where = ("ip", "netns", "exec", self.bridge, "tc", "qdisc")
+        """Limit traffic to a host to ``rate`` in tc syntax, such as ``1mbit``. An empty string removes the limit."""
+        qdisc = ("ip", "netns", "exec", self.bridge, "tc", "qdisc")
         if rate:
             shape = ("root", "tbf", "rate", rate, "burst", "16kb", "latency", "200ms")
-            run(*where, "replace", "dev", f"v{number}", *shape)
+            run(*qdisc, "replace", "dev", f"v{number}", *shape)
         else:
-            run(*where, "del", "dev", f"v{number}", "root")
+            run(*qdisc, "del", "dev", f"v{number}", "root")
 
     def _set_rules(self, rules: str) -> None:
         chain = f"chain forward {{ type filter hook forward priority 0; {rules} }};"
@@ -132,26 +132,26 @@ class Hosts:
 _CLEAR_TABLE: Final = f"table {_TABLE} {{ }}; delete table {_TABLE};"
 
 
-def run(*line: str, text: str | None = None) -> None:
-    """Run a command. Raises :class:`OSError` with what it said when it fails."""
-    done = subprocess.run(line, input=text, capture_output=True, text=True, check=False)  # noqa: S603
-    if done.returncode:
-        raise OSError(f"{' '.join(line)}: {done.stderr.strip()}")
+def run(*argv: str, text: str | None = None) -> None:
+    """Run a command. Raises :class:`OSError` with its stderr if it fails."""
+    result = subprocess.run(argv, input=text, capture_output=True, text=True, check=False)  # noqa: S603
+    if result.returncode:
+        raise OSError(f"{' '.join(argv)}: {result.stderr.strip()}")
 
 
 @contextlib.contextmanager
 def in_namespace(name: str) -> Iterator[None]:
-    """Let this thread, and threads and processes that it starts, be in a network namespace meanwhile."""
-    with open("/proc/thread-self/ns/net") as home, (Path("/run/netns") / name).open() as there:
-        enter_namespace(there.fileno())
+    """Run this thread, and the threads and processes it starts, in a network namespace during the block."""
+    with open("/proc/thread-self/ns/net") as original, (Path("/run/netns") / name).open() as target:
+        enter_namespace(target.fileno())
         try:
             yield
         finally:
-            enter_namespace(home.fileno())
+            enter_namespace(original.fileno())
 
 
 def enter_namespace(namespace: int) -> None:
-    """``setns(2)`` into a network: of this thread alone (os.setns comes with Python 3.12)."""
+    """Move this thread into a network namespace with ``setns(2)``. ``os.setns`` needs Python 3.12."""
     library = ctypes.CDLL(None, use_errno=True)
     if library.setns(namespace, _CLONE_NEWNET):
         number = ctypes.get_errno()
@@ -160,7 +160,7 @@ def enter_namespace(namespace: int) -> None:
 
 @contextlib.contextmanager
 def hosts(count: int = 3) -> Iterator[Hosts]:
-    """A network of ``count`` hosts that leaves nothing behind."""
+    """Create a network of ``count`` hosts for the duration of the block."""
     network = Hosts(count)
     try:
         network.create()
@@ -170,7 +170,7 @@ def hosts(count: int = 3) -> Iterator[Hosts]:
 
 
 def cluster_on(network: Hosts, folder: Path) -> Cluster:
-    """A cluster with one node on each host, n1 on host 0 and so on; not yet started."""
+    """Return an unstarted cluster with one node per host: n1 on host 0, and so on."""
     folder.mkdir(parents=True, exist_ok=True)
     secret = folder / "secret"
     secret.write_text(SECRET)

@@ -1,9 +1,10 @@
-"""Real clusters on one host: processes of ``discovery serve``, killed and started again as an operator would.
+"""Run real clusters of ``discovery serve`` processes on one host. All functions are synchronous.
 
-Everything here is synchronous and for tests and drills: a :class:`Node` is one node (supervisor, node process, DNS
-workers) with its own data directory and ports, a :class:`Cluster` several that are peers. Ports lie below the range
-the kernel picks from, so that a client's connection cannot take the port of a node that is down for a moment, and
-are locked for the life of this process, so that tests may run side by side.
+A :class:`Node` has a supervisor, a node process, DNS workers, and its own data directory and ports. A :class:`Cluster`
+is a set of nodes that are peers.
+
+Ports are below the kernel's ephemeral range, so a client connection cannot take the port of a node that is briefly
+down. They stay locked until this process exits, so tests can run in parallel.
 """
 
 from __future__ import annotations
@@ -36,10 +37,10 @@ _held_ports: Final[dict[int, int]] = {}
 
 
 def eventually(attempt: Callable[[], _T], timeout_s: float = 30.0, what: str = "the condition") -> _T:
-    """Call ``attempt`` until its value is true, and return that.
+    """Call ``attempt`` until it returns a true value, and return that value.
 
     Raises:
-        TimeoutError: it stayed false, or kept raising OSError, for ``timeout_s`` seconds.
+        TimeoutError: it returned false values or raised OSError for ``timeout_s`` seconds.
     """
     deadline = time.monotonic() + timeout_s
     last: object = None
@@ -51,18 +52,18 @@ def eventually(attempt: Callable[[], _T], timeout_s: float = 30.0, what: str = "
         except (OSError, http.client.HTTPException) as error:
             last = error
         time.sleep(POLL_S)
-    raise TimeoutError(f"{what} did not come true within {timeout_s:.1f} s; last: {last!r}")
+    raise TimeoutError(f"timed out after {timeout_s:.1f} s waiting for {what}; last result: {last!r}")
 
 
 def free_port() -> int:
-    """A port that is free for TCP and UDP on loopback, and given to nobody else who asks by this function."""
+    """Reserve a loopback port that is free for TCP and UDP. No other caller, in any process, gets the same one."""
     folder = Path(tempfile.gettempdir()) / f"discovery-ports-{os.getuid()}"
     folder.mkdir(mode=0o700, exist_ok=True)
     for _ in range(1000):
         port = random.choice(PORTS)  # noqa: S311 -- no secret
         if port not in _held_ports and _lock_port(folder, port):
             return port
-    raise OSError("no port is free")
+    raise OSError("cannot find a free port")
 
 
 def _lock_port(folder: Path, port: int) -> bool:
@@ -81,14 +82,14 @@ def _lock_port(folder: Path, port: int) -> bool:
 
 @dataclass(frozen=True)
 class HttpResponse:
-    """An HTTP answer, read whole."""
+    """A complete HTTP response."""
 
     status: int
     headers: Mapping[str, str]
     body: bytes
 
     def json(self) -> Any:
-        """The body as JSON."""
+        """Parse the body as JSON."""
         return json.loads(self.body)
 
 
@@ -100,7 +101,7 @@ def request(
     headers: Mapping[str, str] | None = None,
     timeout_s: float = 12,
 ) -> HttpResponse:
-    """One HTTP request on a connection of its own; ``body`` is bytes, or something to send as JSON."""
+    """Send one HTTP request on a new connection. A ``body`` that is not bytes is sent as JSON."""
     host, _, port = url.removeprefix("http://").rpartition(":")
     connection = http.client.HTTPConnection(host, int(port), timeout=timeout_s)
     data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
@@ -114,7 +115,7 @@ def request(
 
 @dataclass
 class Node:
-    """One node. ``options`` go to ``discovery serve`` as they are; ``prefix`` (strace) stands before it."""
+    """One node. ``options`` are appended to its command line, and ``prefix`` (such as strace) is prepended."""
 
     id: str
     folder: Path
@@ -131,29 +132,29 @@ class Node:
 
     @property
     def url(self) -> str:
-        """Of its HTTP API."""
+        """The base URL of the HTTP API."""
         return f"http://{self.host}:{self.http_port}"
 
     @property
     def dns(self) -> tuple[str, int]:
-        """Address of its DNS."""
+        """The DNS address."""
         return self.host, self.dns_port
 
     @property
     def raft(self) -> str:
-        """Address for its peers."""
+        """The Raft address."""
         return f"{self.host}:{self.raft_port}"
 
     @property
     def data(self) -> Path:
-        """Its data directory."""
+        """The data directory."""
         return self.folder / self.id
 
     def command(self) -> list[str]:
-        """The command line, as in a Procfile."""
-        line = [*self.prefix, str(Path(sys.executable).with_name("discovery")), "serve", "--id", self.id]
-        line += ["--data-dir", str(self.data)]
-        line += [
+        """Return the ``discovery serve`` command line."""
+        argv = [*self.prefix, str(Path(sys.executable).with_name("discovery")), "serve", "--id", self.id]
+        argv += ["--data-dir", str(self.data)]
+        argv += [
             "--http",
             f"{self.host}:{self.http_port}",
             "--dns",
@@ -161,14 +162,14 @@ class Node:
             "--raft",
             self.raft,
         ]
-        line += ["--dns-workers", str(self.workers)]
+        argv += ["--dns-workers", str(self.workers)]
         for peer, address in self.peers.items():
-            line += ["--peer", f"{peer}={address}"]
-        return [*line, *self.options]
+            argv += ["--peer", f"{peer}={address}"]
+        return [*argv, *self.options]
 
     def start(self) -> Node:
-        """Start it; :meth:`wait_ready` waits until it serves."""
-        assert self.process is None, "it runs already"
+        """Start the node without waiting. Use :meth:`wait_ready` to wait until it serves."""
+        assert self.process is None, "the node is already running"
         self.starts += 1
         self.folder.mkdir(parents=True, exist_ok=True)
         with self._file("out").open("wb") as out, self._file("err").open("wb") as err:
@@ -181,19 +182,19 @@ class Node:
         return self.folder / f"{self.id}.{self.starts}.{kind}"
 
     def log(self) -> str:
-        """What it wrote to stderr since its last start."""
+        """Return the node's stderr since its last start."""
         return self._file("err").read_text()
 
     def output(self) -> str:
-        """What it wrote to stdout since its last start."""
+        """Return the node's stdout since its last start."""
         return self._file("out").read_text()
 
     def wait_ready(self, timeout_s: float = 60.0) -> Node:
-        """Wait for its ready line. Raises :class:`RuntimeError` with its log when it ends before, or in time."""
+        """Wait for the ready line. Raises :class:`RuntimeError` with the log if the node exits or times out."""
 
         def ready() -> bool:
             if self.process is not None and self.process.poll() is not None:
-                raise RuntimeError(f"{self.id} ended with exit code {self.process.returncode}:\n{self.log()}")
+                raise RuntimeError(f"{self.id} exited with code {self.process.returncode}:\n{self.log()}")
             return "ready id=" in self.output()
 
         try:
@@ -202,20 +203,20 @@ class Node:
             raise RuntimeError(f"{error}\n{self.log()}") from error
         return self
 
-    def request(self, method: str, path: str, body: object = None, **more: Any) -> HttpResponse:
-        """One request to its API; ``path`` without ``/api/v1`` when it does not begin with a slash."""
-        return request(self.url, method, path if path.startswith("/") else f"/api/v1/{path}", body, **more)
+    def request(self, method: str, path: str, body: object = None, **options: Any) -> HttpResponse:
+        """Send an HTTP request. A ``path`` without a leading slash is relative to ``/api/v1``."""
+        return request(self.url, method, path if path.startswith("/") else f"/api/v1/{path}", body, **options)
 
-    def query(self, name: str, qtype: str = "A", **more: Any) -> DnsResponse:
-        """One question to its DNS; a name without a dot at the end is completed by the default zone."""
-        return query_dns(self.dns, name if name.endswith(".") else f"{name}.svc.cluster.local.", qtype, **more)
+    def query(self, name: str, qtype: str = "A", **options: Any) -> DnsResponse:
+        """Send a DNS query. A name without a trailing dot is relative to ``svc.cluster.local``."""
+        return query_dns(self.dns, name if name.endswith(".") else f"{name}.svc.cluster.local.", qtype, **options)
 
     def serial(self) -> int:
-        """The zone's serial number, as its SOA says."""
+        """Return the serial number in the zone's SOA record."""
         return int(self.query("cluster.local.", "SOA").answers[0].split()[2])
 
     def register(self, service: str, id: str, address: str, namespace: str = "default", **fields: Any) -> HttpResponse:
-        """Register an instance; ``fields`` go into the body."""
+        """Register an instance. ``fields`` are added to the request body."""
         path = f"namespaces/{namespace}/services/{service}/instances/{id}"
         return self.request("PUT", path, {"address": address, **fields})
 
@@ -223,81 +224,81 @@ class Node:
 
     @property
     def supervisor(self) -> int:
-        """Process id of the supervisor."""
-        assert self.process is not None, "it does not run"
+        """The process ID of the supervisor."""
+        assert self.process is not None, "the node is not running"
         return self.process.pid
 
     def _children(self, module: str) -> list[int]:
-        """Children by the module they run; a child between fork and exec still shows the parent's command line."""
-        word = f"\0-m\0{module}\0".encode()
-        found = []
+        """Return the children that run a module. Between fork and exec, a child still has the parent's command line."""
+        arguments = f"\0-m\0{module}\0".encode()
+        pids = []
         for pid in children(self.supervisor):
             with contextlib.suppress(OSError):
-                if word in (Path("/proc") / str(pid) / "cmdline").read_bytes():
-                    found.append(pid)
-        return found
+                if arguments in (Path("/proc") / str(pid) / "cmdline").read_bytes():
+                    pids.append(pid)
+        return pids
 
     def node_process(self) -> int:
-        """Process id of the node process."""
+        """Return the process ID of the node process."""
         return eventually(lambda: self._children("discovery.node"), what="a node process")[0]
 
     def worker_processes(self) -> list[int]:
-        """Process ids of the DNS workers."""
+        """Return the process IDs of the DNS workers."""
         return self._children("discovery.dns.worker")
 
     def kill(self) -> None:
-        """Kill -9 of the supervisor and all its children, as if the host had died; returns when all are gone."""
-        assert self.process is not None, "it does not run"
-        family = [self.supervisor, *children(self.supervisor)]
-        for pid in family:
+        """Kill the supervisor and its children with SIGKILL, as in a host failure, and wait until they have exited."""
+        assert self.process is not None, "the node is not running"
+        pids = [self.supervisor, *children(self.supervisor)]
+        for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         self.process.wait()
         self.process = None
-        eventually(lambda: not any(map(alive, family)), what="the death of every process")
+        eventually(lambda: not any(map(alive, pids)), what="all processes to exit")
 
     def kill_node_process(self) -> None:
-        """Kill -9 of the node process alone; the supervisor starts it again."""
+        """Kill only the node process with SIGKILL. The supervisor restarts it."""
         os.kill(self.node_process(), signal.SIGKILL)
 
     def signal_processes(self, number: signal.Signals) -> None:
-        """Send SIGSTOP or SIGCONT to supervisor and children: the host hangs, or comes back."""
+        """Signal the supervisor and its children. SIGSTOP and SIGCONT simulate a host that hangs and recovers."""
         for pid in (self.supervisor, *children(self.supervisor)):
             os.kill(pid, number)
 
     def terminate(self, timeout_s: float = 30.0) -> int:
-        """SIGTERM to the supervisor; returns its exit code."""
-        assert self.process is not None, "it does not run"
+        """Send SIGTERM to the supervisor and return its exit code."""
+        assert self.process is not None, "the node is not running"
         self.process.terminate()
         code = self.process.wait(timeout_s)
         self.process = None
         return code
 
     def wait_exit(self, timeout_s: float = 60.0) -> int:
-        """Wait until it ends by itself; returns its exit code."""
-        assert self.process is not None, "it does not run"
+        """Wait until the supervisor exits and return its exit code."""
+        assert self.process is not None, "the node is not running"
         code = self.process.wait(timeout_s)
         self.process = None
         return code
 
     def restart(self) -> Node:
-        """Start it again after :meth:`kill` or :meth:`terminate`, and wait until it serves."""
+        """Start the node after :meth:`kill` or :meth:`terminate`, and wait until it serves."""
         return self.start().wait_ready()
 
     def close(self) -> None:
-        """Leave no process behind."""
+        """Kill the node if it is running."""
         if self.process is not None:
             self.kill()
 
 
 class Cluster:
-    """Nodes n1, n2, … that are each other's peers.
+    """Nodes n1, n2, ... configured as peers.
 
     Args:
-        folder: for data directories and logs.
-        size: number of nodes.
-        workers: DNS workers of each.
-        options: more options of ``discovery serve`` for every node.
+        folder: the directory for data directories and logs.
+        size: the number of nodes.
+        workers: the number of DNS workers per node.
+        options: additional ``discovery serve`` options for every node.
     """
 
     def __init__(self, folder: Path, size: int = 3, workers: int = 1, options: Sequence[str] = ()) -> None:
@@ -305,7 +306,7 @@ class Cluster:
 
     @classmethod
     def of(cls, nodes: Sequence[Node]) -> Cluster:
-        """A cluster of nodes made elsewhere, on other hosts for instance."""
+        """Return a cluster of existing nodes, for example nodes on different hosts."""
         cluster = cls.__new__(cls)
         cluster._join(nodes)
         return cluster
@@ -329,11 +330,11 @@ class Cluster:
 
     @property
     def urls(self) -> list[str]:
-        """HTTP addresses of all nodes."""
+        """The HTTP URLs of all nodes."""
         return [node.url for node in self.nodes]
 
     def start(self) -> Cluster:
-        """Start all and wait until all serve."""
+        """Start all nodes and wait until they serve."""
         for node in self.nodes:
             node.start()
         for node in self.nodes:
@@ -341,21 +342,21 @@ class Cluster:
         return self
 
     def leader(self, timeout_s: float = 30.0) -> Node:
-        """Return the running node that a majority calls leader. Followers briefly go on naming a killed one."""
+        """Return the running node that a majority reports as leader. Followers briefly keep reporting a killed one."""
 
-        def named() -> str | None:
+        def majority_leader() -> str | None:
             names = [name for node in self.running if (name := _leader_of(node)) is not None]
             return next((node.id for node in self.running if names.count(node.id) > len(self.nodes) // 2), None)
 
-        return self[str(eventually(named, timeout_s, "a leader"))]
+        return self[str(eventually(majority_leader, timeout_s, "a leader"))]
 
     def followers(self) -> list[Node]:
-        """The running nodes that do not lead."""
+        """Return the running nodes other than the leader."""
         leader = self.leader()
         return [node for node in self.running if node is not leader]
 
     def close(self) -> None:
-        """Leave no process behind."""
+        """Kill all running nodes."""
         for node in self.nodes:
             node.close()
 
@@ -369,7 +370,7 @@ def _leader_of(node: Node) -> str | None:
 
 @contextlib.contextmanager
 def running_cluster(folder: Path, size: int = 3, **settings: Any) -> Iterator[Cluster]:
-    """A started cluster that leaves no process behind."""
+    """Run a cluster for the duration of the block."""
     cluster = Cluster(folder, size, **settings)
     try:
         yield cluster.start()

@@ -1,4 +1,4 @@
-"""Processes as Linux shows them, below ``/proc``."""
+"""Inspect and stop processes, using ``/proc``."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from pathlib import Path
 
 
 def children(pid: int) -> list[int]:
-    """The living children of a process (zombies are dead)."""
-    found = []
+    """Return the children of a process, excluding zombies."""
+    pids = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdecimal():
             with contextlib.suppress(OSError):
                 state, parent = (entry / "stat").read_text().rpartition(")")[2].split()[:2]
                 if int(parent) == pid and state != "Z":
-                    found.append(int(entry.name))
-    return sorted(found)
+                    pids.append(int(entry.name))
+    return sorted(pids)
 
 
 def alive(pid: int) -> bool:
-    """Whether a process exists and is no zombie."""
+    """Return whether a process exists and is not a zombie."""
     try:
         return (Path("/proc") / str(pid) / "stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
     except OSError:
@@ -29,11 +29,11 @@ def alive(pid: int) -> bool:
 
 
 def freeze(pid: int) -> None:
-    """Stop a child of ours by SIGSTOP; returns when each of its threads has stopped: until then it may answer."""
+    """Stop a child process with SIGSTOP, and wait until all its threads have stopped. Until then it may respond."""
     os.kill(pid, signal.SIGSTOP)
     os.waitid(os.P_PID, pid, os.WSTOPPED)
 
 
 def traced(pid: int) -> bool:
-    """Whether a tracer has attached to every thread of a process: it takes them one by one. Raises OSError."""
-    return all("TracerPid:\t0" not in (one / "status").read_text() for one in Path(f"/proc/{pid}/task").iterdir())
+    """Return whether a tracer has attached to all threads of a process; it does so one by one. Raises OSError."""
+    return all("TracerPid:\t0" not in (task / "status").read_text() for task in Path(f"/proc/{pid}/task").iterdir())

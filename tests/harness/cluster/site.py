@@ -65,8 +65,8 @@ def live_site(folder: Path, nodes: Sequence[Node]) -> Iterator[Edge]:
 
         def resolves() -> None:
             for name in ("live.default", "fixed.default"):
-                answer = edge.query(name)
-                assert answer.addresses, f"the edge answered {answer.rcode} for {name}"
+                response = edge.query(name)
+                assert response.addresses, f"the edge answered {response.rcode} for {name}"
 
         with probing(resolves):
             yield edge
@@ -78,11 +78,11 @@ def live_site(folder: Path, nodes: Sequence[Node]) -> Iterator[Edge]:
 
 
 def _wait_for_heartbeat(node: Node) -> None:
-    seen: list[float] = []
+    remaining_ttls: list[float] = []
 
     def renewed() -> bool:
         if (remaining := node.request("GET", CLIENT_PATH).json().get("lease", {}).get("remaining")) is not None:
-            seen.append(remaining)
-        return bool(seen) and seen[-1] > min(seen)
+            remaining_ttls.append(remaining)
+        return bool(remaining_ttls) and remaining_ttls[-1] > min(remaining_ttls)
 
     eventually(renewed, what="a heartbeat of the client")

@@ -1,8 +1,8 @@
-"""A real systemd as the first process of namespaces of its own, with our units as docs/deploy/systemd.md installs them.
+"""Run a real systemd as PID 1 of new namespaces, with our units installed as in docs/deploy/systemd.md.
 
-Its ``/etc`` is a copy, ``/run``, ``/var/lib`` and ``/opt`` are its own, its processes, network and control groups too:
-nothing of the machine's own services is started or touched. ``/opt/discovery`` runs this tree with the tests' Python.
-Needs root and Debian's package systemd.
+It gets a copy of ``/etc`` and its own ``/run``, ``/var/lib``, ``/opt``, processes, network and cgroups, so the
+machine's services are neither started nor changed. ``/opt/discovery`` runs this checkout with the tests' Python. Needs
+root and the Debian package systemd.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ TIMEOUT_S: Final = 60.0
 _BOOT: Final = """
 set -e
 for group in {groups}; do mkdir -p $group/{name}; echo $$ >$group/{name}/cgroup.procs; done
-exec unshare --pid --mount --uts --ipc --net --cgroup --fork --mount-proc --kill-child sh -e {folder}/furnish
+exec unshare --pid --mount --uts --ipc --net --cgroup --fork --mount-proc --kill-child sh -e {folder}/setup
 """
 _SETUP: Final = """
 mount --make-rprivate /
-# Its own view of the control groups: of the machine's, systemd would change the mount and use the roots.
+# Mount the cgroups again: systemd would otherwise change the machine's mounts and use its root cgroups.
 while read -r source place kind options rest; do
     case $kind in cgroup*) echo "$place $kind $options" ;; esac
 done </proc/mounts >{folder}/hierarchies
@@ -58,7 +58,7 @@ printf '#!/bin/sh\\nexec /opt/python/bin/{python} -P -m discovery "$@"\\n' >/opt
 chmod +x /opt/discovery/bin/discovery
 rm -rf /etc/systemd/system && mkdir /etc/systemd/system
 cp {units}/*.service /etc/systemd/system
-# What belongs to the start of a machine must not run here: it would empty the /tmp that this namespace shares.
+# Mask the boot units: they would empty /tmp, which this namespace shares with the machine.
 for unit in sysinit.target basic.target systemd-tmpfiles-setup.service systemd-tmpfiles-clean.timer; do
     ln -s /dev/null /etc/systemd/system/$unit
 done
@@ -75,48 +75,48 @@ _DROP_IN: Final = """[Unit]
 DefaultDependencies=no
 [Service]
 Environment=PYTHONPATH=/opt/tree:/opt/packages LD_LIBRARY_PATH=/opt/python/lib
-StandardOutput=append:{folder}/said
-StandardError=append:{folder}/said
+StandardOutput=append:{folder}/output
+StandardError=append:{folder}/output
 """
 _TARGET: Final = "[Unit]\nDescription=Tests\nDefaultDependencies=no\n"
 
 
 class Systemd:
-    """The running systemd; :func:`running_systemd` makes and removes it."""
+    """A running systemd. Use :func:`running_systemd` to start and stop it."""
 
     def __init__(self, folder: Path, process: subprocess.Popen[bytes]) -> None:
         self.folder, self._process = folder, process
 
     @property
     def pid(self) -> int:
-        """Of systemd, as everybody else sees it."""
+        """The process ID of systemd outside its namespace."""
         return eventually(lambda: children(self._process.pid), TIMEOUT_S, f"systemd; {self.log()}")[0]
 
     def log(self) -> str:
-        """What systemd and the services said."""
+        """Return the output of systemd and its services."""
         return "".join(
-            path.read_text(errors="replace") for path in (self.folder / "log", self.folder / "said") if path.exists()
+            path.read_text(errors="replace") for path in (self.folder / "log", self.folder / "output") if path.exists()
         )
 
-    def run(self, *line: str) -> str:
-        """Run a command there; what it printed. Raises :class:`OSError` with what it said when it fails."""
-        place = ["nsenter", f"--target={self.pid}", "--mount", "--pid", "--net", "--uts", "--ipc", "--cgroup", "--"]
-        done = subprocess.run([*place, *line], capture_output=True, text=True, timeout=TIMEOUT_S, check=False)  # noqa: S603
-        if done.returncode:
-            raise OSError(f"{' '.join(line)}: {done.stderr}{done.stdout}\n{self.log()}")
-        return done.stdout
+    def run(self, *argv: str) -> str:
+        """Run a command in systemd's namespaces and return its stdout. Raises :class:`OSError` if it fails."""
+        nsenter = ["nsenter", f"--target={self.pid}", "--mount", "--pid", "--net", "--uts", "--ipc", "--cgroup", "--"]
+        result = subprocess.run([*nsenter, *argv], capture_output=True, text=True, timeout=TIMEOUT_S, check=False)  # noqa: S603
+        if result.returncode:
+            raise OSError(f"{' '.join(argv)}: {result.stderr}{result.stdout}\n{self.log()}")
+        return result.stdout
 
     def show(self, name: str, unit: str = "discovery.service") -> str:
-        """A property of a unit."""
+        """Return a property of a unit."""
         return self.run("systemctl", "show", "--value", "--property", name, unit).strip()
 
     def inside(self) -> contextlib.AbstractContextManager[None]:
-        """Let this thread, and sockets that it makes, stand in its network meanwhile."""
+        """Run this thread, and the sockets it creates, in systemd's network namespace during the block."""
         return in_namespace(f"/proc/{self.pid}/ns/net")
 
 
 def require_systemd() -> None:
-    """Skip the test where no systemd can be started."""
+    """Skip the test if systemd cannot be started."""
     require_root()
     require_tool("ip", "iproute2")
     require_tool("unshare", "util-linux")
@@ -126,12 +126,12 @@ def require_systemd() -> None:
 
 @contextlib.contextmanager
 def running_systemd(folder: Path, configuration: Mapping[str, str], service: str = "") -> Iterator[Systemd]:
-    """A systemd that leaves nothing behind. It starts nothing by itself.
+    """Run systemd for the duration of the block. It does not start any service on its own.
 
     Args:
-        folder: for its files.
-        configuration: files of ``/etc/discovery`` by name.
-        service: further lines for the section ``[Service]`` of the node's unit.
+        folder: the directory for its files.
+        configuration: the contents of the files in ``/etc/discovery``, by name.
+        service: additional lines for the ``[Service]`` section of the node's unit.
     """
     require_systemd()
     name = f"discovery-{os.getpid()}-systemd"
@@ -141,16 +141,19 @@ def running_systemd(folder: Path, configuration: Mapping[str, str], service: str
     _write(folder / "units", {"test.target": _TARGET, **units})
     _write(folder / "configuration", configuration)
     hierarchies = [str(root) for root in cgroup_roots() if root.name != "cpuset"]
-    words = {"folder": folder, "root": ROOT, "units": UNITS, "systemd": SYSTEMD, "prefix": sys.base_prefix}
-    words |= {"packages": sysconfig.get_path("purelib"), "python": f"python{sys.version_info[0]}.{sys.version_info[1]}"}
-    (folder / "furnish").write_text(_SETUP.format(**words))
+    fields = {"folder": folder, "root": ROOT, "units": UNITS, "systemd": SYSTEMD, "prefix": sys.base_prefix}
+    fields |= {
+        "packages": sysconfig.get_path("purelib"),
+        "python": f"python{sys.version_info[0]}.{sys.version_info[1]}",
+    }
+    (folder / "setup").write_text(_SETUP.format(**fields))
     script = _BOOT.format(groups=" ".join(hierarchies), name=name, folder=folder)
     with (folder / "log").open("wb") as log:
         process = subprocess.Popen(["sh", "-c", script], stdin=subprocess.DEVNULL, stdout=log, stderr=log)  # noqa: S603, S607
     try:
-        found = Systemd(folder, process)
-        eventually(lambda: found.run("systemctl", "is-active", "test.target"), TIMEOUT_S, "systemd")
-        yield found
+        systemd = Systemd(folder, process)
+        eventually(lambda: systemd.run("systemctl", "is-active", "test.target"), TIMEOUT_S, "systemd")
+        yield systemd
     finally:
         process.kill()
         process.wait()
@@ -166,8 +169,8 @@ def _write(folder: Path, files: Mapping[str, str]) -> None:
 
 
 def _remove_cgroups(name: str) -> bool:
-    places = [path for root in cgroup_roots() for path in (root / name).glob("**/")]
-    for place in sorted(places, key=lambda path: -len(path.parts)):
+    cgroups = [path for root in cgroup_roots() for path in (root / name).glob("**/")]
+    for cgroup in sorted(cgroups, key=lambda path: -len(path.parts)):
         with contextlib.suppress(OSError):
-            place.rmdir()
+            cgroup.rmdir()
     return not [root for root in cgroup_roots() if (root / name).exists()]

@@ -1,8 +1,8 @@
-"""Steady traffic through a proxy, and what became of each request: who answered, when he was asked, or why nobody did.
+"""Send steady traffic through a proxy, and record which backend received each request and when, or why it failed.
 
-A backend answers ``{"who": ADDRESS, "at": TIME}``, both as it saw them; times are of ``time.monotonic()``, which is one
-clock for all processes of a machine. So it is known when a request reached a backend that had left, however long the
-proxy held it before.
+A backend responds with ``{"who": ADDRESS, "at": TIME}``: its own address and the time it received the request. Times
+come from ``time.monotonic()``, which is the same for all processes of a machine. A test can therefore tell when a
+request reached a deregistered backend, however long the proxy held it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ TIMEOUT_S: Final = 40.0
 
 @dataclass(frozen=True)
 class Call:
-    """One request: when it was sent and done, who answered (nobody: ``detail`` says why), and when he was asked."""
+    """One request and its outcome. If it failed, ``backend`` is empty and ``detail`` has the reason."""
 
     sent: float
     done: float
@@ -36,20 +36,20 @@ class Call:
 
 
 class Traffic(Protocol):
-    """Something that calls again and again."""
+    """A source of repeated requests."""
 
     @property
     def calls(self) -> Sequence[Call]:
-        """All so far, in order."""
+        """All requests so far, in order."""
         ...
 
 
 class HttpTraffic:
-    """A thread that asks ``127.0.0.1:port`` again and again, on a connection that it keeps.
+    """A thread that sends requests to ``127.0.0.1:port`` on a keep-alive connection.
 
     Attributes:
-        calls: all so far, in order.
-        pause_s: between calls.
+        calls: all requests so far, in order.
+        pause_s: the pause between requests.
     """
 
     def __init__(self, port: int) -> None:
@@ -63,12 +63,12 @@ class HttpTraffic:
     def _run(self) -> None:
         while not self._stopped.wait(self.pause_s):
             sent = time.monotonic()
-            who, at, detail = _request(self._connection)
-            self.calls.append(Call(sent, time.monotonic(), who, at, detail))
+            backend, received, detail = _request(self._connection)
+            self.calls.append(Call(sent, time.monotonic(), backend, received, detail))
         self._connection.close()
 
     def close(self) -> None:
-        """End it; a request that the proxy holds is broken off."""
+        """Stop the thread, and abort a request that the proxy is holding."""
         self._stopped.set()
         with contextlib.suppress(AttributeError, OSError):
             self._connection.sock.shutdown(socket.SHUT_RDWR)
@@ -85,12 +85,12 @@ def _request(connection: http.client.HTTPConnection) -> tuple[str, float, str]:
         return "", 0.0, repr(error)
     if response.status != 200:
         return "", 0.0, f"{response.status} {body[:80]!r}"
-    said = json.loads(body)
-    return said["who"], said["at"], ""
+    fields = json.loads(body)
+    return fields["who"], fields["at"], ""
 
 
 class LoggedTraffic:
-    """What another program calls, which writes each call as a line of JSON."""
+    """The requests of another program, which logs each one as a line of JSON."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open()
@@ -99,38 +99,37 @@ class LoggedTraffic:
 
     @property
     def calls(self) -> Sequence[Call]:
-        """All so far, in order."""
+        """All requests so far, in order."""
         *lines, self._buffer = (self._buffer + self._file.read()).split("\n")
-        for said in (json.loads(line) for line in lines if line.startswith("{")):
-            who = said["who"].partition(":")[0]  # an address and port
-            self._calls.append(Call(said["sent"], said["done"], who, said.get("at", 0.0), said["detail"]))
+        for record in (json.loads(line) for line in lines if line.startswith("{")):
+            backend = record["who"].partition(":")[0]  # strip the port
+            self._calls.append(Call(record["sent"], record["done"], backend, record.get("at", 0.0), record["detail"]))
         return self._calls
 
     def close(self) -> None:
-        """Read no more."""
         self._file.close()
 
 
-# What calls tell
+# Queries on recorded traffic
 
 
-def first_request_at(traffic: Traffic, who: str) -> float:
-    """When ``who`` was first asked; infinity when never."""
-    return next((call.received for call in traffic.calls if call.backend == who), math.inf)
+def first_request_at(traffic: Traffic, backend: str) -> float:
+    """Return when a backend received its first request, or infinity if it has received none."""
+    return next((call.received for call in traffic.calls if call.backend == backend), math.inf)
 
 
-def last_request_at(traffic: Traffic, who: str) -> float:
-    """When ``who`` was last asked; 0 when never."""
-    return max((call.received for call in traffic.calls if call.backend == who), default=0.0)
+def last_request_at(traffic: Traffic, backend: str) -> float:
+    """Return when a backend received its last request, or 0 if it has received none."""
+    return max((call.received for call in traffic.calls if call.backend == backend), default=0.0)
 
 
-def idle_for(traffic: Traffic, who: str, seconds: float) -> bool:
-    """Whether ``who`` has not been asked for so long."""
-    return time.monotonic() - last_request_at(traffic, who) >= seconds
+def idle_for(traffic: Traffic, backend: str, seconds: float) -> bool:
+    """Return whether a backend has received no request for ``seconds``."""
+    return time.monotonic() - last_request_at(traffic, backend) >= seconds
 
 
 def failures(traffic: Traffic, since: float) -> list[Call]:
-    """Calls that were under way at ``since`` or sent later, and that nobody answered."""
+    """Return the failed requests that were in flight at ``since`` or sent later."""
     return [call for call in traffic.calls if call.done >= since and not call.backend]
 
 
@@ -141,7 +140,7 @@ class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def do_GET(self) -> None:
-        """Say who we are."""
+        """Respond with the local address and the current time."""
         body = json.dumps({"who": self.connection.getsockname()[0], "at": time.monotonic()}).encode()
         self.send_response(200)
         self.send_header("Content-Type", "application/json")
@@ -150,7 +149,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Nothing."""
+        """Disable logging."""
 
 
 class _Backends(ThreadingHTTPServer):
@@ -158,16 +157,16 @@ class _Backends(ThreadingHTTPServer):
     request_queue_size = 64
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A proxy that breaks a connection off is no error of ours."""
+        """Ignore errors: the proxy may close a connection at any time."""
 
 
 @contextlib.contextmanager
 def backends(port: int) -> Iterator[None]:
-    """A backend on every address of this host: who it is, is the address that was asked, and when.
+    """Run a backend on every address of this host. It identifies itself by the address that received the request.
 
-    It goes on when an instance leaves, so that a request which still comes to its address is seen.
+    It keeps running when an instance deregisters, so that late requests to that address are detected.
     """
-    server = _Backends(("0.0.0.0", port), _Handler)  # noqa: S104 -- of the test's namespace
+    server = _Backends(("0.0.0.0", port), _Handler)  # noqa: S104 -- only in the test's namespace
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.05}, daemon=True)
     thread.start()
     try:

@@ -1,6 +1,6 @@
-"""``make run``: the Procfile in the foreground, and two lines to try once its sample service resolves everywhere.
+"""``make run``: run the Procfile in the foreground, and print commands to try once the sample service resolves.
 
-The nodes and the sample are read from the Procfile itself, so that what is printed fits what runs.
+The node addresses and the sample's name are read from the Procfile, so the printed commands match what is running.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ POLL_S: Final = 0.1
 
 
 def option(command: Sequence[str], flag: str) -> str | None:
-    """The value of ``flag`` in a command line, or ``None``."""
+    """Return the value of ``flag`` in a command line, or ``None``."""
     return command[command.index(flag) + 1] if flag in command[:-1] else None
 
 
 def servers(commands: Mapping[str, Sequence[str]], flag: str) -> list[str]:
-    """The ``HOST:PORT`` that every ``discovery serve`` of the Procfile has for ``--dns`` or ``--http``."""
-    return [found for command in commands.values() if "serve" in command and (found := option(command, flag))]
+    """Return the ``HOST:PORT`` of ``flag`` (``--dns`` or ``--http``) for each ``discovery serve`` command."""
+    return [address for command in commands.values() if "serve" in command and (address := option(command, flag))]
 
 
 def sample_name(commands: Mapping[str, Sequence[str]]) -> str | None:
-    """The DNS name of the first service that the Procfile runs by ``discovery run``."""
+    """Return the DNS name of the first service that the Procfile starts with ``discovery run``."""
     for command in commands.values():
         if "run" in command[:-1]:
             return f"{command[command.index('run') + 1]}.default.svc.cluster.local"
@@ -40,39 +40,39 @@ def sample_name(commands: Mapping[str, Sequence[str]]) -> str | None:
 
 
 def resolves(server: str, name: str) -> bool:
-    """Whether the DNS server at ``HOST:PORT`` has an address for ``name``."""
+    """Return whether the DNS server at ``HOST:PORT`` has an address for ``name``."""
     host, _, port = server.rpartition(":")
-    question = dnslib.DNSRecord.question(name)
+    query = dnslib.DNSRecord.question(name)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.settimeout(QUERY_TIMEOUT_S)
         try:
             sock.connect((host, int(port)))
-            sock.send(question.pack())
+            sock.send(query.pack())
             return bool(dnslib.DNSRecord.parse(sock.recv(4096)).rr)
         except (OSError, dnslib.DNSError):
             return False
 
 
 def greeting(commands: Mapping[str, Sequence[str]], name: str) -> str:
-    """What to try, as lines that can be copied into another terminal."""
+    """Return the message that tells the user what to try next."""
     host, _, port = servers(commands, "--dns")[0].rpartition(":")
     program = Path(sys.executable).with_name("discovery")
     try:
-        shown = str(program.relative_to(Path.cwd()))
+        program_path = str(program.relative_to(Path.cwd()))
     except ValueError:
-        shown = str(program)
+        program_path = str(program)
     lines = [
-        f"{len(servers(commands, '--dns'))} nodes run, and {name} resolves at each of them. In another terminal:",
+        f"{len(servers(commands, '--dns'))} nodes are running and resolve {name}. Try in another terminal:",
         f"  dig @{host} -p {port} {name} +short",
-        f"  {shlex.quote(shown)} resolve {name} --server http://{servers(commands, '--http')[0]}",
-        f"In a browser: http://{servers(commands, '--http')[0]} shows who lives, who died and why.",
-        "Ctrl-C ends them; their data stays in .run/ until `make clean`.",
+        f"  {shlex.quote(program_path)} resolve {name} --server http://{servers(commands, '--http')[0]}",
+        f"Web UI: http://{servers(commands, '--http')[0]}",
+        "Press Ctrl-C to stop. Data is kept in .run/ until you run `make clean`.",
     ]
     return "\n".join(lines)
 
 
 def greet(runner: procfile.Runner, commands: Mapping[str, Sequence[str]]) -> None:
-    """Wait until every node resolves the sample service, then say what to try."""
+    """Wait until every node resolves the sample service, then print the greeting."""
     name, nodes = sample_name(commands), servers(commands, "--dns")
     if name is None or not nodes:
         return
@@ -85,12 +85,12 @@ def greet(runner: procfile.Runner, commands: Mapping[str, Sequence[str]]) -> Non
 
 
 def main(arguments: list[str]) -> int:
-    """The program. Returns its exit code: 2 for a Procfile that is none."""
+    """Run the Procfile and return the exit code, which is 2 if the file is missing or invalid."""
     path = Path(arguments[0] if arguments else "Procfile")
     try:
         commands = procfile.parse(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError) as problem:
-        print(f"{path}: {problem}", file=sys.stderr)
+    except (OSError, ValueError) as error:
+        print(f"{path}: {error}", file=sys.stderr)
         return 2
     return procfile.run(commands, sys.stdout, lambda runner: greet(runner, commands))
 

@@ -1,10 +1,11 @@
-"""Runs the processes of a Procfile in the foreground: ``python -m harness.dev.procfile Procfile``.
+"""Run the processes of a Procfile in the foreground: ``python -m harness.dev.procfile Procfile``.
 
-Unlike honcho or foreman it leaves the others running when one process ends: that is what a failover looks like. The
-end is reported and nothing is started again, until SIGUSR1 tells it to (``discovery drill`` does). Ctrl-C or SIGTERM
-ends all: SIGTERM first, SIGKILL after a while.
+Unlike honcho or foreman, it keeps the other processes running when one exits, so that a failover can be observed. It
+reports the exit and restarts the process only on SIGUSR1, which ``discovery drill`` sends. Ctrl-C or SIGTERM stops all
+processes, with SIGTERM first and SIGKILL after a timeout.
 
-Lines are ``name: command``, ``#`` begins a comment. Commands run without a shell, ``$VARIABLES`` are expanded.
+Lines have the form ``name: command``, and ``#`` starts a comment. Commands run without a shell, but ``$VARIABLES`` are
+expanded.
 """
 
 from __future__ import annotations
@@ -29,12 +30,12 @@ POLL_S: Final = 0.05
 
 
 def parse(text: str) -> dict[str, list[str]]:
-    """Name → command line of every process.
+    """Return the command line of each process by name.
 
     Raises:
-        ValueError: a line is neither ``name: command`` nor a comment, or names a process twice.
+        ValueError: a line is neither ``name: command`` nor a comment, or a name is used twice.
     """
-    found: dict[str, list[str]] = {}
+    commands: dict[str, list[str]] = {}
     for number, line in enumerate(text.splitlines(), 1):
         line = line.strip()
         if not line or line.startswith("#"):
@@ -42,14 +43,14 @@ def parse(text: str) -> dict[str, list[str]]:
         match = LINE.fullmatch(line)
         if match is None:
             raise ValueError(f"line {number} must be `name: command`")
-        if match[1] in found:
-            raise ValueError(f"line {number} names {match[1]} again")
-        found[match[1]] = shlex.split(os.path.expandvars(match[2]))
-    return found
+        if match[1] in commands:
+            raise ValueError(f"line {number}: duplicate process name {match[1]}")
+        commands[match[1]] = shlex.split(os.path.expandvars(match[2]))
+    return commands
 
 
 class Runner:
-    """The processes of one Procfile; every line they write is written to ``out`` with their name before it."""
+    """The processes of one Procfile. Their output is copied to ``out``, each line prefixed with the process name."""
 
     def __init__(self, commands: Mapping[str, list[str]], out: TextIO) -> None:
         self._commands = commands
@@ -61,26 +62,26 @@ class Runner:
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def print_line(self, name: str, text: str) -> None:
-        """Write one line of one process; lines of several never mix."""
+        """Print one line for a process. Lines from different threads never mix."""
         with self._lock:
             print(f"{name.ljust(self._width)} | {text}", file=self._out, flush=True)
 
     def start(self) -> None:
-        """Start every process that does not run; one that cannot be started is reported like one that ended."""
+        """Start every process that is not running. A failure to start one is reported and does not stop the others."""
         for name, command in self._commands.items():
             if name in self.processes and self.processes[name].poll() is None:
                 continue
             try:
                 self.processes[name] = process = self._spawn(command)
-            except OSError as problem:
-                self.print_line(name, f"cannot start {command[0]}: {problem.strerror}")
+            except OSError as error:
+                self.print_line(name, f"cannot start {command[0]}: {error.strerror}")
                 continue
             self._watch(name, process)
 
     def _spawn(self, command: list[str]) -> subprocess.Popen[bytes]:
-        """A session of its own keeps Ctrl-C from the process: the order of the end is decided here."""
+        """Start a process in its own session, so that Ctrl-C does not reach it and :meth:`stop` controls shutdown."""
         parent = os.getpid()
-        return subprocess.Popen(  # noqa: S603 -- what the Procfile says
+        return subprocess.Popen(  # noqa: S603 -- the command comes from the Procfile
             command,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -104,15 +105,16 @@ class Runner:
 
     def _report_exit(self, name: str, process: subprocess.Popen[bytes]) -> None:
         status = process.wait()
-        how = signal.Signals(-status).name if status < 0 else f"exit code {status}"
-        self.print_line(name, f"ended ({how})" if self._stopping else f"ended ({how}); the others run on")
+        reason = signal.Signals(-status).name if status < 0 else f"code {status}"
+        suffix = "" if self._stopping else "; the other processes keep running"
+        self.print_line(name, f"exited ({reason}){suffix}")
 
     def running(self) -> list[str]:
-        """Names of the processes that live."""
+        """Return the names of the running processes."""
         return [name for name, process in self.processes.items() if process.poll() is None]
 
     def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """End all: SIGTERM, after ``timeout_s`` seconds SIGKILL. Returns when all have ended and said it."""
+        """Send SIGTERM to all processes and SIGKILL after ``timeout_s``. Return once every exit has been reported."""
         self._stopping = True
         self._signal(self.running(), signal.SIGTERM)
         deadline = time.monotonic() + timeout_s
@@ -130,37 +132,37 @@ class Runner:
 
 
 def run(commands: Mapping[str, list[str]], out: TextIO, on_start: Callable[[Runner], None] | None = None) -> int:
-    """Run ``commands`` until SIGINT or SIGTERM, or until all have ended by themselves. SIGUSR1 starts again what ended.
+    """Run ``commands`` until SIGINT or SIGTERM, or until all have exited. SIGUSR1 restarts those that exited.
 
     Args:
-        meanwhile: called once in a thread of its own when all were started.
+        on_start: called once in a separate thread after all processes were started.
 
     Returns:
-        0 when it was told to end, 1 when every process had ended by itself.
+        0 after a signal, or 1 if all processes exited on their own.
     """
-    told, again = threading.Event(), threading.Event()
+    stop, restart = threading.Event(), threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda *_: told.set())
-    signal.signal(signal.SIGUSR1, lambda *_: again.set())
+        signal.signal(number, lambda *_: stop.set())
+    signal.signal(signal.SIGUSR1, lambda *_: restart.set())
     runner = Runner(commands, out)
     runner.start()
     if on_start is not None:
         threading.Thread(target=on_start, args=(runner,), daemon=True).start()
-    while (runner.running() or again.is_set()) and not told.wait(POLL_S):
-        if again.is_set():
-            again.clear()
+    while (runner.running() or restart.is_set()) and not stop.wait(POLL_S):
+        if restart.is_set():
+            restart.clear()
             runner.start()
     runner.stop()
-    return 0 if told.is_set() else 1
+    return 0 if stop.is_set() else 1
 
 
 def main(arguments: list[str]) -> int:
-    """The program. Returns its exit code: 2 for a Procfile that is none."""
+    """Run the Procfile and return the exit code, which is 2 if the file is missing or invalid."""
     path = Path(arguments[0] if arguments else "Procfile")
     try:
         commands = parse(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError) as problem:
-        print(f"{path}: {problem}", file=sys.stderr)
+    except (OSError, ValueError) as error:
+        print(f"{path}: {error}", file=sys.stderr)
         return 2
     return run(commands, sys.stdout)
 

@@ -1,4 +1,4 @@
-"""A server that answers as it is told and remembers what it was asked: for tests of whoever speaks to our API."""
+"""A stub HTTP server that sends scripted responses and records requests, for testing clients of our API."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import Any
 
 @dataclass
 class RecordedRequest:
-    """One request."""
+    """A request that the server received."""
 
     method: str
     path: str
@@ -24,24 +24,27 @@ class RecordedRequest:
     port: int
 
     def json(self) -> Any:
-        """Its body."""
+        """Parse the body as JSON."""
         return json.loads(self.body)
 
 
 @dataclass
 class Server:
-    """``answers`` are given in turn, the last one for ever: (status, body) or (status, body, headers)."""
+    """The state of the stub server.
+
+    ``responses`` are sent in order and the last one is repeated. Each is ``(status, body)`` or ``(status, body,
+    headers)``.
+    """
 
     responses: deque[tuple[Any, ...]] = field(default_factory=lambda: deque([(200, {})]))
     requests: list[RecordedRequest] = field(default_factory=list)
     url: str = ""
 
-    def respond_with(self, *answers: tuple[Any, ...]) -> None:
-        """From now on."""
-        self.responses = deque(answers)
+    def respond_with(self, *responses: tuple[Any, ...]) -> None:
+        """Replace the scripted responses."""
+        self.responses = deque(responses)
 
     def next_response(self) -> tuple[Any, ...]:
-        """The one whose turn it is."""
         return self.responses.popleft() if len(self.responses) > 1 else self.responses[0]
 
 
@@ -50,7 +53,7 @@ class _Handler(BaseHTTPRequestHandler):
     stub: Server
 
     def handle(self) -> None:
-        with contextlib.suppress(ConnectionError):  # who was killed says no goodbye
+        with contextlib.suppress(ConnectionError):  # the client may have been killed
             super().handle()
 
     def _respond(self) -> None:
@@ -71,12 +74,12 @@ class _Handler(BaseHTTPRequestHandler):
     do_GET = do_PUT = do_POST = do_DELETE = _respond
 
     def log_message(self, *_: object) -> None:
-        """Say nothing."""
+        """Disable logging."""
 
 
 @contextlib.contextmanager
 def server(tls: ssl.SSLContext | None = None) -> Iterator[Server]:
-    """One that listens, by HTTPS where ``tls`` is given."""
+    """Run a stub server for the duration of the block. It serves HTTPS if ``tls`` is set."""
     stub = Server()
     listener = ThreadingHTTPServer(("127.0.0.1", 0), type("Bound", (_Handler,), {"stub": stub}))
     listener.daemon_threads = True

@@ -1,6 +1,6 @@
-"""Clients of a simulated cluster: writers, readers, and holders of leases that register, beat and fall silent.
+"""Clients of a simulated cluster: writers, readers, and lease holders that register, send heartbeats and die.
 
-Some writers repeat with an Idempotency-Key until they know, and some of them once more long after they do.
+Some writers retry with an Idempotency-Key until the write is acknowledged. Some of those repeat it again much later.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _HOLDERS = 6
 
 
 class LeaseHolder:
-    """One instance's process: registers, beats every quarter of its TTL with some lapses, dies at some time."""
+    """One instance. It registers, sends a heartbeat every quarter of its TTL with occasional lapses, and may die."""
 
     def __init__(self, number: int, clients: Clients) -> None:
         self._clients = clients
@@ -33,11 +33,11 @@ class LeaseHolder:
         self.dead = False
 
     def die(self) -> None:
-        """Beat no more."""
+        """Stop sending heartbeats."""
         self.dead = True
 
     def start(self) -> None:
-        """Start, some time soon."""
+        """Start after a random delay."""
         self._world.after(self._world.between(0.5, 2.0), self._tick)
 
     def _tick(self) -> None:
@@ -58,25 +58,25 @@ class LeaseHolder:
             self._heartbeat(node, self._lease)
 
     def _register(self, node: SimNode, holder: int) -> None:
-        """Register; with ``holder`` the lease is kept and started afresh."""
+        """Register. If ``holder`` names a lease, that lease is kept and its TTL restarts."""
         sent = self._world.now
         lease = self._clients.new_lease(self._ttl_s)
         spec = Instance("default", "web", self.name, ("10.0.0.1",))
         command = Register(spec, False, int(self._ttl_s * 1000), True, 0, holder, lease)
 
-        def answered(result: Any) -> None:
+        def on_result(result: Any) -> None:
             if isinstance(result, Written) and result.lease is not None:
                 self._lease = result.lease.id
                 self._invariants.heartbeat_acknowledged(self._lease, sent)
             elif not isinstance(result, Exception):
                 self._lease = None
 
-        node.propose(encode(command), answered)
+        node.propose(encode(command), on_result)
 
     def _heartbeat(self, node: SimNode, lease: int) -> None:
         sent = self._world.now
 
-        def answered(result: Any) -> None:
+        def on_result(result: Any) -> None:
             if isinstance(result, Exception):
                 return
             if result.renewed:
@@ -84,11 +84,11 @@ class LeaseHolder:
             elif self._lease == lease:
                 self._lease = None
 
-        node.call(lambda: node.registry.heartbeat([("default", "web", self.name, lease)]), answered)
+        node.call(lambda: node.registry.heartbeat([("default", "web", self.name, lease)]), on_result)
 
 
 class IdempotentWriter:
-    """One write that must happen, once: repeated under its key, at any node, until it is acknowledged, and later."""
+    """One write that must take effect exactly once. It is retried on random nodes with the same idempotency key."""
 
     def __init__(self, name: str, clients: Clients) -> None:
         self.name = name
@@ -98,15 +98,15 @@ class IdempotentWriter:
         self._attempts = 0
 
     def send(self) -> None:
-        """To some node; who answers nothing in time is not waited for."""
+        """Send the write to a random node, and retry if no response arrives in time."""
         node = self._clients.pick()
         self._attempts += 1
         if self._attempts > 1:
             self._invariants.exactly_once.repeats += 1
-        try_number = self._attempts
+        attempt = self._attempts
         if node is not None:
             node.propose(self._command, self._on_result, within=1.0)
-        self._world.after(1.5, lambda: self.send() if self._attempts == try_number and not self._acknowledged else None)
+        self._world.after(1.5, lambda: self.send() if self._attempts == attempt and not self._acknowledged else None)
 
     @property
     def _acknowledged(self) -> bool:
@@ -114,10 +114,10 @@ class IdempotentWriter:
 
     def _on_result(self, result: Any) -> None:
         if isinstance(result, Exception):
-            try_number = self._attempts
+            attempt = self._attempts
             wait = self._world.between(0.01, 0.5)
             self._world.after(
-                wait, lambda: self.send() if self._attempts == try_number and not self._acknowledged else None
+                wait, lambda: self.send() if self._attempts == attempt and not self._acknowledged else None
             )
             return
         self._invariants.exactly_once.write_completed(self.name, result)
@@ -128,19 +128,19 @@ class IdempotentWriter:
 
 
 class Clients:
-    """Everybody outside."""
+    """All clients of one simulation."""
 
-    def __init__(self, world: World, nodes: list[SimNode], watch: Invariants) -> None:
-        self.world, self.nodes, self.invariants = world, nodes, watch
+    def __init__(self, world: World, nodes: list[SimNode], invariants: Invariants) -> None:
+        self.world, self.nodes, self.invariants = world, nodes, invariants
         self.holders = [LeaseHolder(number, self) for number in range(_HOLDERS)]
         self._writes = 0
         self._leases = 0
         self.until = 0.0
         self.quiet = False
-        """Nobody writes any more who has what he wants."""
+        """When set, clients send no further writes that they do not need."""
 
     def start(self, until: float) -> None:
-        """Go on until then; half of the holders die on the way."""
+        """Send requests until the time ``until``. Half of the lease holders die before then."""
         self.until = until
         self.world.after(0.1, self._write)
         self.world.after(0.15, self._write_idempotent)
@@ -151,12 +151,12 @@ class Clients:
                 self.world.at(self.world.between(self.world.now + 2, until), holder.die)
 
     def pick(self) -> SimNode | None:
-        """A node that takes requests (a paused one does: it answers later, if it lives)."""
+        """Return a random live node. It may be paused, in which case it responds later or never."""
         alive = [node for node in self.nodes if node.running or (node.alive and self.world.chance(0.2))]
         return self.world.random.choice(alive) if alive else None
 
     def new_lease(self, ttl_s: float) -> int:
-        """An id for a lease that may have to be granted."""
+        """Return a new lease ID and record its TTL."""
         self._leases += 1
         self.invariants.ttl_s[self._leases] = ttl_s
         return self._leases
@@ -188,24 +188,26 @@ class Clients:
         self.world.after(self.world.between(0.05, 0.3), self._read)
         node = self.pick()
         if node is not None:
-            begun = self.world.now
+            started = self.world.now
 
-            def answered(result: Any) -> None:
+            def on_result(result: Any) -> None:
                 if not isinstance(result, Exception):
-                    self.invariants.read(node, begun)
+                    self.invariants.read(node, started)
 
-            node.call(node.registry.barrier, answered)
+            node.call(node.registry.barrier, on_result)
 
     def check_end(self, store: Store) -> None:
-        """Dead means gone, living means there (after a quiet time); who repeats until he knows knows."""
+        """Check at the end that idempotent writes were acknowledged and that exactly the live instances exist."""
         unknown = [
             name
             for name in self.invariants.exactly_once.effects
             if name[0] == "k" and name not in self.invariants.acknowledged
         ]
         if unknown:
-            raise Violation(f"{unknown} took effect, and nobody was told in all the quiet time")
+            raise Violation(f"{unknown} took effect but were never acknowledged")
         present = store.instances("default", "web")
         for holder in self.holders:
             if holder.dead == (holder.name in present):
-                raise Violation(f"{holder.name} is {'dead but there' if holder.dead else 'alive but gone'}")
+                raise Violation(
+                    f"{holder.name} is {'dead but registered' if holder.dead else 'alive but not registered'}"
+                )

@@ -1,11 +1,11 @@
-"""A disk in memory that a crash treats as badly as a real one may (CONTAINERS section 8, hazard 23).
+"""An in-memory disk that loses as much in a crash as a real one may (hazard 23 in ``docs/internals/raft.md``).
 
-What was not synced is lost or kept block by block, in any combination; names that were not synced by their directory
-are lost from some point on. Calls take effect for the running process at once; what they mean for the medium is
-queued until :meth:`SimDisk.settle`, so that a crash in the middle of a longer write can stop at any of its steps.
+Unsynced data is lost or kept block by block, in any combination. Directory changes that were not synced are lost from a
+random point on. The running process sees the effect of a call immediately. The effect on the medium is queued until
+:meth:`SimDisk.settle`, so a crash can interrupt a longer write at any step.
 
-It can be full (an append then writes a part and fails), and a sync can fail as on Linux: some blocks reached the
-medium, and the kernel calls all of them clean, so that the next sync of the file succeeds without writing them.
+The disk can be full, in which case an append writes part of its data and fails. A sync can fail as on Linux: some
+blocks reach the medium, but the kernel marks all of them clean, so the next sync succeeds without writing the rest.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ BLOCK_BYTES: Final = 512
 
 
 class _File:
-    """``seen``: what the process reads; ``cache``: what the kernel has; ``medium``: what survives for sure.
+    """One file: the bytes that the process reads (``visible``), the page ``cache``, and the durable ``medium``.
 
-    Up to ``same`` bytes cache and medium are equal.
+    The first ``clean_bytes`` bytes of the cache are not dirty.
     """
 
     __slots__ = ("cache", "clean_bytes", "medium", "visible")
@@ -35,50 +35,50 @@ class _File:
         self.clean_bytes = 0
 
     def truncate(self, size: int) -> None:
-        """Cut the cache."""
+        """Truncate the cached data."""
         del self.cache[size:]
         self.clean_bytes = min(self.clean_bytes, size)
 
     def flush(self) -> None:
-        """What is dirty in the cache goes to the medium."""
+        """Write the dirty part of the cache to the medium."""
         self.medium.extend(bytes(max(0, self.clean_bytes - len(self.medium))))
         self.medium[self.clean_bytes :] = self.cache[self.clean_bytes :]
         self.clean_bytes = len(self.cache)
 
     def overwrite(self, offset: int, data: bytes) -> None:
-        """Write in place; it is dirty from there on."""
+        """Write in place, and mark the file dirty from ``offset`` on."""
         self.cache[offset : offset + len(data)] = data
         self.clean_bytes = min(self.clean_bytes, offset)
 
-    def fail_sync(self, source: random.Random) -> None:
-        """A sync that fails: any subset of the blocks reaches the medium, and all of them count as clean."""
-        self.medium = self._partial_flush(source)
+    def fail_sync(self, rng: random.Random) -> None:
+        """Fail a sync: a random subset of the blocks reaches the medium, and all are marked clean."""
+        self.medium = self._partial_flush(rng)
         self.clean_bytes = len(self.cache)
 
-    def crash(self, source: random.Random) -> None:
-        """Keep any subset of the blocks that are dirty."""
-        kept = self._partial_flush(source)
-        self.medium, self.cache, self.visible = kept, bytearray(kept), bytearray(kept)
-        self.clean_bytes = len(kept)
+    def crash(self, rng: random.Random) -> None:
+        """Simulate a power failure: only a random subset of the dirty blocks survives."""
+        surviving = self._partial_flush(rng)
+        self.medium, self.cache, self.visible = surviving, bytearray(surviving), bytearray(surviving)
+        self.clean_bytes = len(surviving)
 
-    def _partial_flush(self, source: random.Random) -> bytearray:
-        kept = bytearray(self.medium)
-        if len(self.cache) < len(kept) and source.random() < 0.5:
-            del kept[len(self.cache) :]
-        for begin in range(self.clean_bytes - self.clean_bytes % BLOCK_BYTES, len(self.cache), BLOCK_BYTES):
-            block = self.cache[begin : begin + BLOCK_BYTES]
-            if source.random() < 0.5:
-                kept.extend(bytes(max(0, begin + len(block) - len(kept))))
-                kept[begin : begin + len(block)] = block
-        return kept
+    def _partial_flush(self, rng: random.Random) -> bytearray:
+        result = bytearray(self.medium)
+        if len(self.cache) < len(result) and rng.random() < 0.5:
+            del result[len(self.cache) :]
+        for start in range(self.clean_bytes - self.clean_bytes % BLOCK_BYTES, len(self.cache), BLOCK_BYTES):
+            block = self.cache[start : start + BLOCK_BYTES]
+            if rng.random() < 0.5:
+                result.extend(bytes(max(0, start + len(block) - len(result))))
+                result[start : start + len(block)] = block
+        return result
 
 
 class SimDisk:
-    """One node's directory (fulfils ``discovery.raft.storage.disk.Disk``)."""
+    """One node's data directory. Implements ``discovery.raft.storage.disk.Disk``."""
 
-    def __init__(self, source: random.Random, *, skip_syncs: bool = False) -> None:
-        """``lying``: syncs of files do nothing, as for a program that forgot them."""
-        self._random = source
+    def __init__(self, rng: random.Random, *, skip_syncs: bool = False) -> None:
+        """Create an empty disk. With ``skip_syncs``, file syncs do nothing, as if the program had omitted them."""
+        self._random = rng
         self._skip_syncs = skip_syncs
         self._visible: dict[str, _File] = {}
         self._names: dict[str, _File] = {}
@@ -86,33 +86,31 @@ class SimDisk:
         self._durable_names: dict[str, _File] = {}
         self._queue: list[Callable[[], None]] = []
         self.full = False
-        """Whether there is no room for anything new."""
+        """Whether the disk is full."""
         self.failing = False
         """Whether the next sync of a file fails."""
 
-    # -- Disk -----------------------------------------------------------------------------------------------------
+    # Disk interface
 
     def list(self) -> list[str]:
-        """Names of the files."""
         return list(self._visible)
 
     def read(self, name: str, offset: int = 0, size: int = -1) -> bytes:
-        """Bytes of a file; FileNotFoundError when there is none."""
+        """Read from a file. Raises FileNotFoundError."""
         data = self._file(name).visible
         return bytes(data[offset:] if size < 0 else data[offset : offset + size])
 
     def size(self, name: str) -> int:
-        """Bytes in the file."""
         return len(self._file(name).visible)
 
     def create(self, name: str) -> None:
-        """An empty file; DiskFull."""
+        """Create an empty file. Raises DiskFull."""
         self._require_space(name)
         file = self._visible[name] = _File()
         self._queue_name_change(lambda names: names.__setitem__(name, file))
 
     def append(self, name: str, data: bytes) -> None:
-        """Add bytes; on a full disk a part of them, and DiskFull."""
+        """Append data. On a full disk, append only part of it and raise DiskFull."""
         file = self._file(name)
         part = data[: self._random.randint(0, len(data) - 1)] if self.full and data else data
         file.visible += part
@@ -120,7 +118,7 @@ class SimDisk:
         self._require_space(name)
 
     def sync(self, name: str) -> None:
-        """The file's bytes are on the medium once this is settled; OSError when it was made to fail, once."""
+        """Queue a flush for the next :meth:`settle`. Raises OSError once after ``failing`` was set."""
         file = self._file(name)
         if self.failing:
             self.failing = False
@@ -131,19 +129,18 @@ class SimDisk:
             self._queue.append(file.flush)
 
     def rewrite(self, name: str, offset: int, data: bytes) -> None:
-        """Write in place what is there."""
+        """Overwrite existing bytes in place."""
         file = self._file(name)
         file.visible[offset : offset + len(data)] = data
         self._queue.append(lambda: file.overwrite(offset, data))
 
     def truncate(self, name: str, size: int) -> None:
-        """Cut the file."""
         file = self._file(name)
         del file.visible[size:]
         self._queue.append(lambda: file.truncate(size))
 
     def rename(self, old: str, new: str) -> None:
-        """Give the file another name; DiskFull."""
+        """Rename a file. Raises DiskFull."""
         self._require_space(new)
         self._visible[new] = self._file(old)
         del self._visible[old]
@@ -155,29 +152,28 @@ class SimDisk:
         self._queue_name_change(move)
 
     def remove(self, name: str) -> None:
-        """Remove the file."""
         self._file(name)
         del self._visible[name]
         self._queue_name_change(lambda names: _remove_name(names, name))
 
     def free_bytes(self) -> int:
-        """None, or plenty."""
+        """Return the free space: none if the disk is full, otherwise 1 TiB."""
         return 0 if self.full else 1 << 40
 
     def sync_dir(self) -> None:
-        """Names are on the medium once this is settled."""
+        """Queue the directory changes to become durable at the next :meth:`settle`."""
         self._queue.append(self._flush_names)
 
-    # -- what the simulator does --------------------------------------------------------------------------------------
+    # Simulator controls
 
     def settle(self) -> None:
-        """The calls so far have ended, as far as they wait for the medium."""
+        """Complete all queued operations."""
         for action in self._queue:
             action()
         self._queue.clear()
 
     def crash(self) -> None:
-        """Power fails now, in the middle of whatever was not settled."""
+        """Simulate a power failure at a random point in the queued operations."""
         for action in self._queue[: self._random.randint(0, len(self._queue))]:
             action()
         self._queue.clear()
@@ -189,7 +185,7 @@ class SimDisk:
         self._visible = dict(self._durable_names)
 
     def stop(self) -> None:
-        """Only the process dies: the kernel keeps what it was given, up to some point of the call it was in."""
+        """Simulate a killed process. The page cache survives, with the queued operations up to a random point."""
         for action in self._queue[: self._random.randint(0, len(self._queue))]:
             action()
         self._queue.clear()
@@ -201,7 +197,7 @@ class SimDisk:
         self._visible = dict(self._durable_names)
 
     def wipe(self) -> None:
-        """Somebody emptied the directory."""
+        """Delete all files."""
         self.__init__(self._random, skip_syncs=self._skip_syncs)  # type: ignore[misc]
 
     def _require_space(self, name: str) -> None:

@@ -1,7 +1,7 @@
-"""What goes wrong in a simulated run: a list drawn from the seed before it begins, each item with chance of its own.
+"""Fault injection. The faults of a run are generated from its seed before it starts.
 
-An item decides whom it hits, how and for how long from its own seed, and ends what it began by itself. So one can be
-left out without changing the others: that is what shrinking does (:mod:`.simshrink`).
+Each fault chooses its target, severity and duration from its own seed, and undoes its own effect. One fault can
+therefore be omitted without changing the others, which :mod:`harness.sim.shrink` relies on.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 Weights = tuple[tuple[str, int], ...]
 
 _SINGLE_NODE_KINDS: Final = ("kill", "power", "pause", "stall", "slow_disk", "full_disk", "bad_sync", "busy", "clock")
-"""Faults that need no second node."""
+"""Faults that apply to a single-node cluster."""
 
 _SLOW_NETWORKS: Final = (
     LatencyProfile(usual=(0.001, 0.015), tail=(0.02, 0.2), tail_probability=0.1),
@@ -53,7 +53,7 @@ DEFAULT_WEIGHTS: Final[Weights] = (
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """One thing that goes wrong. ``at``: virtual seconds since the beginning."""
+    """One fault. ``at`` is its time in virtual seconds since the start of the run."""
 
     number: int
     at: float
@@ -62,24 +62,24 @@ class Fault(msgspec.Struct, frozen=True):
 
 
 def draw_faults(seed: int, every_s: tuple[float, float], length_s: float, weights: Weights, nodes: int) -> list[Fault]:
-    """The faults of a run."""
-    source = random.Random(f"faults {seed}")  # noqa: S311 - a simulation must be repeatable
+    """Generate the faults of a run."""
+    rng = random.Random(f"faults {seed}")  # noqa: S311 - a simulation must be repeatable
     kinds = [(kind, weight) for kind, weight in weights if nodes > 1 or kind in _SINGLE_NODE_KINDS]
     faults: list[Fault] = []
-    pace = source.choice((1, 1, 1, 4))  # what needs seconds of peace to go wrong is not disturbed in some runs
-    at = pace * source.uniform(*every_s)
+    pace = rng.choice((1, 1, 1, 4))  # space some runs out, for bugs that need several undisturbed seconds
+    at = pace * rng.uniform(*every_s)
     while kinds and at < length_s:
-        kind = source.choices([kind for kind, _ in kinds], [weight for _, weight in kinds])[0]
-        faults.append(Fault(len(faults) + 1, at, kind, source.getrandbits(32)))
-        at += pace * source.uniform(*every_s)
+        kind = rng.choices([kind for kind, _ in kinds], [weight for _, weight in kinds])[0]
+        faults.append(Fault(len(faults) + 1, at, kind, rng.getrandbits(32)))
+        at += pace * rng.uniform(*every_s)
     return faults
 
 
 class FaultInjector:
-    """Does the faults of a list to a simulation. ``story`` says what was done, for people."""
+    """Applies a list of faults to a simulation. ``log`` has a readable description of each fault applied."""
 
     def __init__(self, simulation: Simulation, faults: Sequence[Fault], only: Container[int] | None = None) -> None:
-        """``only``: numbers of the faults to do; ``None``: all."""
+        """Select the faults whose numbers are in ``only``, or all if it is ``None``."""
         self._simulation, self._world, self._network = simulation, simulation.world, simulation.network
         self._nodes = simulation.nodes
         self.faults = [fault for fault in faults if only is None or fault.number in only]
@@ -88,21 +88,21 @@ class FaultInjector:
         self._fault = Fault(0, 0.0, "", 0)
 
     def schedule(self) -> None:
-        """Plan all of them, from now on."""
+        """Schedule the faults, relative to the current time."""
         for fault in self.faults:
             self._world.after(fault.at, lambda fault=fault: self._inject(fault))  # type: ignore[misc]
 
     def _inject(self, fault: Fault) -> None:
         self._fault, self._random = fault, random.Random(fault.seed)  # noqa: S311
-        what = _KINDS[fault.kind](self)
-        self.log.append(f"{fault.number}: {fault.at:.3f} s {fault.kind} {what}".rstrip())
+        description = _KINDS[fault.kind](self)
+        self.log.append(f"{fault.number}: {fault.at:.3f} s {fault.kind} {description}".rstrip())
 
-    # -- whom, how long -------------------------------------------------------------------------------------------
+    # Targets and durations
 
-    def _pick_node(self, leads: float = 0.4) -> SimNode:
-        """A node; the leader more often than its share."""
+    def _pick_node(self, leader_bias: float = 0.4) -> SimNode:
+        """Pick a random node, preferring a leader with probability ``leader_bias``."""
         leaders = [node for node in self._nodes if node.alive and node.engine.status().role == "leader"]
-        if leaders and self._random.random() < leads:
+        if leaders and self._random.random() < leader_bias:
             return self._random.choice(leaders)
         return self._random.choice(self._nodes)
 
@@ -115,7 +115,7 @@ class FaultInjector:
         self._world.after(seconds, end)
         return f"for {seconds:.3f} s"
 
-    # -- processes ------------------------------------------------------------------------------------------------
+    # Process faults
 
     def _kill(self) -> str:
         return self._take_down(self._pick_node(), 0.02, 2.0, power=False)
@@ -124,7 +124,7 @@ class FaultInjector:
         return self._take_down(self._pick_node(), 0.02, 2.0, power=True)
 
     def _long_outage(self) -> str:
-        """Longer than an election may take."""
+        """Take a node down for longer than an election may take."""
         return self._take_down(self._pick_node(0.8), 5.3, 7.5, power=self._random.random() < 0.5)
 
     def _power_all(self) -> str:
@@ -140,7 +140,7 @@ class FaultInjector:
         return self._freeze(self._pick_node(), 0.05, 4.0)
 
     def _stall(self) -> str:
-        """About as long as what the timers still call normal."""
+        """Pause a node for about as long as the timeouts tolerate."""
         return self._freeze(self._pick_node(), 0.1, 0.6)
 
     def _pause_all(self) -> str:
@@ -152,17 +152,17 @@ class FaultInjector:
         return f"{node.name} " + self._end_later(low, high, node.resume)
 
     def _busy(self) -> str:
-        node, most = self._pick_node(), self._random.choice((0.003, 0.01, 0.04))
-        node.busy_s = most
+        node, delay_s = self._pick_node(), self._random.choice((0.003, 0.01, 0.04))
+        node.busy_s = delay_s
         node.update_health()
 
         def end() -> None:
             node.busy_s = node.baseline_busy_s
             node.update_health()
 
-        return f"{node.name} up to {most} s late " + self._end_later(0.5, 3.0, end)
+        return f"{node.name} up to {delay_s} s late " + self._end_later(0.5, 3.0, end)
 
-    # -- machines -------------------------------------------------------------------------------------------------
+    # Machine faults
 
     def _slow_disk(self) -> str:
         node = self._pick_node()
@@ -187,13 +187,13 @@ class FaultInjector:
         return f"{node.name} " + self._end_later(0.1, 3.0, end)
 
     def _bad_sync(self) -> str:
-        """The next sync fails, once."""
+        """Make the node's next sync fail."""
         node = self._pick_node()
         node.disk.failing = True
         return node.name
 
     def _clock(self) -> str:
-        """The wall clock jumps, and later maybe back."""
+        """Make the wall clock jump, and sometimes jump back later."""
         node = self._pick_node()
         jump = int(self._random.choice((-1, 1)) * 10 ** self._random.uniform(2, 7))
         node.skew_ms += jump
@@ -205,7 +205,7 @@ class FaultInjector:
 
         return f"{node.name} {jump} ms " + self._end_later(0.1, 3.0, back)
 
-    # -- the network ----------------------------------------------------------------------------------------------
+    # Network faults
 
     def _partition(self) -> str:
         cut_off = self._random.sample(self._nodes, self._random.randint(1, len(self._nodes) // 2))
@@ -240,7 +240,7 @@ class FaultInjector:
         return f"{first}-{second}"
 
     def _repeated_cuts(self) -> str:
-        """Streams break again and again."""
+        """Break random connections in quick succession."""
         count, gap = self._random.randint(5, 25), self._random.uniform(0.02, 0.15)
         pairs = [self._pick_pair() for _ in range(count)]
         for number, (first, second) in enumerate(pairs):
@@ -248,29 +248,29 @@ class FaultInjector:
         return f"{count} cuts in {count * gap:.3f} s"
 
     def _slow_network(self) -> str:
-        weather = self._network.latency = self._random.choice(_SLOW_NETWORKS)
+        profile = self._network.latency = self._random.choice(_SLOW_NETWORKS)
 
         def end() -> None:
-            if self._network.latency is weather:
+            if self._network.latency is profile:
                 self._network.latency = NORMAL_LATENCY
 
-        return f"{weather} " + self._end_later(0.5, 3.0, end)
+        return f"{profile} " + self._end_later(0.5, 3.0, end)
 
     def _heal(self) -> str:
         self._network.heal()
         return ""
 
-    # -- the protocol ---------------------------------------------------------------------------------------------
+    # Raft operations
 
     def _transfer(self) -> str:
-        """Somebody asks the leader to hand over."""
-        asked = []
+        """Request a leadership transfer."""
+        transfers = []
         for node in self._nodes:
             if node.running and node.engine.status().ready:
                 peer = self._random.choice(node.peers)
                 node.transfer(peer)
-                asked.append(f"{node.name} to {peer}")
-        return ", ".join(asked)
+                transfers.append(f"{node.name} to {peer}")
+        return ", ".join(transfers)
 
 
 _KINDS: Final[dict[str, Callable[[FaultInjector], str]]] = {

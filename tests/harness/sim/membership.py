@@ -1,8 +1,10 @@
-"""Members that change while everything goes wrong: a run in which an operator adds, removes and replaces nodes.
+"""A simulation in which an operator adds, removes and replaces nodes while faults are injected.
 
-``python -m harness.sim.membership --seeds 1..100`` runs 3 -> 4 -> 5 -> 3 with a wiped node in between;
-``--nodes 1`` grows a cluster of one to three. What the daemon's facade does beside the engine is done here by hand: an
-empty node adopts what a member has *applied*, members tell each other what they applied, identities are kept, late.
+``python -m harness.sim.membership --seeds 1..100`` changes the cluster size 3 -> 4 -> 5 -> 3 and wipes one node in
+between. ``--nodes 1`` grows a single node to three.
+
+This module imitates what the daemon does outside the engine. An empty node adopts a configuration that a member has
+*applied*, members exchange their applied configurations, and the identity file is updated with a delay.
 """
 
 from __future__ import annotations
@@ -33,26 +35,26 @@ _GOSSIP_S: Final = 0.05
 
 
 class MemberNode(SimNode):
-    """A node that may be added later, lose its disk, and be told that it was removed."""
+    """A node that can be added later, lose its disk, and learn that it was removed."""
 
     seed: Configuration | None
     removal_index = 0
     empty = False
 
     def start(self) -> None:
-        """Start, if it belongs to a cluster."""
+        """Start the node unless it is empty."""
         if self.empty:
             return
         super().start()
         self.engine.removal_reported(self.removal_index)
 
     def join(self, members: Configuration) -> None:
-        """Adopt the cluster that has added this node."""
+        """Adopt the configuration of the cluster that added this node, and start."""
         self.seed, self.empty, self.removal_index = members, False, 0
         self.start()
 
     def wipe(self) -> None:
-        """Lose the disk; what comes back under this name is empty."""
+        """Lose the disk. The node comes back empty, with a new incarnation."""
         self.kill(power=True)
         self.disk = SimDisk(random.Random(self.world.random.random()))  # noqa: S311
         number = int(self.incarnation.rpartition("-")[2])
@@ -61,11 +63,11 @@ class MemberNode(SimNode):
         self.empty = True
 
     def accepts(self, other: Host) -> bool:
-        """All that are of this cluster talk; the engine knows who counts."""
+        """Connect to any node that is not empty. The engine decides which of them are members."""
         return isinstance(other, MemberNode) and not (self.empty or other.empty)
 
     def on_connected(self, peer: str) -> None:
-        """A stream begins, with who has this data directory."""
+        """Report the new connection to the engine, with the peer's incarnation."""
         other = self.network.hosts[peer]
         assert isinstance(other, MemberNode)
         incarnation = other.incarnation
@@ -81,10 +83,10 @@ class MemberNode(SimNode):
         assert isinstance(self.invariants, MemberInvariants)
         self.invariants.members_applied(self, applied)
         if self.seed is None or (applied.index > self.seed.index and self.world.chance(0.3)):
-            self.seed = applied  # the identity file is written beside everything else
+            self.seed = applied  # the identity file is written asynchronously
 
     def receive_configuration(self, applied: Configuration) -> None:
-        """Another node of the cluster says what it has applied."""
+        """Handle the applied configuration of a peer, which may show that this node was removed."""
         left_out = applied.member_role(self.name, self.incarnation) in ("removed", "unknown")
         known = max(self.removal_index, self.engine.members()[0].index, 0 if self.seed is None else self.seed.index)
         if left_out and applied.index > known:
@@ -93,22 +95,22 @@ class MemberNode(SimNode):
 
 
 class Operator:
-    """Wants one thing after the other, and asks until it is so; sometimes hastily, for two things at once."""
+    """Performs a list of membership changes, retrying each until it is applied. Sometimes it requests two at once."""
 
-    def __init__(self, simulation: MemberSimulation, wishes: Sequence[tuple[str, str]]) -> None:
+    def __init__(self, simulation: MemberSimulation, steps: Sequence[tuple[str, str]]) -> None:
         self._simulation, self._world = simulation, simulation.world
         self._random = random.Random(f"operator {simulation.seed}")  # noqa: S311
-        self._steps = list(wishes)
+        self._steps = list(steps)
         self.done: list[str] = []
         self.refused = 0
 
     @property
     def idle(self) -> bool:
-        """Whether all is as it was wanted."""
+        """Whether all changes are complete."""
         return not self._steps
 
     def tick(self) -> None:
-        """Look, and ask."""
+        """Request the current change from the leader, if there is one."""
         self._world.after(self._random.uniform(*_OPERATOR_S), self.tick)
         leader = next((node for node in self._simulation.nodes if node.running and node.engine.status().ready), None)
         if leader is None or not self._steps:
@@ -119,8 +121,8 @@ class Operator:
             return
         {"add": self._add, "remove": self._remove, "replace": self._replace}[kind](leader, name)
         if self._random.random() < 0.2:
-            haste = kind == "remove" and len(leader.engine.members()[0].voters()) > VOTERS_MIN
-            self._request_change(leader, Remove(self._choose(leader)) if haste else Add("n9", "", ""))
+            remove_another = kind == "remove" and len(leader.engine.members()[0].voters()) > VOTERS_MIN
+            self._request_change(leader, Remove(self._choose(leader)) if remove_another else Add("n9", "", ""))
 
     def _choose(self, leader: SimNode) -> str:
         return self._random.choice(sorted(leader.engine.members()[0].voters()))
@@ -141,21 +143,21 @@ class Operator:
         if name not in leader.engine.members()[1].members:
             self._finish_step(f"{name} removed")
         elif name != "n9" and not self._is_wiped(name) and len(leader.engine.members()[0].voters()) <= VOTERS_MIN:
-            self._finish_step(f"{name} stays: haste removed another")
+            self._finish_step(f"{name} kept: a concurrent request removed another member")
         elif leader.name == name:
             leader.transfer(self._choose(leader))
         else:
             self._request_change(leader, Remove(name))
 
     def _is_wiped(self, name: str) -> bool:
-        """Whether its disk was lost: then it goes also when haste has removed another meanwhile."""
+        """Return whether the node lost its disk. It must then be removed even if another member was removed too."""
         return self._simulation.host(name).empty
 
     def _replace(self, leader: SimNode, name: str) -> None:
-        """A member's disk is lost; he is removed, and added as somebody new."""
+        """Wipe a member's disk, then remove the member and add it as a new one."""
         node = self._simulation.host(name)
         if leader.name == name or not self._healthy(leader):
-            self._steps[0] = "replace", ""  # what is lost must be a minority, with what is down already
+            self._steps[0] = "replace", ""  # wiped and down nodes together must stay a minority
             return
         node.wipe()
         self._simulation.retire(node)
@@ -167,21 +169,21 @@ class Operator:
         return all(node.running for node in self._simulation.nodes if node.name in voters)
 
     def _request_change(self, leader: SimNode, change: Change) -> None:
-        watch = self._simulation.invariants
-        assert isinstance(watch, MemberInvariants)
+        invariants = self._simulation.invariants
+        assert isinstance(invariants, MemberInvariants)
 
-        def answered(result: Any) -> None:
+        def on_result(result: Any) -> None:
             self.refused += isinstance(result, Exception)
             if isinstance(result, Configuration):
-                watch.change_acknowledged(result)
+                invariants.change_acknowledged(result)
 
-        leader.engine.change(answered, change)
+        leader.engine.change(on_result, change)
         leader.wake()
 
-    def _finish_step(self, done: str) -> None:
-        self.done.append(done)
+    def _finish_step(self, description: str) -> None:
+        self.done.append(description)
         del self._steps[0]
-        # Whoever waits for n9 waits in vain: it is taken out again.
+        # n9 does not exist and will never join, so remove it again.
         if "n9" in self._leader_members():
             self._steps.insert(0, ("remove", "n9"))
 
@@ -191,7 +193,7 @@ class Operator:
 
 
 class MemberSimulation(Simulation):
-    """One run with changing members."""
+    """One run with membership changes."""
 
     node_class = MemberNode
     invariants_class = MemberInvariants
@@ -202,11 +204,11 @@ class MemberSimulation(Simulation):
         for node in self.nodes:
             node.seed = members
         self._future_members: dict[str, MemberNode] = {}
-        wishes = CHANGES_FROM_ONE if plan.nodes == 1 else CHANGES_FROM_THREE
-        for kind, name in wishes:
+        steps = CHANGES_FROM_ONE if plan.nodes == 1 else CHANGES_FROM_THREE
+        for kind, name in steps:
             if kind == "add":
                 self._future_members[name] = self._new_empty_node(name)
-        self.operator = Operator(self, wishes)
+        self.operator = Operator(self, steps)
         self.removed_running: list[SimNode] = []
 
     def _new_empty_node(self, name: str) -> MemberNode:
@@ -215,43 +217,43 @@ class MemberSimulation(Simulation):
         return node
 
     def host(self, name: str) -> MemberNode:
-        """The node of that name, in the cluster or not."""
+        """Return the node with this name, whether or not it is a member."""
         node = self.network.hosts[name]
         assert isinstance(node, MemberNode)
         return node
 
     def retire(self, node: SimNode) -> None:
-        """No client and no fault looks for it any more; if it runs, it goes on."""
+        """Stop choosing a node for requests and faults. If it is running, it keeps running."""
         if node in self.nodes:
             self.nodes.remove(node)
             if node.running:
                 self.removed_running.append(node)
 
     def run(self) -> Report:
-        """As :meth:`Simulation.run`, until the operator has what he wants."""
+        """Run like :meth:`Simulation.run`, but continue until the operator has finished."""
         self.world.after(1.5, self.operator.tick)
         self.world.after(0.5, self._gossip)
         return super().run()
 
     def _gossip(self) -> None:
-        """What members applied becomes known to whom they are connected with, and to empty nodes."""
+        """Send each member's applied configuration to its connected peers and to empty nodes."""
         self.world.after(_GOSSIP_S, self._gossip)
-        everyone = [host for host in self.network.hosts.values() if isinstance(host, MemberNode)]
-        for teller in everyone:
-            if not teller.running or teller.empty:
+        hosts = [host for host in self.network.hosts.values() if isinstance(host, MemberNode)]
+        for sender in hosts:
+            if not sender.running or sender.empty:
                 continue
-            applied = teller.engine.members()[1]
-            for other in everyone:
+            applied = sender.engine.members()[1]
+            for other in hosts:
                 if other.empty and not other.alive:
                     self._maybe_join(other, applied)
-                elif other is not teller and other.running and self._linked(teller, other):
+                elif other is not sender and other.running and self._linked(sender, other):
                     other.receive_configuration(applied)
         for node in list(self.nodes):
             if isinstance(node, MemberNode) and node.running and node.engine.status().member_role == "removed":
                 self.retire(node)
 
-    def _linked(self, one: SimNode, two: SimNode) -> bool:
-        return self.network.connected_since(one.name, two.name) < float("inf")
+    def _linked(self, a: SimNode, b: SimNode) -> bool:
+        return self.network.connected_since(a.name, b.name) < float("inf")
 
     def _maybe_join(self, node: MemberNode, applied: Configuration) -> None:
         if applied.member_role(node.name, node.incarnation) in ("learner", "voter"):
@@ -266,10 +268,10 @@ class MemberSimulation(Simulation):
                 break
             self.world.run_until(self.world.now + 0.5)
         if not self.operator.idle:
-            raise Violation(f"the members are not as wanted after all is calm: {self.operator.done}")
-        for ghost in self.removed_running:
-            if ghost.alive and ghost.engine.status().role == "leader":
-                raise Violation(f"{ghost.name} was removed and leads")
+            raise Violation(f"membership changes did not finish after the faults ended; done: {self.operator.done}")
+        for node in self.removed_running:
+            if node.alive and node.engine.status().role == "leader":
+                raise Violation(f"{node.name} was removed but is the leader")
 
     def _final_check(self) -> Report:
         newest = max((node.engine.members()[1] for node in self.nodes if node.alive), key=lambda members: members.index)
@@ -278,24 +280,24 @@ class MemberSimulation(Simulation):
                 self.retire(node)
         self.nodes.sort(key=lambda node: node.name)
         if {node.name for node in self.nodes} != newest.voters():
-            raise Violation(f"members are {sorted(newest.voters())}, but {[n.name for n in self.nodes]} run")
+            raise Violation(f"members are {sorted(newest.voters())}, but {[n.name for n in self.nodes]} are running")
         return super()._final_check()
 
 
 def simulate(seed: int, plan: Plan | None = None) -> tuple[Report, list[str], int]:
-    """One run: report, what was done to the members, and how often a change was refused; raises Violation."""
+    """Run one seed. Return the report, the changes made and the number of refused requests. Raises Violation."""
     run = MemberSimulation(seed, plan or Plan())
     report = run.run()
     return report, run.operator.done, run.operator.refused
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run seeds; 1 when one of them breaks a guarantee."""
+    """Run the seeds. Return 1 if any of them fails."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", default="1..100", help="one seed, or A..B")
+    parser.add_argument("--seeds", default="1..100", help="a seed, or a range A..B")
     parser.add_argument("--nodes", type=int, default=3, choices=(1, 3))
-    parser.add_argument("--chaos-s", type=float, default=14.0, help="virtual seconds of chaos")
-    parser.add_argument("--verbose", action="store_true", help="a line a seed")
+    parser.add_argument("--chaos-s", type=float, default=14.0, help="virtual seconds during which faults are injected")
+    parser.add_argument("--verbose", action="store_true", help="print a report for each seed")
     options = parser.parse_args(arguments)
     first, _, last = options.seeds.partition("..")
     plan = Plan(nodes=options.nodes, chaos_s=options.chaos_s)
@@ -309,9 +311,9 @@ def _run_seed(seed: int, plan: Plan, verbose: bool) -> bool:
     try:
         report, done, refused = simulate(seed, plan)
     except Exception as error:
-        again = f"--seeds {seed} --nodes {plan.nodes} --chaos-s {plan.chaos_s}"
+        arguments = f"--seeds {seed} --nodes {plan.nodes} --chaos-s {plan.chaos_s}"
         print(f"seed {seed} FAILED: {type(error).__name__}: {error}\n", flush=True)
-        print(f"  replay: python -m harness.sim.membership {again}", flush=True)
+        print(f"  replay: python -m harness.sim.membership {arguments}", flush=True)
         return False
     if verbose:
         print(seed, done, refused, report, flush=True)

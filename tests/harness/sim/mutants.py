@@ -1,11 +1,14 @@
-"""Broken nodes: each leaves out one guard. A check that catches none of them proves nothing (``tests/simulation``)."""
+"""Mutants: variants of the product that each omit one safeguard. ``tests/simulation`` checks that all are caught.
+
+Hazard numbers refer to ``docs/internals/raft.md``.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Hashable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from typing import Any
+from typing import Any, Final
 from unittest.mock import patch
 
 import msgspec
@@ -19,7 +22,7 @@ from discovery.lease.evictions import Evictor
 from discovery.lease.heartbeats import Beat, HeartbeatService
 from discovery.lease.lessor import ExpiredLease, LeaseClock, Lessor
 from discovery.model import Group
-from discovery.raft.core import member
+from discovery.raft.core import engine
 from discovery.raft.core.conf_change import ConfChanges
 from discovery.raft.core.prevote import PreVoter
 from discovery.raft.core.syncobj import LEADER, Core
@@ -32,6 +35,9 @@ from discovery.store import Outcome
 from harness.sim.node import SimNode
 from harness.sim.probes import ProbedRegistry
 from harness.sim.runner import Plan, Simulation
+
+STALE_MUTANT_ERRORS: Final = (AttributeError, NameError, TypeError)
+"""Errors which mean that a mutant no longer fits the product's code. They do not count as catching it."""
 
 
 class ForgetsVotes(Core):
@@ -48,7 +54,7 @@ class ForgetsVotes(Core):
         self._vote = node_id
 
     def adopt_term(self, term: int) -> None:
-        """With a new term comes no vote."""
+        """Clear the vote in a new term."""
         if term > self.term:
             self._vote = None
         super().adopt_term(term)
@@ -58,18 +64,17 @@ class AcceptsStaleAcks(Core):
     """Counts acknowledgements of any term (hazard 10)."""
 
     def on_next_index(self, peer: str, message: NextIndex) -> bool:
-        """Whatever the term."""
         return super().on_next_index(peer, msgspec.structs.replace(message, term=self.term))
 
 
 class IgnoresHigherTerms(Core):
-    """Follows a higher term only where the Raft paper's RPCs say so, and not in answers to them (hazard 16)."""
+    """Adopts a higher term from the Raft paper's RPCs, but not from responses to them (hazard 16)."""
 
     def adopt_term(self, term: int) -> None:
-        """Not for answers and questions."""
+        """Ignore the term."""
 
     def on_append(self, peer: str, message: AppendEntries) -> None:
-        """A leader of a higher term is followed."""
+        """Follow a leader with a higher term."""
         if message.term >= self.term:
             Core.adopt_term(self, message.term)
             super().on_append(peer, message)
@@ -79,11 +84,11 @@ class CountsNoVotes(Core):
     """Never becomes leader."""
 
     def on_response_vote(self, peer: str, message: ResponseVote) -> None:
-        """Into the void."""
+        """Discard the vote."""
 
 
 class AcknowledgesBeforeQuorum(Core):
-    """Takes for committed what its own disk holds."""
+    """Commits an entry as soon as it is on the leader's own disk."""
 
     def _SyncObj__applyLogEntries(self) -> bool:
         if self.state == LEADER:
@@ -92,56 +97,54 @@ class AcknowledgesBeforeQuorum(Core):
 
 
 class CommitsEarlierTerms(Core):
-    """Commits what a majority holds, whatever its term (Raft section 5.4.2, figure 8)."""
+    """Commits entries of earlier terms once a majority has them (Raft section 5.4.2, figure 8)."""
 
     def _SyncObj__applyLogEntries(self) -> bool:
         if self.state == LEADER:
-            held = sorted([self.durable, *self.match.values()], reverse=True)
-            self._commit = max(self._commit, held[self.majority - 1])
+            indexes = sorted([self.durable, *self.match.values()], reverse=True)
+            self._commit = max(self._commit, indexes[self.majority - 1])
         return super()._SyncObj__applyLogEntries()
 
 
 class ObeysStaleResets(Core):
-    """Sends again from wherever an answer says, also from below what is acknowledged (hazard 18)."""
+    """Resends from the index in any response, even if later entries were acknowledged (hazard 18)."""
 
     def on_next_index(self, peer: str, message: NextIndex) -> bool:
-        """Believe a reset."""
-        ours = super().on_next_index(peer, message)
-        if ours and message.reset:
+        accepted = super().on_next_index(peer, message)
+        if accepted and message.reset:
             self.next[self.nodes[peer]] = message.next
-        return ours
+        return accepted
 
 
 class StartsChangeBeforeCommit(ConfChanges):
-    """Begins a change of members while the last one is not committed (hazard 15)."""
+    """Starts a membership change before the previous one is committed (hazard 15)."""
 
     def _check_can_change(self) -> None:
-        """Whoever leads may."""
+        """Skip the checks on any ready leader."""
         if not self._core.ready:
             super()._check_can_change()
 
     def tick(self) -> None:
-        """Promote whoever caught up, whether the last change is committed or not."""
+        """Promote a learner that has caught up, even if the previous change is not committed."""
         core = self._core
-        for peer, one in core.configurations.active.members.items():
-            if one.role == "learner" and core.is_member(peer) and core.match[core.nodes[peer]] == core.last_index:
+        for peer, member in core.configurations.active.members.items():
+            if member.role == "learner" and core.is_member(peer) and core.match[core.nodes[peer]] == core.last_index:
                 self._append(core.configurations.active.promote(peer))
                 return
         super().tick()
 
 
 class AcknowledgesChangeBeforeCommit(ConfChanges):
-    """Tells an operator that the members are changed when that is in the leader's log."""
+    """Acknowledges a membership change as soon as it is in the leader's log."""
 
     def submit(self, token: Hashable, change: Change) -> None:
-        """Done."""
         super().submit(token, change)
         self.resolved += [(waiting, self._core.configurations.active) for waiting, _ in self._waiting]
         self._waiting = []
 
 
 class GrantsAfterWinning(PreVoter):
-    """Gives a pre-vote away in the very pass in which it won one itself."""
+    """Grants a pre-vote in the same pass in which it won its own."""
 
     def _should_grant(self, peer: str, message: PreVote) -> bool:
         won, self._won = self._won, False
@@ -151,18 +154,16 @@ class GrantsAfterWinning(PreVoter):
 
 
 class UsesRawWallClock(LogClock):
-    """Stamps entries with the leader's wall clock, as it is."""
+    """Stamps entries with the leader's unadjusted wall clock."""
 
     def stamp(self, now: float, wall_ms: int) -> int:
-        """Whatever it says."""
         return wall_ms
 
 
 class GainsSecondPerEntry(LogClock):
-    """Lets a clock that is ahead gain a second with every entry."""
+    """Lets a wall clock that is ahead advance log time by an extra second with every entry."""
 
     def stamp(self, now: float, wall_ms: int) -> int:
-        """As it was once."""
         elapsed_ns = int(now * 1e9) - self._at_ns
         ceiling_ns = self._log_ns + elapsed_ns + 10**9 if self._log_ns else wall_ms * 10**6
         self._log_ns, self._at_ns = max(self._log_ns, min(wall_ms * 10**6, ceiling_ns)), int(now * 1e9)
@@ -170,13 +171,16 @@ class GainsSecondPerEntry(LogClock):
 
 
 class EvictsUnconditionally(Registry):
-    """Applies an eviction whatever happened to the lease since it was decided."""
+    """Applies an eviction even if the lease has changed since the eviction was decided."""
 
     def _apply_to_store(self, command: bytes, meta: Meta) -> Outcome:
         envelope = commands.decode(command)
         if isinstance(envelope, commands.Envelope) and isinstance(envelope.command, Evict):
-            held = {lease.id: lease.version for lease in self.store.leases()}
-            pairs = tuple((lease, held.get(lease, version), heard) for lease, version, heard in envelope.command.leases)
+            versions = {lease.id: lease.version for lease in self.store.leases()}
+            pairs = tuple(
+                (lease, versions.get(lease, version), last_heartbeat)
+                for lease, version, last_heartbeat in envelope.command.leases
+            )
             command = commands.encode(Evict(meta.term, pairs))
         return self.store.apply(command, meta)
 
@@ -190,7 +194,7 @@ class ForwardsEvictions(Evictor):
 
 
 class AcknowledgesUnconfirmed(HeartbeatService):
-    """Acknowledges a heartbeat once it is noted, without asking whether it still leads."""
+    """Acknowledges a heartbeat without confirming that it is still the leader."""
 
     def _join_round(self, count: int) -> Awaitable[int]:
         return asyncio.sleep(0, self._leadership.term)
@@ -199,7 +203,7 @@ class AcknowledgesUnconfirmed(HeartbeatService):
 class AcknowledgesDuringEviction(HeartbeatService):
     """Acknowledges a heartbeat although an eviction of its lease has been proposed."""
 
-    async def _await_evictions(self, noted: object) -> None:
+    async def _await_evictions(self, pending: object) -> None:
         pass
 
 
@@ -225,7 +229,7 @@ class AcceptsTtlsOfAnyTerm(Carryover):
 
 
 class CarriesRestartedLeases(Carryover):
-    """Sends the old clock of a lease that was started afresh during the transfer."""
+    """Sends the old clock of a lease that was restarted during the transfer."""
 
     def exclude(self, effects: object) -> None:
         """Exclude nothing."""
@@ -249,7 +253,7 @@ class RefusesDuringTransfer(HeartbeatService):
 
 
 class CountsStalls(LeaseClock):
-    """Lets TTLs run while the process stands still."""
+    """Lets TTLs run while the process is stalled."""
 
     def now(self, monotonic: float) -> float:
         """Count every second."""
@@ -257,14 +261,14 @@ class CountsStalls(LeaseClock):
 
 
 class ScansTooRarely(Evictor):
-    """Looks for what is due far too seldom."""
+    """Scans for expired leases far too rarely."""
 
     async def _wait_for_capacity(self) -> None:
         await asyncio.sleep(3.0)
 
 
 class IgnoresIdempotencyKeys(Registry):
-    """Keeps no results of requests with an Idempotency-Key."""
+    """Does not store the results of requests with an Idempotency-Key."""
 
     def _apply_to_store(self, command: bytes, meta: Meta) -> Outcome:
         envelope = commands.decode(command)
@@ -273,14 +277,14 @@ class IgnoresIdempotencyKeys(Registry):
 
 
 class ReadsLocally(Registry):
-    """Serves strong reads from what it has."""
+    """Serves strong reads from its local state, without a read barrier."""
 
     async def barrier(self) -> None:
         """Return at once."""
 
 
 class AppliesLocalTime(Registry):
-    """Lets the wall clock into the state."""
+    """Applies commands with its local wall clock instead of log time."""
 
     def _apply_to_store(self, command: bytes, meta: Meta) -> Outcome:
         return self.store.apply(command, msgspec.structs.replace(meta, time_ms=self._wall_ms()))
@@ -295,51 +299,50 @@ class SkipsGroups(ProbedRegistry):
 
 
 class TrustsThePageCache(SimNode):
-    """Takes for durable what it read at the start (a killed process may not have synced it)."""
+    """Treats the data it reads at start-up as durable, although a killed process may not have synced it."""
 
     def start(self) -> None:
-        """Sync nothing of it."""
-        self.disk._skip_syncs, lying = True, self.disk._skip_syncs
+        """Skip the syncs during start-up."""
+        self.disk._skip_syncs, previous = True, self.disk._skip_syncs
         super().start()
-        self.disk._skip_syncs = lying
+        self.disk._skip_syncs = previous
 
 
 class IgnoresFailedSyncs(SimNode):
-    """Goes on after a sync that failed."""
+    """Continues after a failed sync."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         sync = self.disk.sync
 
-        def forgiving(name: str) -> None:
+        def sync_ignoring_errors(name: str) -> None:
             with suppress(OSError):
                 sync(name)
 
-        self.disk.sync = forgiving  # type: ignore[method-assign]
+        self.disk.sync = sync_ignoring_errors  # type: ignore[method-assign]
 
 
 class AcknowledgesOnFullDisk(SimNode):
-    """Takes a batch that found no room for written."""
+    """Treats a batch as written although the disk was full."""
 
     def _synced(self, output: Output, epochs: dict[str, int], full: str = "") -> None:
         super()._synced(output, epochs)
 
 
 class IgnoresIncarnations(SimNode):
-    """Takes everybody by name, also one with an emptied disk."""
+    """Accepts any peer by name, even one whose disk was wiped."""
 
     def accepts(self, other: Any) -> bool:
-        """Whoever says so."""
         return True
 
 
 class WipedVoter(Simulation):
-    """Wipes nodes in the middle of it all, and nobody asks who they are (hazard 20)."""
+    """A simulation that wipes nodes at random, while their peers do not check identities (hazard 20)."""
 
     node_class = IgnoresIncarnations
 
     def kill(self, node: SimNode, *, power: bool) -> None:
-        """Sometimes with the disk."""
+        """Kill a node, and sometimes wipe its disk."""
         super().kill(node, power=power)
         if self.world.chance(0.3):
             node.disk.wipe()
@@ -368,23 +371,23 @@ def mutant_simulation(
     parts: dict[str, Any] | None = None,
     kind: type[Simulation] = Simulation,
 ) -> type[Simulation]:
-    """A simulation whose nodes are mutants.
+    """Return a simulation class whose nodes are mutants.
 
     Args:
-        core, node: subclasses to use.
+        core, node: the subclasses to use.
         registry: a mutant of the registry or one of its parts; see :func:`mutated`.
-        parts: what to put in place of names in :mod:`discovery.raft.core.member`.
-        kind: the simulation.
+        parts: replacements for names in :mod:`discovery.raft.core.engine`.
+        kind: the base simulation class.
     """
 
     class MutantNode(node):  # type: ignore[valid-type, misc]
         core_class = core
 
         def start(self) -> None:
-            """With the parts of a mutant."""
+            """Start with the replacement parts patched in."""
             with ExitStack() as stack:
                 for name, part in (parts or {}).items():
-                    stack.enter_context(patch.object(member, name, part))
+                    stack.enter_context(patch.object(engine, name, part))
                 super().start()
 
     class MutantSimulation(kind):  # type: ignore[valid-type, misc]
@@ -401,10 +404,12 @@ def mutant_simulation(
 def first_caught(
     kind: type[Simulation], seeds: range, plan: Plan | None = None, **options: Any
 ) -> tuple[int, str] | None:
-    """The first seed that catches a mutant, and how; ``None`` when none does."""
+    """Return the first seed that catches a mutant and its error, or ``None`` if no seed does."""
     for seed in seeds:
         try:
             kind(seed, plan or Plan(), **options).run()
+        except STALE_MUTANT_ERRORS:
+            raise
         except Exception as error:
             return seed, f"{type(error).__name__}: {error}"
     return None

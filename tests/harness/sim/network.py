@@ -1,9 +1,9 @@
-"""Virtual time and a network in it: everything that may differ between two runs comes from one seed.
+"""Virtual time and a simulated network. All randomness comes from one seed.
 
-Streams behave like TCP: first in, first out for each direction; a message is lost only when its stream ends; a blocked
-direction holds what is sent until it is healed or the stream breaks. Nothing is ever duplicated inside a stream.
-What one pass sends to one peer is one write and arrives as one piece, as on a real network: the receiver's next pass
-sees all of it at once.
+Streams behave like TCP. Each direction is first in, first out, and never duplicates a message. A message is lost only
+when its stream closes. A blocked direction holds messages until it is healed or the stream breaks. The messages that
+one engine pass sends to one peer arrive as one chunk, as on a real network, so the receiver's next pass sees all of
+them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _DIAL_S: Final = (0.05, 0.2)
 
 
 class LatencyProfile(msgspec.Struct, frozen=True):
-    """How long a piece travels, seconds: mostly ``usual``, with the chance ``late`` rather ``tail``."""
+    """Ranges of delivery time in seconds: ``tail`` with probability ``tail_probability``, otherwise ``usual``."""
 
     usual: tuple[float, float] = (0.0001, 0.002)
     tail: tuple[float, float] = (0.002, 0.02)
@@ -43,16 +43,16 @@ class World:
         self.events = 0
 
     def at(self, when: float, action: Callable[[], None]) -> None:
-        """Do ``action`` at ``when``; same times in the order of the calls."""
+        """Schedule ``action`` at ``when``. Actions with equal times run in the order of scheduling."""
         self._count += 1
         heapq.heappush(self._heap, (max(when, self.now), self._count, action))
 
     def after(self, delay: float, action: Callable[[], None]) -> None:
-        """Do ``action`` in ``delay`` seconds."""
+        """Schedule ``action`` in ``delay`` seconds."""
         self.at(self.now + delay, action)
 
     def run_until(self, end: float) -> None:
-        """Let everything happen that is due up to ``end``."""
+        """Run all actions that are due up to ``end``."""
         heap = self._heap
         while heap and heap[0][0] <= end:
             self.now, _, action = heapq.heappop(heap)
@@ -61,38 +61,38 @@ class World:
         self.now = end
 
     def between(self, low: float, high: float) -> float:
-        """A random number of seconds."""
+        """Return a uniformly distributed random number."""
         return self.random.uniform(low, high)
 
     def chance(self, probability: float) -> bool:
-        """A coin."""
+        """Return True with the given probability."""
         return self.random.random() < probability
 
 
 class Host(Protocol):
-    """What a network delivers to."""
+    """An endpoint of the network."""
 
     name: str
 
     @property
     def running(self) -> bool:
-        """Whether a process is there to accept a connection."""
+        """Whether a process is running that can accept a connection."""
 
     def accepts(self, other: Host) -> bool:
-        """Whether the handshake with the other succeeds (identity, DESIGN 3.11)."""
+        """Return whether this host accepts the other's identity in the handshake."""
 
     def on_connected(self, peer: str) -> None:
-        """A stream begins."""
+        """Handle a new stream."""
 
     def on_disconnected(self, peer: str, hint: bool) -> None:
-        """A stream ended."""
+        """Handle a closed stream."""
 
     def on_message(self, peer: str, message: codec.Message) -> None:
-        """A message arrived."""
+        """Handle a received message."""
 
 
 class Stream:
-    """One connection of two hosts, while it lasts."""
+    """One connection between two hosts."""
 
     def __init__(self) -> None:
         self.open = True
@@ -114,64 +114,64 @@ class Network:
         self._dialing: set[frozenset[str]] = set()
 
     def add(self, host: Host) -> None:
-        """A host joins and dials all others."""
+        """Add a host and start connecting it to all others."""
         for other in self.hosts:
             self._dial(host.name, other)
         self.hosts[host.name] = host
 
-    # -- hosts ----------------------------------------------------------------------------------------------------
+    # Sending and connections
 
     def send(self, source: str, target: str, *messages: codec.Message) -> bool:
-        """Send on the stream as one piece, or return False when there is no stream."""
+        """Send messages as one chunk. Return False if there is no stream."""
         stream = self._streams.get(frozenset((source, target)))
         if stream is None:
             return False
-        piece = [codec.encode(message) for message in messages]
+        chunk = [codec.encode(message) for message in messages]
         if (source, target) in self._blocked:
-            stream.held.setdefault(source, []).append(piece)
+            stream.held.setdefault(source, []).append(chunk)
         else:
-            self._deliver_later(stream, source, target, piece)
+            self._deliver_later(stream, source, target, chunk)
         return True
 
     def send_all(self, source: str, messages: Iterable[tuple[str, codec.Message]]) -> None:
-        """Send what a pass has for its peers: one piece a peer, in order."""
-        pieces: dict[str, list[codec.Message]] = {}
+        """Send the messages of one engine pass, in order, as one chunk per peer."""
+        chunks: dict[str, list[codec.Message]] = {}
         for peer, message in messages:
-            pieces.setdefault(peer, []).append(message)
-        for peer, piece in pieces.items():
-            self.send(source, peer, *piece)
+            chunks.setdefault(peer, []).append(message)
+        for peer, chunk in chunks.items():
+            self.send(source, peer, *chunk)
 
-    def _deliver_later(self, stream: Stream, source: str, target: str, piece: list[bytes]) -> None:
-        world, weather = self.world, self._latency
-        delay = world.between(*(weather.tail if world.chance(weather.tail_probability) else weather.usual))
+    def _deliver_later(self, stream: Stream, source: str, target: str, chunk: list[bytes]) -> None:
+        world, profile = self.world, self._latency
+        delay = world.between(*(profile.tail if world.chance(profile.tail_probability) else profile.usual))
         when = max(stream.last.get(source, 0.0), world.now + delay)
         stream.last[source] = when
-        world.at(when, lambda: self._deliver(stream, source, target, piece))
+        world.at(when, lambda: self._deliver(stream, source, target, chunk))
 
-    def _deliver(self, stream: Stream, source: str, target: str, piece: list[bytes]) -> None:
+    def _deliver(self, stream: Stream, source: str, target: str, chunk: list[bytes]) -> None:
         if stream.open:
-            for payload in piece:
+            for payload in chunk:
                 self.hosts[target].on_message(source, codec.decode(payload))
 
     def closed_by(self, name: str) -> None:
-        """The process of a host ended: its kernel closes its streams."""
+        """Close the streams of a host whose process has exited."""
         for pair in [pair for pair in self._streams if name in pair]:
             (peer,) = pair - {name}
             self._break(pair, {peer})
 
     def cut(self, first: str, second: str) -> None:
-        """The stream breaks in the middle; both ends notice."""
+        """Break the stream between two hosts. Both ends notice."""
         self._break(frozenset((first, second)), {first, second})
 
-    def _break(self, pair: frozenset[str], told: set[str]) -> None:
+    def _break(self, pair: frozenset[str], notified: set[str]) -> None:
         self._connected_since.pop(pair, None)
         stream = self._streams.pop(pair, None)
         if stream is None:
             return
         first, second = sorted(pair)
         for name, peer in ((first, second), (second, first)):
-            if name in told:
-                # What arrived before the end is delivered before it, what did not is lost.
+            if name in notified:
+                # Messages that arrive before the close are delivered. The rest are lost.
                 self.world.after(self.world.between(0.0002, 0.002), partial(self._ended, stream, name, peer))
         self.world.after(0.0021, lambda: self._dial(first, second))
 
@@ -189,46 +189,46 @@ class Network:
     def _connect(self, first: str, second: str) -> None:
         pair = frozenset((first, second))
         self._dialing.discard(pair)
-        one, two = self.hosts[first], self.hosts[second]
+        a, b = self.hosts[first], self.hosts[second]
         blocked = (first, second) in self._blocked or (second, first) in self._blocked
-        if blocked or not (one.running and two.running and one.accepts(two) and two.accepts(one)):
+        if blocked or not (a.running and b.running and a.accepts(b) and b.accepts(a)):
             self._dial(first, second)
             return
         self._streams[pair] = Stream()
         self._connected_since[pair] = self.world.now
-        one.on_connected(second)
-        two.on_connected(first)
+        a.on_connected(second)
+        b.on_connected(first)
 
     def connected_since(self, first: str, second: str) -> float:
-        """Since when both directions of the stream work without a break; ``inf``: they do not."""
+        """Return the time since which both directions have worked without interruption, or ``inf`` if they do not."""
         return self._connected_since.get(frozenset((first, second)), float("inf"))
 
-    # -- faults ---------------------------------------------------------------------------------------------------
+    # Faults
 
     @property
     def latency(self) -> LatencyProfile:
-        """How long what is sent now travels."""
+        """The latency profile for messages sent from now on."""
         return self._latency
 
     @latency.setter
-    def latency(self, weather: LatencyProfile) -> None:
-        self._latency = weather
-        self.normal_since = self.world.now if weather is NORMAL_LATENCY else float("inf")
+    def latency(self, profile: LatencyProfile) -> None:
+        self._latency = profile
+        self.normal_since = self.world.now if profile is NORMAL_LATENCY else float("inf")
 
     def block(self, source: str, target: str, by: Hashable = None) -> None:
-        """Hold what goes from ``source`` to ``target``, until everybody who blocked it lets go."""
+        """Hold messages from ``source`` to ``target`` until every block on that direction is removed."""
         self._blocked.setdefault((source, target), set()).add(by)
         self._connected_since.pop(frozenset((source, target)), None)
 
     def unblock(self, by: Hashable) -> None:
-        """Let go what ``by`` blocked; what was held is released, late but in order."""
+        """Remove the blocks set by ``by``. Held messages are then delivered in order."""
         for (source, target), blockers in sorted(self._blocked.items()):
             blockers.discard(by)
             if not blockers:
                 self._release(source, target)
 
     def heal(self) -> None:
-        """Let go everything."""
+        """Remove all blocks."""
         for source, target in sorted(self._blocked):
             self._release(source, target)
 
@@ -240,5 +240,5 @@ class Network:
             return
         if (target, source) not in self._blocked:
             self._connected_since[pair] = self.world.now
-        for piece in stream.held.pop(source, []):
-            self._deliver_later(stream, source, target, piece)
+        for chunk in stream.held.pop(source, []):
+            self._deliver_later(stream, source, target, chunk)

@@ -32,7 +32,7 @@ _RESTART_S: Final = (0.05, 0.5)
 
 
 class SimNode:
-    """One host: what survives a crash (disk, identity) and what does not (the process)."""
+    """One host: its disk and identity, which survive a crash, and its process, which does not."""
 
     core_class: type[Core] = Core
     engine_class: type[Engine] = Engine
@@ -43,26 +43,26 @@ class SimNode:
         peers: list[str],
         world: World,
         network: Network,
-        watch: Invariants,
+        invariants: Invariants,
         *,
         skip_syncs: bool = False,
     ) -> None:
         self.name = name
         self.peers = peers
-        self.world, self.network, self.invariants = world, network, watch
+        self.world, self.network, self.invariants = world, network, invariants
         self.disk = SimDisk(random.Random(world.random.random()), skip_syncs=skip_syncs)  # noqa: S311
         self.incarnation = f"{name}-1"
         self.members: dict[str, str] = {}
         self.seed: Configuration | None = None
-        """The members by this node's identity file; ``None``: in this run they never change."""
+        """The configuration in this node's identity file, or ``None`` if membership never changes in this run."""
         self.alive = False
         self.paused = False
         self.slow_disk = False
         self.busy_s = self.baseline_busy_s = world.random.choice((0.0, 0.0005, 0.003, 0.01))
-        """How long the process takes at most until it looks at what arrived, or at the clock; and usually."""
+        """The current and the normal maximum delay before the process handles an event or a timer."""
         self._paused_total_s = self._paused_at = 0.0
         self.healthy_since = float("inf")
-        """Since when the process runs without anything being wrong with its machine; ``inf``: it does not."""
+        """The time since which the process and its machine have been free of faults, or ``inf`` if they are not."""
         self.skew_ms = world.random.randint(-3000, 3000)
         self.subscriber = FeedSubscriber(name)
         self._deferred: list[Callable[[], None]] = []
@@ -75,13 +75,13 @@ class SimNode:
 
     @property
     def process(self) -> int:
-        """Which of its processes runs."""
+        """A number that identifies the current process. It changes on every start and kill."""
         return self._process
 
-    # -- the process ----------------------------------------------------------------------------------------------
+    # Process lifecycle
 
     def start(self) -> None:
-        """Start the process on what the disk holds."""
+        """Start the process from the data on disk."""
         self._process += 1
         self.alive, self.paused, self._syncing, self._deferred = True, False, False, []
         self._wake_at = float("inf")
@@ -96,7 +96,7 @@ class SimNode:
         self.wake()
 
     def _build(self) -> None:
-        """The process on what the disk holds."""
+        """Create the objects of the process."""
         self.wal = Wal.open(self.disk, self.incarnation.encode(), segment_bytes=8 * 1024, retained_bytes=8 * 1024)
         self.snapshots = SnapshotStore(self.disk)
         self.registry = ProbedRegistry(self)
@@ -120,7 +120,7 @@ class SimNode:
         self.loop.create_task(self.registry.start())
 
     def fail(self) -> None:
-        """The disk failed: the process ends at once, and its supervisor starts another."""
+        """Handle a disk failure: the process exits immediately and its supervisor starts a new one."""
         self.failures += 1
         self.kill(power=False)
         process = self._process
@@ -128,7 +128,7 @@ class SimNode:
         self.world.after(wait, lambda: self.start() if self._process == process else None)
 
     def kill(self, *, power: bool) -> None:
-        """Kill the process; with ``power`` what the disk was not told to sync is lost in part."""
+        """Kill the process. With ``power``, unsynced data is also partly lost."""
         if not self.alive:
             return
         self.alive = False
@@ -141,33 +141,33 @@ class SimNode:
             self.disk.stop()
 
     def pause(self) -> None:
-        """SIGSTOP: the kernel goes on receiving."""
+        """Simulate SIGSTOP. Messages keep arriving and are queued."""
         self.paused, self._paused_at = True, self.world.now
         self.update_health()
 
     def resume(self) -> None:
-        """SIGCONT."""
+        """Simulate SIGCONT."""
         if self.alive and self.paused:
             self.paused = False
-            stood_s = self.world.now - self._paused_at
-            self._paused_total_s += stood_s if stood_s > 2 * STALL_S else 0.0
-            parcel, self._deferred = self._deferred, []
-            for event in parcel:
+            paused_s = self.world.now - self._paused_at
+            self._paused_total_s += paused_s if paused_s > 2 * STALL_S else 0.0
+            deferred, self._deferred = self._deferred, []
+            for event in deferred:
                 event()
             self.update_health()
             self.wake()
 
     def awake_s(self) -> float:
-        """A clock that does not count long pauses; within one process differences have a meaning."""
+        """Return a clock that excludes long pauses. Only differences within one process are meaningful."""
         return self.world.now - self._paused_total_s
 
     def update_health(self) -> None:
-        """Something about the process or its machine changed."""
-        well = self.running and not self.slow_disk and not self.disk.full and self.busy_s <= self.baseline_busy_s
-        self.healthy_since = self.world.now if well else float("inf")
+        """Update ``healthy_since`` after a change to the process or its machine."""
+        healthy = self.running and not self.slow_disk and not self.disk.full and self.busy_s <= self.baseline_busy_s
+        self.healthy_since = self.world.now if healthy else float("inf")
 
     def wall_ms(self) -> int:
-        """A wall clock that is a little wrong, and after a jump very much so."""
+        """Return the wall clock, which is slightly skewed, and far off after a clock fault."""
         return int(self.world.now * 1000) + 1_700_000_000_000 + self.skew_ms
 
     def _wall_to_stamp(self) -> int:
@@ -175,23 +175,21 @@ class SimNode:
         self.invariants.log_time.stamping(core.term, core.last_index + 1, self.world.now)
         return self.wall_ms()
 
-    # -- Host -----------------------------------------------------------------------------------------------------
+    # Host interface
 
     @property
     def running(self) -> bool:
-        """Whether handshakes are answered."""
+        """Whether the process is alive and not paused."""
         return self.alive and not self.paused
 
     def accepts(self, other: Host) -> bool:
-        """Membership by (id, incarnation): a known id with an emptied disk is nobody (hazard 20)."""
+        """Identify members by ID and incarnation, so that a known ID with a wiped disk is rejected (hazard 20)."""
         return not self.members or self.members.get(other.name) == getattr(other, "incarnation", None)
 
     def on_connected(self, peer: str) -> None:
-        """A stream begins."""
         self._event(lambda: self._peer_connected(peer))
 
     def on_disconnected(self, peer: str, hint: bool) -> None:
-        """A stream ended."""
         self._event(lambda: self._peer_disconnected(peer, hint))
 
     def _peer_connected(self, peer: str) -> None:
@@ -204,7 +202,6 @@ class SimNode:
         self.engine.disconnected(peer, hint)
 
     def on_message(self, peer: str, message: Message) -> None:
-        """A message arrived."""
         if isinstance(message, AppRequest | AppResponse):
             self._dispatch(self._process, lambda: self.raft.rpc.message(peer, message))
         else:
@@ -226,29 +223,29 @@ class SimNode:
             self.loop.run(action)
 
     def timer(self, delay: float, action: Callable[[], None]) -> None:
-        """Do ``action`` in this process, if it lives then."""
+        """Run ``action`` after ``delay`` seconds if this process is still alive."""
         process = self._process
         self.world.after(delay, lambda: self._event(action) if self._process == process else None)
 
-    # -- clients --------------------------------------------------------------------------------------------------
+    # Client requests
 
-    def call(self, handler: Callable[[], Awaitable[Any]], answer: Callable[[Any], None]) -> None:
-        """Run a request handler in this process. ``answer`` gets its result or its ``RegistryError``."""
+    def call(self, handler: Callable[[], Awaitable[Any]], on_result: Callable[[Any], None]) -> None:
+        """Run a request handler in this process. ``on_result`` gets its result or its ``RegistryError``."""
 
         async def serve() -> None:
             try:
                 result = await handler()
             except RegistryError as error:
                 result = error
-            answer(result)
+            on_result(result)
 
         self._dispatch(self._process, lambda: self.loop.create_task(serve()))
 
     def propose(
-        self, command: bytes, answer: Callable[[Any], None], term: int | None = None, within: float = 3.0
+        self, command: bytes, on_result: Callable[[Any], None], term: int | None = None, within: float = 3.0
     ) -> None:
-        """Replicate a command. ``answer`` gets its result or an exception."""
-        self._event(lambda: self.engine.propose(answer, command, self.world.now + within, term))
+        """Replicate a command. ``on_result`` gets its result or an exception."""
+        self._event(lambda: self.engine.propose(on_result, command, self.world.now + within, term))
 
     def transfer(self, peer: str) -> None:
         """Ask this node to transfer its leadership."""
@@ -258,10 +255,10 @@ class SimNode:
         """Return whether the key is in this node's state."""
         return self.registry.store.key(key) is not None
 
-    # -- the driver -----------------------------------------------------------------------------------------------
+    # Engine driver
 
     def wake(self) -> None:
-        """Run a pass at this instant, or when the process gets around to it."""
+        """Schedule an engine pass for now, plus the process's random delay."""
         self._wake(self.world.now)
 
     def _wake(self, when: float) -> None:
@@ -321,7 +318,7 @@ class SimNode:
             self.engine.sync_failed(full)
         else:
             self.engine.synced()
-            # What was meant for a stream that ended since the pass began is dropped with it, as the driver does.
+            # Like the real driver, drop messages for a stream that has closed since the pass started.
             late = [item for item in output.late if self._epochs.get(item[0]) == epochs.get(item[0])]
             self.network.send_all(self.name, late)
         for token, result in [*output.resolved, *output.confirmed, *output.readable]:
@@ -333,7 +330,7 @@ class SimNode:
         self.loop.run(token, result)
 
     def _start_job(self, job: Job) -> None:
-        """A thread's work: it ends some time later, or the process dies before."""
+        """Simulate a background thread. The job finishes after a delay, unless the process dies first."""
         result: Any = None
         try:
             result = run_job(job, self.snapshots, self.registry)

@@ -29,7 +29,7 @@ class ProbedRegistry(Registry):
         self._position = (0, 0)
 
     def apply(self, command: bytes, meta: Meta) -> object:
-        """Apply a command, and record any exception: the engine would take it for the command's result (hazard 13)."""
+        """Apply a command, and record any exception: the engine would treat it as the command's result (hazard 13)."""
         try:
             return super().apply(command, meta)
         except Exception as error:
@@ -38,18 +38,18 @@ class ProbedRegistry(Registry):
 
     def _apply_to_store(self, command: bytes, meta: Meta) -> Outcome:
         index, position = self._position
-        watch, name = self.node.invariants, self.node.name
+        invariants, name = self.node.invariants, self.node.name
         if index == meta.index:
             position += 1
         else:
             position = 0
-            watch.replicas.state(name, meta.index, self.store)
+            invariants.replicas.state(name, meta.index, self.store)
         self._position = (meta.index, position)
-        watch.replicas.command(name, command, meta, position)
+        invariants.replicas.command(name, command, meta, position)
         outcome = super()._apply_to_store(command, meta)
         envelope = decode(command)
         assert isinstance(envelope, Envelope)
-        watch.applied(name, envelope, outcome, meta, position)
+        invariants.applied(name, envelope, outcome, meta, position)
         if outcome.group is not None:
             self._report_group(outcome.group)
         return outcome
@@ -69,6 +69,8 @@ class ProbedRegistry(Registry):
 
 
 class _ProbedLessor(Lessor):
+    """A lessor that reports promotions, renewals and evictions to the lease expiry check."""
+
     def __init__(self, node: SimNode) -> None:
         super().__init__()
         self._node, self._expiry = node, node.invariants.lease_expiry

@@ -1,9 +1,9 @@
-"""Seeded chaos over a cluster in virtual time: ``python -m harness.sim.runner --seeds 1..200 --nodes 3``.
+"""Run a cluster in virtual time with seeded faults: ``python -m harness.sim.runner --seeds 1..200 --nodes 3``.
 
-One seed and one commit are one run, event for event. A run: clients write, read and hold leases while nodes are
-killed, frozen, cut off and lose power; then the network heals, everything is quiet, and the sum is checked. A seed that
-failed is run again with parts of its faults left out, until none can be: what is left is printed with the command
-that replays it.
+The same seed on the same commit reproduces a run exactly. Clients write, read and hold leases while nodes are killed,
+paused, partitioned and lose power. Then the faults stop, the cluster settles, and the final state is checked. A failing
+seed is rerun with fewer faults until none can be removed. The remaining faults are printed with the command that
+replays them.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from harness.sim.shrink import failure_signature, shrink
 
 _CHECK_INTERVAL_S = 0.1
 _CATCH_UP_S = 20.0
-"""A snapshot that found no room, here or on its way to here, is tried again after up to 16 s only."""
+"""Extra time to catch up. A snapshot that failed on a full disk is retried only after up to 16 s."""
 
 _LIMITS = (
     (limits, "CHANGE_LOG_CHANGES_MAX", 200),
@@ -36,18 +36,18 @@ _LIMITS = (
     (lessor, "CHECKPOINT_STEP_S", 0.5),
     (checkpoints, "PERIOD_S", 0.2),
 )
-"""Smaller here, so that followers meet a change log that is too short, and the longest leases are checkpointed."""
+"""Reduced limits, so that subscribers fall behind the change log and the longest leases are checkpointed."""
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """What a run does.
+    """The parameters of a run.
 
     Args:
-        nodes: members.
-        chaos_s, quiet_s: virtual seconds with faults, and without.
-        fault_every_s: from one fault to the next.
-        weights: how often each fault is chosen (0: never).
-        busy_s: how late each process looks at what arrived, at most; 0: each node's own, drawn from the seed.
+        nodes: the number of members.
+        chaos_s, quiet_s: virtual seconds with faults, and then without.
+        fault_every_s: the range of time between two faults.
+        weights: the relative frequency of each kind of fault (0: never).
+        busy_s: the maximum delay before a process handles an event. With 0, each node gets a random one.
     """
 
     nodes: int = 3
@@ -59,7 +59,7 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """What a run saw."""
+    """Counts of what happened in a run."""
 
     seed: int
     events: int
@@ -82,7 +82,7 @@ class Report(msgspec.Struct, frozen=True):
 
 
 class Simulation:
-    """One run. ``only``: numbers of the faults to do, ``None`` for all."""
+    """One run. ``only`` has the numbers of the faults to inject, or is ``None`` for all."""
 
     node_class: type[SimNode] = SimNode
     invariants_class: type[Invariants] = Invariants
@@ -113,10 +113,10 @@ class Simulation:
         self.injector = FaultInjector(self, faults, only)
 
     def run(self) -> Report:
-        """Chaos, quiet, sum.
+        """Inject the faults, let the cluster settle, and check the final state.
 
         Raises:
-            Violation: a guarantee was broken.
+            Violation: an invariant does not hold.
         """
         with small_limits(), no_warnings():
             return self._run()
@@ -139,10 +139,10 @@ class Simulation:
         return self._final_check()
 
     def kill(self, node: SimNode, *, power: bool) -> None:
-        """End a process."""
+        """Kill a node's process. Mutants override this."""
         node.kill(power=power)
 
-    # -- checks ---------------------------------------------------------------------------------------------------
+    # Checks
 
     def _check(self) -> None:
         self.invariants.check_periodically(self.nodes, self.network)
@@ -161,50 +161,52 @@ class Simulation:
                 node.start()
 
     def _caught_up(self) -> bool:
-        """Whether all nodes have about the same, and room for more."""
-        states = [node.engine.status() for node in self.nodes]
-        applied = [status.applied for status in states]
-        return max(applied) - min(applied) < 10 and not any(status.full for status in states)
+        """Return whether all nodes have applied nearly the same index and none has a full disk."""
+        statuses = [node.engine.status() for node in self.nodes]
+        applied = [status.applied for status in statuses]
+        return max(applied) - min(applied) < 10 and not any(status.full for status in statuses)
 
     def _final_check(self) -> Report:
-        watch, states = self.invariants, [node.engine.status() for node in self.nodes]
-        if len({status.applied for status in states}) != 1:
-            raise Violation(f"not all caught up: {[(s.node, s.applied, s.commit, s.last_index) for s in states]}")
+        invariants, statuses = self.invariants, [node.engine.status() for node in self.nodes]
+        if len({status.applied for status in statuses}) != 1:
+            raise Violation(
+                f"not all nodes caught up: {[(s.node, s.applied, s.commit, s.last_index) for s in statuses]}"
+            )
         stores = [node.registry.store for node in self.nodes]
         digests = {store.digest() for store in stores}
         if len(digests) != 1:
-            raise Violation("equal indices, different states")
+            raise Violation("nodes have different states at the same index")
         if {node.subscriber.revision for node in self.nodes} != {stores[0].revision}:
-            raise Violation(f"followers stand at {[node.subscriber.revision for node in self.nodes]}")
-        missing = [name for name in watch.acknowledged if not self.nodes[0].has(name)]
+            raise Violation(f"feed subscribers are at revisions {[node.subscriber.revision for node in self.nodes]}")
+        missing = [name for name in invariants.acknowledged if not self.nodes[0].has(name)]
         if missing:
             raise Violation(f"{len(missing)} acknowledged writes are lost: {sorted(missing)[:5]}")
         self.clients.check_end(stores[0])
         return Report(
             seed=self.seed,
             events=self.world.events,
-            acknowledged=len(watch.acknowledged),
-            refused=len(watch.refused),
-            unknown=watch.unknown,
-            repeats=watch.exactly_once.repeats,
-            reads=watch.reads,
-            confirmations=watch.confirmations,
-            leaders=len(watch.leaders),
-            evictions=len(watch.evicted),
-            checkpoints=watch.checkpoints,
-            expiry_checks=watch.lease_expiry.checks,
+            acknowledged=len(invariants.acknowledged),
+            refused=len(invariants.refused),
+            unknown=invariants.unknown,
+            repeats=invariants.exactly_once.repeats,
+            reads=invariants.reads,
+            confirmations=invariants.confirmations,
+            leaders=len(invariants.leaders),
+            evictions=len(invariants.evicted),
+            checkpoints=invariants.checkpoints,
+            expiry_checks=invariants.lease_expiry.checks,
             disk_fulls=sum(node.disk_full_count for node in self.nodes),
             failures=sum(node.failures for node in self.nodes),
-            installs=watch.installs,
+            installs=invariants.installs,
             full_syncs=sum(node.subscriber.full_syncs for node in self.nodes),
-            last_index=max(status.last_index for status in states),
+            last_index=max(status.last_index for status in statuses),
             digest=digests.pop(),
         )
 
 
 @contextmanager
 def small_limits() -> Iterator[None]:
-    """Limits that a run of seconds can reach."""
+    """Reduce some limits so that a run of a few seconds reaches them."""
     with ExitStack() as stack:
         for module, name, value in _LIMITS:
             stack.enter_context(patch.object(module, name, value))
@@ -222,12 +224,12 @@ def no_warnings() -> Iterator[None]:
 
 
 def simulate(seed: int, plan: Plan | None = None, only: Container[int] | None = None) -> Report:
-    """One run of the real thing; raises :class:`Violation`."""
+    """Run one seed without mutants. Raises :class:`Violation`."""
     return Simulation(seed, plan or Plan(), only=only).run()
 
 
 def minimal_faults(kind: type[Simulation], seed: int, plan: Plan, error: Exception) -> list[int]:
-    """The faults that are enough for a seed to fail as it did."""
+    """Return the numbers of a minimal set of faults with which the seed fails in the same way."""
 
     def fails(numbers: tuple[int, ...]) -> bool:
         try:
@@ -240,13 +242,13 @@ def minimal_faults(kind: type[Simulation], seed: int, plan: Plan, error: Excepti
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run seeds; 1 when one of them breaks a guarantee."""
+    """Run the seeds. Return 1 if any of them fails."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", default="1..100", help="one seed, or A..B")
+    parser.add_argument("--seeds", default="1..100", help="a seed, or a range A..B")
     parser.add_argument("--nodes", type=int, default=3, choices=(1, 3, 5))
-    parser.add_argument("--chaos-s", type=float, default=8.0, help="virtual seconds of chaos")
-    parser.add_argument("--faults", type=_numbers, help="numbers of the faults to do, as 2,5,7 (default: all)")
-    parser.add_argument("--verbose", action="store_true", help="a line a seed")
+    parser.add_argument("--chaos-s", type=float, default=8.0, help="virtual seconds during which faults are injected")
+    parser.add_argument("--faults", type=_numbers, help="numbers of the faults to inject, such as 2,5,7 (default: all)")
+    parser.add_argument("--verbose", action="store_true", help="print a report for each seed")
     options = parser.parse_args(arguments)
     first, _, last = options.seeds.partition("..")
     plan = Plan(nodes=options.nodes, chaos_s=options.chaos_s)
@@ -274,18 +276,18 @@ def _run_seed(seed: int, plan: Plan, only: list[int] | None, verbose: bool) -> b
 
 
 def _explain(seed: int, plan: Plan, numbers: list[int]) -> None:
-    """What is enough to fail, and how to see it again."""
+    """Print the faults that suffice for the failure, and the command that replays them."""
     run = Simulation(seed, plan, only=numbers)
     try:
         run.run()
     except Exception as error:
-        print(f"  so with these faults alone: {type(error).__name__}: {error}")
+        print(f"  with only these faults: {type(error).__name__}: {error}")
     for line in run.injector.log:
         print(f"    {line}")
-    again = (
+    arguments = (
         f"--seeds {seed} --nodes {plan.nodes} --chaos-s {plan.chaos_s} --faults {','.join(map(str, numbers)) or ','}"
     )
-    print(f"  replay: python -m harness.sim.runner {again}", flush=True)
+    print(f"  replay: python -m harness.sim.runner {arguments}", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,39 +1,41 @@
+"""Tables and goals of benchmark reports."""
+
 from __future__ import annotations
 
 import math
+from pathlib import Path
 
 import pytest
 
-from harness.bench import report as reports
-from harness.bench.report import Range, Report
+from harness.bench.report import Range, Report, insert_results
 
 
-def test_a_promise_holds_up_to_its_goal() -> None:
+def test_goal_is_met_up_to_its_limit() -> None:
     report = Report()
     assert report.check_goal("even", Range(1.1, 1.0, 1.4), 1.1)
     assert not report.check_goal("above", Range(1.11, 1.0, 1.2), 1.1)
     assert not report.check_goal("never measured", Range.of([]), 1.1)
-    assert not report.check_goal("of no worth", Range(0.5, 0.5, 0.5), 1.1, invalid="only 288 a second")
+    assert not report.check_goal("invalid run", Range(0.5, 0.5, 0.5), 1.1, invalid="only 288 a second")
     assert report.check_goal("enough", Range(1.5, 1.4, 1.6), 1.5, at_least=True)
     assert not report.check_goal("too little", Range(1.4, 1.4, 1.6), 1.5, at_least=True)
     lines = report.text().splitlines()
-    assert lines[0] == "| promise | goal | figure | range | holds |"
+    assert lines[0] == "| measurement | goal | result | range | met |"
     assert [line.split(" | ")[-1] for line in lines[2:]] == [
         "yes |",
         "**no** |",
         "**no** |",
-        "not judged: only 288 a second |",
+        "invalid: only 288 a second |",
         "yes |",
         "**no** |",
     ]
 
 
-def test_a_range_is_the_median_with_the_least_and_the_most() -> None:
+def test_range_has_median_minimum_and_maximum() -> None:
     assert Range.of([3.0, 1.0, 2.0]) == (2.0, 1.0, 3.0)
     assert math.isnan(Range.of([]).median)
 
 
-def test_tables_come_as_they_were_begun_and_not_without_rows() -> None:
+def test_tables_keep_their_order_and_empty_ones_are_omitted() -> None:
     report = Report()
     report.table("Second", "a", "b")
     report.table("Empty", "a")
@@ -42,10 +44,24 @@ def test_tables_come_as_they_were_begun_and_not_without_rows() -> None:
     assert report.text() == "Where.\n\n**Second**\n\n| a | b |\n| --- | --- |\n| 1 | 2 |\n"
 
 
-def test_figures_take_the_place_of_those_before() -> None:
-    page = f"# Page\n\n{reports.BEGIN}\nold\n{reports.END}\n\nRest\n"
-    once = reports.insert_results(page, "new\n")
-    assert once == f"# Page\n\n{reports.BEGIN}\n\nnew\n\n{reports.END}\n\nRest\n"
-    assert reports.insert_results(once, "new") == once
-    with pytest.raises(ValueError, match="no place"):
-        reports.insert_results("# Page", "new")
+def test_goals_can_be_omitted() -> None:
+    report = Report()
+    report.note("Where.")
+    report.check_goal("even", Range(1.1, 1.0, 1.4), 1.1)
+    assert report.text(goals=False) == "Where.\n"
+
+
+def test_results_replace_only_those_of_the_same_benchmark() -> None:
+    begin, end = "<!-- dns results begin -->", "<!-- dns results end -->"
+    other = "<!-- http results begin -->\nother\n<!-- http results end -->"
+    updated = insert_results(f"{other}\n\n{begin}\nold\n{end}\n\nRest\n", "dns", "new\n")
+    assert updated == f"{other}\n\n{begin}\n\nnew\n\n{end}\n\nRest\n"
+    assert insert_results(updated, "dns", "new") == updated
+    with pytest.raises(ValueError, match="needs the markers"):
+        insert_results(other, "dns", "new")
+
+
+@pytest.mark.parametrize("benchmark", ["http", "dns", "scale"])
+def test_performance_page_has_markers_for(benchmark: str) -> None:
+    page = (Path(__file__).parents[4] / "docs/performance.md").read_text()
+    assert "new results" in insert_results(page, benchmark, "new results")

@@ -1,4 +1,4 @@
-"""Our own worker among the contenders of a benchmark: its settings, its zone, its changes."""
+"""Run our DNS worker for a benchmark: its settings, its zone and a stream of changes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from harness.fakes.dns_worker import DnsWorker, FeedNode
 
 _NOERROR, _NXDOMAIN = 0, 3
 _PAUSE_S: Final = 0.3
-_RATE_LIMIT: Final = 5000  # of one client network; each open question comes from one of its own, far below
+_RATE_LIMIT: Final = 5000  # per client network; each outstanding query has its own network and stays far below
 ALL_FEATURES: Final[dict[str, object]] = {
     "log_level": "warning",
     "node": "n1",
@@ -26,12 +26,12 @@ ALL_FEATURES: Final[dict[str, object]] = {
     "rate_exempt": ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "169.254.0.0/16", "fc00::/7", "fe80::/10"],
     "forward": ["192.0.2.53", "corp.example=192.0.2.54"],
 }
-"""Settings of a worker with every feature at work: the clients of the generator are counted, none is refused."""
+"""Worker settings with every feature on. The rate limiter counts the generator's queries but drops none."""
 MINIMAL: Final[dict[str, object]] = {"log_level": "warning", "rate_limit": 0}
 
 
 class ChangeGenerator:
-    """Moves one instance after another, so many times a second; the worker's acknowledgements are read."""
+    """A callable that changes instance addresses ``per_s`` times per second and reads the worker's acknowledgements."""
 
     def __init__(self, node: FeedNode, per_s: int) -> None:
         self._node = node
@@ -39,14 +39,14 @@ class ChangeGenerator:
         self._due = self._called = 0.0
         self.sent = 0
         self._per_s = per_s
-        draw = random.Random(2)  # noqa: S311 -- no secrets
-        places = [(draw.randrange(SERVICES), draw.randrange(INSTANCES)) for _ in range(2000)]
-        self._moves = [(frames.PutInstance(record(*place, moved)),) for moved in (1, 2) for place in places]
+        rng = random.Random(2)  # noqa: S311 -- no secrets
+        targets = [(rng.randrange(SERVICES), rng.randrange(INSTANCES)) for _ in range(2000)]
+        self._moves = [(frames.PutInstance(record(*target, moved)),) for moved in (1, 2) for target in targets]
 
     def __call__(self) -> None:
-        """Send what is due by now."""
+        """Send the changes that are due."""
         now = time.monotonic()
-        if now - self._called > _PAUSE_S:  # between two rounds nothing was due
+        if now - self._called > _PAUSE_S:  # do not catch up on the pause between two rounds
             self._due = now
         self._called = now
         while self._due <= now:
@@ -56,15 +56,15 @@ class ChangeGenerator:
     def _send(self) -> None:
         self._revision += 1
         self.sent += 1
-        moved = self._moves[self._revision % len(self._moves)]
-        self._node.send(frames.Changes(self._revision, self._revision, moved))
+        change = self._moves[self._revision % len(self._moves)]
+        self._node.send(frames.Changes(self._revision, self._revision, change))
         if self._node.has_acknowledged(self._revision - 8):
             self._node.discard_frames()
 
 
 def check_zone(server: Server) -> None:
-    """All serve the zone that is meant. Raises ``OSError`` while there is no answer."""
-    asked = {
+    """Check that a server serves the benchmark zone. Raises ``OSError`` if it does not respond yet."""
+    expectations = {
         query_packet(f"svc7.{SUFFIX}"): (_NOERROR, 5),
         query_packet(f"svc7.{SUFFIX}", "AAAA"): (_NOERROR, 0),
         query_packet(f"_http._tcp.svc7.{SUFFIX}", "SRV"): (_NOERROR, 5),
@@ -74,21 +74,21 @@ def check_zone(server: Server) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.connect(("127.0.0.1", server.port))
         sock.settimeout(1)
-        for packet, expected in asked.items():
+        for packet, expected in expectations.items():
             sock.send(packet)
             reply = sock.recv(4096)
-            found = (reply[3] & 15, int.from_bytes(reply[6:8], "big"))
-            if found[0] in (2, 5):  # SERVFAIL, REFUSED: it still loads
-                raise BlockingIOError(f"{server.name} has no zone yet")
-            if found != expected:
-                raise RuntimeError(f"{server.name} answers {reply.hex()} to {packet.hex()}")
+            actual = (reply[3] & 15, int.from_bytes(reply[6:8], "big"))
+            if actual[0] in (2, 5):  # SERVFAIL or REFUSED: the zone is still loading
+                raise BlockingIOError(f"{server.name} has not loaded the zone yet")
+            if actual != expected:
+                raise RuntimeError(f"{server.name} sent the unexpected response {reply.hex()} to {packet.hex()}")
 
 
 @contextmanager
 def running_workers(
     folder: Path, services: int = SERVICES, workers: int = 1, settings: dict[str, object] = ALL_FEATURES
 ) -> Iterator[tuple[Server, FeedNode]]:
-    """Workers of one port, fed by this process; the feed of the first."""
+    """Run DNS workers that share one port and are fed by this process. Yield the server and the first worker's feed."""
     with ExitStack() as stack:
         started: list[DnsWorker] = []
         feeds: list[FeedNode] = []
@@ -103,4 +103,4 @@ def running_workers(
             started.append(worker)
             feeds.append(node)
         pids = tuple(worker.process.pid for worker in started)
-        yield Server("ours", started[0].port, pids), feeds[0]
+        yield Server("discovery", started[0].port, pids), feeds[0]
