@@ -106,7 +106,7 @@ def test_leader_with_a_full_disk_transfers_leadership_and_writes_continue(
     gap = time.monotonic() - started
     problem = eventually(lambda: disk_full_problem(leader), what="a refusal that names the full disk")
     assert str(leader.data / "raft") in str(problem["detail"])
-    assert "Way out" in str(problem["detail"])
+    assert "Free space on its file system" in str(problem["detail"])
     assert problem["status"] == 503
 
     assert cluster.leader() is not leader
@@ -239,10 +239,10 @@ def test_failed_sync_stops_the_node_and_keeps_acknowledged_writes(
                 assert put(node, "never", timeout_s=5) >= 500
             assert node.wait_exit() == 1
         log = node.log()
-        assert "the log cannot be written" in log
+        assert "cannot write the Raft log" in log
         assert "fsync failed" in log
         assert re.search(r"raft/wal-[0-9a-f]{16}\.log", log)
-        assert log.count("starting it again") == 0, "the supervisor must not loop"
+        assert log.count("restarting it in") == 0, "the supervisor must not loop"
         node.restart()
         assert acknowledged <= keys(node) <= acknowledged | {"never"}
     finally:
@@ -293,7 +293,7 @@ def test_hanging_disk_is_reported_by_readiness_status_and_metrics(
             eventually(lambda: ready(leader, "writes") == 503, what="the node to report not ready")
             _assert_reports_hanging_disk(leader)
             problem = eventually(lambda: problems(other).get(leader.id), 30, "another node to report the problem")
-            assert "the disk does not answer" in problem
+            assert "the disk is not responding" in problem
             eventually(lambda: ready(other, "writes") == 200, 30, "another node to accept writes")
             hung_s = time.monotonic() - started
         freed = time.monotonic()
@@ -309,7 +309,7 @@ def test_hanging_disk_is_reported_by_readiness_status_and_metrics(
 def _assert_reports_hanging_disk(node: Node) -> None:
     """Check what a node reports, and what it still serves, while its disk hangs."""
     readiness = node.request("GET", "/readyz").body.decode()
-    assert "the disk does not answer" in readiness
+    assert "the disk is not responding" in readiness
     assert str(node.data / "raft") in readiness
     assert (ready(node, "reads"), ready(node, "dns")) == (503, 200)
     assert metric(node, "discovery_disk_write_waiting_seconds") >= 2
@@ -368,8 +368,8 @@ def test_corruption_stops_the_daemon_with_file_offset_and_remedy(tmp_path: Path,
         assert node.wait_exit() == 1
         log = node.log()
         assert f"{victim}: damaged at offset " in log
-        assert "Way out" in log
-        assert "starting it again" not in log
+        assert ("To fix this, restore" if kind == "identity" else "To recover, keep a copy") in log
+        assert "restarting it in" not in log
     finally:
         node.close()
 

@@ -95,7 +95,7 @@ async def watch(node: Node, client: DnsClient, instance: DeadInstance, current: 
 
 def elections(log: str) -> list[float]:
     """Return the monotonic times at which leaders started their lease clocks, according to the log."""
-    timestamps = re.findall(r"(?m)^(\S+Z) .*leading term \d+", log)
+    timestamps = re.findall(r"(?m)^(\S+Z) .*became leader in term \d+", log)
     return [datetime.fromisoformat(timestamp).timestamp() - time.time() + time.monotonic() for timestamp in timestamps]
 
 

@@ -71,12 +71,12 @@ async def under_load(cluster: Cluster, survivors: list[str], act: Callable[[], A
 
 async def test_fourth_node_is_added_under_load(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     fourth = new_node(cluster, "n4").start()
-    eventually(lambda: "must add this node first" in fourth.log() or "to found the cluster" in fourth.log(), 30)
+    eventually(lambda: "must add this node first" in fourth.log() or "to bootstrap the cluster" in fourth.log(), 30)
 
     async def act() -> None:
         add = ("members", "add", "n4", "--raft", fourth.raft, "--http", fourth.url)
         output = await asyncio.to_thread(discovery, cluster["n2"], *add)
-        assert "n4 is a member and votes" in output
+        assert "n4 is now a voting member" in output
 
     gap = await under_load(cluster, ["n1", "n4"], act)
     with capsys.disabled():
@@ -100,7 +100,9 @@ async def test_dead_node_is_removed_and_wiped_node_is_replaced(
     dead.kill()
 
     async def remove() -> None:
-        assert "no member any more" in await asyncio.to_thread(discovery, other, "members", "remove", dead.id)
+        assert f"removed {dead.id} from the cluster" in await asyncio.to_thread(
+            discovery, other, "members", "remove", dead.id
+        )
 
     gap = await under_load(cluster, [leader.id, other.id], remove)
     assert dead.id not in roles(other)
@@ -115,7 +117,7 @@ async def test_dead_node_is_removed_and_wiped_node_is_replaced(
 
     async def replace() -> None:
         add = ("members", "add", dead.id, "--raft", dead.raft, "--http", dead.url)
-        assert "votes" in await asyncio.to_thread(discovery, leader, *add)
+        assert "is now a voting member" in await asyncio.to_thread(discovery, leader, *add)
 
     gap_replacing = await under_load(cluster, [leader.id, dead.id], replace)
     with capsys.disabled():

@@ -139,14 +139,16 @@ def test_recovered_copy_does_not_fence_a_working_cluster_during_restarts(cluster
     n1, n2, n3 = cluster
     with contextlib.closing(recovered_copy(n1, tmp_path)) as copy:
         n1.restart()
-        eventually(lambda: all("peer n1 is connected" in node.log().rpartition("n1 is dis")[2] for node in (n2, n3)))
+        eventually(lambda: all("peer n1 connected" in node.log().rpartition("n1 disconnected")[2] for node in (n2, n3)))
         copy.restart()
         eventually(lambda: all("ignoring a recovered copy" in node.log() for node in (n2, n3)))
         n1.kill()
         n2.terminate()
         n2.start()
         for node in (n2, n3):
-            eventually(lambda node=node: "peer not counted: n1" in node.log(), what="contact with the copy")
+            eventually(
+                lambda node=node: "peer is not counted as a member: n1" in node.log(), what="contact with the copy"
+            )
             assert "fenced off" not in node.log()
         register(n2, "db", "10.0.0.1")
         wait_for_name(n1.restart(), "db", "10.0.0.1")

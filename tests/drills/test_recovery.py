@@ -102,12 +102,12 @@ def test_lost_minority_rejoins_on_its_own(cluster: Cluster) -> None:
     cluster.leader()
     fill(survivor)
     eventually(lambda: not members(survivor)["n3"], what="n1 to report n3 as down")
-    assert "problem  n3 is away" in wait_for_status(survivor, "works, but needs a hand: 2 problems", code=1)
+    assert "problem  n3 is down" in wait_for_status(survivor, "running, but needs attention: 2 problems", code=1)
     lost.restart()
     assert_filled(lost)
     eventually(lambda: all(members(survivor).values()), what="all members to be alive")
     advice = re.findall(r"(?m)^advice .*", wait_for_status(survivor, "healthy"))
-    assert all("for a write to its disk" in line for line in advice)  # a loaded host may have slow syncs
+    assert all("has a slow disk" in line for line in advice)  # a loaded host may have slow syncs
 
 
 def test_wiped_node_is_refused_and_does_no_harm(cluster: Cluster) -> None:
@@ -131,7 +131,7 @@ def test_wiped_node_is_removed_and_added_again(cluster: Cluster) -> None:
     wipe(lost)
     lost.start()
     discovery("members", "remove", "n3", server=cluster["n1"].url)
-    assert "votes" in discovery(
+    assert "is now a voting member" in discovery(
         "members", "add", "n3", "--raft", lost.raft, "--http", lost.url, server=cluster["n1"].url
     )
     lost.wait_ready()
@@ -192,7 +192,7 @@ def test_expired_peer_certificates_are_renewed_without_a_restart(tmp_path: Path)
             for node in cluster:
                 authority.files(node.id, days=1, age_days=2)
                 node.start()
-            eventually(lambda: all("has expired on" in node.log() for node in cluster), 60, "the expiry in the logs")
+            eventually(lambda: all("expired on" in node.log() for node in cluster), 60, "the expiry in the logs")
             for node in cluster:
                 discovery("certs", "renew", node.id, "--dir", str(authority.folder))
             for node in cluster:
@@ -313,7 +313,7 @@ def test_corrupt_log_stops_one_node_and_a_directory_copy_restores_it(cluster: Cl
     output = damaged.log()
     assert log.name in output
     assert "offset" in output
-    assert "Way out" in output
+    assert "To recover, keep a copy" in output
     assert cluster["n2"].request("PUT", "kv/meanwhile", b"1").status == 200
     wipe(damaged)
     copy.rename(damaged.data)

@@ -111,8 +111,8 @@ def member_change_refused(node: Node, older: list[Node]) -> bool:
     response = node.request("POST", "cluster/members", N4, timeout_s=30)
     assert response.status in (409, 503, 504), response.body
     detail = str(response.json()["detail"])
-    names_all = all(f"{node.id}, which runs a version that knows {BASE}" in detail for node in older)
-    return names_all and f"needs feature level {MEMBERS}, the cluster is at {BASE}" in detail
+    names_all = all(f"{node.id}, which supports only level {BASE}" in detail for node in older)
+    return names_all and f"needs feature level {MEMBERS}, but the cluster is at {BASE}" in detail
 
 
 def register_with_network(node: Node) -> HttpResponse:
@@ -125,7 +125,7 @@ def network_refused(node: Node) -> bool:
     """Return whether that registration is refused because of the feature level."""
     response = register_with_network(node)
     assert response.status in (409, 503, 504), response.body
-    return f"needs feature level {NETWORKS}, the cluster is at {BASE}" in str(response.json()["detail"])
+    return f"needs feature level {NETWORKS}, but the cluster is at {BASE}" in str(response.json()["detail"])
 
 
 def test_rolling_upgrade_loses_nothing_and_raises_the_level_after_the_last_node(cluster: Cluster) -> None:

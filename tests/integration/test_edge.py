@@ -143,7 +143,7 @@ def test_edge_keeps_answering_during_upgrade_and_reload(tmp_path: Path) -> None:
         eventually(lambda: addresses(edge) == {"10.0.0.1"}, 30, "the instance at the edge")
         before = {edge.node_process(), *edge.worker_processes()}
         os.kill(edge.supervisor, signal.SIGUSR2)
-        eventually(lambda: "are of the installed version" in edge.log(), 60, "the upgrade")
+        eventually(lambda: "upgrade complete" in edge.log(), 60, "the upgrade")
         assert addresses(edge) == {"10.0.0.1"}
         assert before.isdisjoint({edge.node_process(), *edge.worker_processes()})
         os.kill(edge.supervisor, signal.SIGHUP)
@@ -167,10 +167,10 @@ def test_edge_that_never_synced_reports_it(tmp_path: Path) -> None:
         edge.start()
         eventually(lambda: edge.request("GET", "/healthz").status == 200, 60, "its API")
         response = edge.request("GET", "instances")
-        assert (response.status, "told this edge the state" in response.json()["detail"]) == (503, True)
+        assert (response.status, "has not received the state" in response.json()["detail"]) == (503, True)
         assert eventually(lambda: edge.query(WEB).rcode, 30, "its DNS port") == "SERVFAIL"
         assert edge.request("GET", "/readyz?for=dns").status == 503
-        eventually(lambda: "waiting for a node that tells the state" in edge.log(), 30, "the log message")
+        eventually(lambda: "waiting for the initial state from" in edge.log(), 30, "the log message")
         assert edge.terminate() == 0
     finally:
         edge.close()

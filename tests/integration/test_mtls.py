@@ -65,7 +65,7 @@ def write(node: Node, key: str) -> None:
 
 def disconnects(cluster: Cluster) -> int:
     """Return the number of peer connections that have closed so far."""
-    return sum(node.log().count("is disconnected") for node in cluster)
+    return sum(len(re.findall(r"peer \S+ disconnected", node.log())) for node in cluster)
 
 
 @pytest.fixture
@@ -137,7 +137,7 @@ def test_node_with_a_certificate_of_another_ca_is_excluded(
     cluster: Cluster, stopped_node: Node, tmp_path: Path
 ) -> None:
     other = Authority(tmp_path / "other")
-    message = "shows a certificate of an authority that is not trusted here: compare --tls-ca of both"
+    message = "presented a certificate from an untrusted CA: compare --tls-ca on both nodes"
     assert_excluded(cluster, stopped_node, other.options(stopped_node.id), message)
 
 
@@ -149,8 +149,8 @@ def test_node_with_an_expired_certificate_serves_dns_and_rejoins_after_renewal(
     authority.pair = Pair((folder / "ca.pem").read_bytes(), (folder / "ca-key.pem").read_bytes())
     authority.ca.write_bytes(authority.pair.cert)
     files = authority.files(stopped_node.id, days=1, age_days=2)
-    assert_excluded(cluster, stopped_node, options(files), "shows a certificate that has expired")
-    assert re.search(r"ERROR.*certificate: .* has expired on", stopped_node.log())
+    assert_excluded(cluster, stopped_node, options(files), "presented a certificate that has expired")
+    assert re.search(r"ERROR.*certificate needs attention: .* expired on", stopped_node.log())
     eventually(
         lambda: stopped_node.query("of-n1.default").addresses == ["10.0.0.1"], TIMEOUT_S, "DNS from the local state"
     )
@@ -167,7 +167,7 @@ def test_sighup_loads_a_renewed_certificate_and_rejects_a_mismatched_key(cluster
     certs(folder, "renew", node.id, "--days", "20")
     supervisor.send_signal(signal.SIGHUP)
     eventually(lambda: "is in use for new connections" in node.log(), TIMEOUT_S, "the new certificate in use")
-    eventually(lambda: "in 19 days: put a new one in its place" in node.log(), TIMEOUT_S, "the expiry warning")
+    eventually(lambda: "in 19 days. Replace it before then" in node.log(), TIMEOUT_S, "the expiry warning")
     metrics = node.request("GET", "/metrics").body.decode()
     [expiry] = re.findall(r"^discovery_tls_certificate_expiry_timestamp_seconds\{.*\} (\S+)$", metrics, re.M)
     assert (float(expiry) - time.time()) / 86400 < 20
@@ -176,7 +176,7 @@ def test_sighup_loads_a_renewed_certificate_and_rejects_a_mismatched_key(cluster
     valid_key = key.read_bytes()
     key.write_bytes((folder / "ca-key.pem").read_bytes())
     supervisor.send_signal(signal.SIGHUP)
-    eventually(lambda: "they were not issued together; the one before stays in use" in node.log(), TIMEOUT_S)
+    eventually(lambda: re.search(r"does not match the certificate .*; keeping the previous one", node.log()), TIMEOUT_S)
     eventually(
         lambda: (
             'discovery_tls_certificate_unfit{shown_to="peers"} 1.0' in node.request("GET", "/metrics").body.decode()
@@ -187,7 +187,7 @@ def test_sighup_loads_a_renewed_certificate_and_rejects_a_mismatched_key(cluster
     assert disconnects(cluster) == before
 
     node.kill_node_process()  # with the mismatched files: it restarts and waits for valid ones
-    eventually(lambda: "nobody can be spoken to until it is mended" in node.log(), TIMEOUT_S)
+    eventually(lambda: "TLS is unavailable until this is fixed" in node.log(), TIMEOUT_S)
     assert node.query("of-n1.default").addresses == ["10.0.0.1"]
     key.write_bytes(valid_key)
     eventually(lambda: fully_connected(cluster), TIMEOUT_S, "the node to rejoin")
@@ -264,7 +264,7 @@ def test_expired_certificates_stop_writes_but_not_dns_until_renewed(
         node.options = options(files[node.id])
         node.start()
     for node in cluster:
-        eventually(lambda n=node: "has expired on" in n.log(), TIMEOUT_S, f"the expiry message at {node.id}")
+        eventually(lambda n=node: "expired on" in n.log(), TIMEOUT_S, f"the expiry message at {node.id}")
         eventually(lambda n=node: n.query("survives.default").addresses == ["10.0.0.8"], TIMEOUT_S, f"DNS of {node.id}")
         assert node.request("GET", "cluster").json()["leader"] is None
     for node in cluster:

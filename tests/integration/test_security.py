@@ -41,7 +41,7 @@ def bootstrap(node: Node, name: str) -> str:
 def test_bootstrap_token_works_and_permissions_apply_on_every_node(cluster: Cluster) -> None:
     n1, n2, n3 = cluster.nodes
     result = discovery(n1, "members")
-    assert (result.returncode, "takes a token" in result.stderr) == (1, True)
+    assert (result.returncode, "a token with permission to read" in result.stderr) == (1, True)
     operator = bootstrap(n1, "operator")
     for node in cluster.nodes:
         assert discovery(node, "members", token=operator).returncode == 0
@@ -52,7 +52,7 @@ def test_bootstrap_token_works_and_permissions_apply_on_every_node(cluster: Clus
     assert discovery(n3, *register, token=web_token).returncode == 0, "a token just created on another node must work"
     eventually(lambda: n2.query("web.default").addresses == ["10.0.0.1"], what="the name")
     result = discovery(n2, "register", "db", "--id", "a", "--address", "10.0.0.1", token=web_token)
-    assert "lacks the right to register service default/db" in result.stderr
+    assert "does not have permission to register service default/db" in result.stderr
     assert "web" in discovery(n2, "tokens", "list", token=operator).stdout
     assert discovery(n2, "tokens", "revoke", "web", token=operator).returncode == 0
     eventually(lambda: discovery(n3, *register, token=web_token).returncode == 1, what="the revocation")

@@ -61,7 +61,7 @@ CAUGHT_BY_RANDOM_FAULTS = {
         mutant_simulation(parts={"PreVoter": GrantsAfterWinning}),
         20,
         "without a leader",
-        {"chaos_s": 15, "fault_every_s": (1.8, 2.2), "weights": (("absence", 1),), "busy_s": 0.03},
+        {"chaos_s": 15, "fault_every_s": (1.8, 2.2), "weights": (("long_outage", 1),), "busy_s": 0.03},
     ),
     "counts stalls toward TTLs": (mutant_simulation(registry=CountsStalls), 40, "s after its last renewal", {}),
     "scans for expired leases too rarely": (mutant_simulation(registry=ScansTooRarely), 5, "is alive", {}),

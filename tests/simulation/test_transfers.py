@@ -18,7 +18,15 @@ from harness.sim.runner import Plan, Simulation
 
 TRANSFERS = Plan(weights=(("transfer", 1),), fault_every_s=(0.6, 1.0))
 TRANSFERS_AND_FAULTS = Plan(
-    weights=(("transfer", 12), ("kill", 1), ("cut", 2), ("one_way", 1), ("stall", 2), ("weather", 1), ("slow_disk", 1)),
+    weights=(
+        ("transfer", 12),
+        ("kill", 1),
+        ("cut", 2),
+        ("one_way", 1),
+        ("stall", 2),
+        ("slow_network", 1),
+        ("slow_disk", 1),
+    ),
     fault_every_s=(0.005, 0.3),
 )
 LEASE, TTL_MS = 7, 3000

@@ -69,7 +69,7 @@ def check_zone(server: Server) -> None:
         query_packet(f"svc7.{SUFFIX}", "AAAA"): (_NOERROR, 0),
         query_packet(f"_http._tcp.svc7.{SUFFIX}", "SRV"): (_NOERROR, 5),
         query_packet(f"i3.svc7.{SUFFIX}"): (_NOERROR, 1),
-        query_packet(f"nobody.{SUFFIX}"): (_NXDOMAIN, 0),
+        query_packet(f"missing.{SUFFIX}"): (_NXDOMAIN, 0),
     }
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.connect(("127.0.0.1", server.port))

@@ -182,7 +182,7 @@ zone:
     storage: "{folder}"
     file: secondary
     master: primary
-    acl: [told, by-key]
+    acl: [by-address, by-key]
 """,
 }
 
@@ -194,8 +194,8 @@ def secondary(name: str, primary: int, key: tuple[str, str, str]) -> ReferenceSe
     """
     (peer,) = (peer for peer in REFERENCE_SERVERS if peer.name == name)
     conf = _SECONDARIES[name]
-    for word, value in zip(("KEY", "ALGORITHM", "SECRET", "PRIMARY"), (*key, str(primary)), strict=True):
-        conf = conf.replace(f"%{word}%", value)
+    for placeholder, value in zip(("KEY", "ALGORITHM", "SECRET", "PRIMARY"), (*key, str(primary)), strict=True):
+        conf = conf.replace(f"%{placeholder}%", value)
     return peer._replace(conf=conf)
 
 

@@ -44,7 +44,7 @@ class GuaranteeChecker:
 
     def __init__(self, cluster: Cluster, ttl_s: float = TTL_S) -> None:
         self.cluster = cluster
-        self.writers = Writers(cluster.urls, 60.0, "promised")
+        self.writers = Writers(cluster.urls, 60.0, "guarantees")
         self.live_instances = Instances(cluster.urls, 12, 3, ttl_s)
         self.probes = {node.id: DnsProbe(*node.dns, list(self.live_instances.names()), 30.0) for node in cluster}
         self.started = 0.0
@@ -86,7 +86,7 @@ class GuaranteeChecker:
 
     async def _assert_writes_present(self, http: aiohttp.ClientSession, node: Node) -> None:
         """Check with a linearizable read that the node has every acknowledged write."""
-        path = f"{node.url}/api/v1/kv/promised?prefix=true&consistency=strong&limit=10000"
+        path = f"{node.url}/api/v1/kv/guarantees?prefix=true&consistency=strong&limit=10000"
         deadline = time.monotonic() + TIMEOUT_S
         while True:
             async with http.get(path) as response:
@@ -109,13 +109,13 @@ class ExpiringInstance:
 
     async def register(self, node: Node) -> None:
         self._sent = time.monotonic()
-        response = await asyncio.to_thread(node.register, "doomed", "one", "10.66.6.6", ttl=self.ttl_s)
+        response = await asyncio.to_thread(node.register, "expiring", "one", "10.66.6.6", ttl=self.ttl_s)
         assert response.status in (200, 201), response.body
 
     async def wait_for_removal(self, node: Node) -> float:
         """Wait until the node's DNS omits the instance. Return the seconds since its TTL ended, by the local clock."""
         deadline = time.monotonic() + TIMEOUT_S
-        while (await asyncio.to_thread(node.query, "doomed.default")).addresses:
+        while (await asyncio.to_thread(node.query, "expiring.default")).addresses:
             assert time.monotonic() < deadline, "the expired instance is still in DNS answers"
             await asyncio.sleep(POLL_S)
         return time.monotonic() - self._sent - self.ttl_s

@@ -66,7 +66,7 @@ def live_site(folder: Path, nodes: Sequence[Node]) -> Iterator[Edge]:
         def resolves() -> None:
             for name in ("live.default", "fixed.default"):
                 response = edge.query(name)
-                assert response.addresses, f"the edge answered {response.rcode} for {name}"
+                assert response.addresses, f"the edge returned {response.rcode} for {name}"
 
         with probing(resolves):
             yield edge

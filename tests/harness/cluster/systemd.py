@@ -36,20 +36,20 @@ exec unshare --pid --mount --uts --ipc --net --cgroup --fork --mount-proc --kill
 _SETUP: Final = """
 mount --make-rprivate /
 # Mount the cgroups again: systemd would otherwise change the machine's mounts and use its root cgroups.
-while read -r source place kind options rest; do
-    case $kind in cgroup*) echo "$place $kind $options" ;; esac
+while read -r source target kind options rest; do
+    case $kind in cgroup*) echo "$target $kind $options" ;; esac
 done </proc/mounts >{folder}/hierarchies
 mount -t tmpfs tmpfs /sys/fs/cgroup
-while read -r place kind options; do
-    mkdir -p $place
+while read -r target kind options; do
+    mkdir -p $target
     case $kind in
-        cgroup) mount -t cgroup -o "${{options#rw,*relatime,}}" cgroup $place ;;
-        cgroup2) mount -t cgroup2 cgroup2 $place ;;
+        cgroup) mount -t cgroup -o "${{options#rw,*relatime,}}" cgroup $target ;;
+        cgroup2) mount -t cgroup2 cgroup2 $target ;;
     esac
 done <{folder}/hierarchies
 cp -a /etc {folder}/etc
 mount --bind {folder}/etc /etc
-for place in /run /var/lib /var/log /opt; do mount -t tmpfs tmpfs $place; done
+for target in /run /var/lib /var/log /opt; do mount -t tmpfs tmpfs $target; done
 mkdir -p /run/lock /opt/tree /opt/packages /opt/python /opt/discovery/bin
 cp -rL {root}/discovery /opt/tree && chmod -R a+rX /opt/tree
 mount --bind {packages} /opt/packages
