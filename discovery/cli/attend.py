@@ -216,8 +216,7 @@ class HookAgent:
     def _watch(self, container: TrackedContainer, pid: int, start_time: int | None) -> None:
         try:
             fd = liveness.open_pidfd(pid, start_time)
-        # out of file descriptors, for example; the container is not dead, so the next scan retries
-        except OSError as error:
+        except OSError as error:  # for example EMFILE, which is not an exit; the next scan retries
             if container.watchable:
                 container.log(f"cannot watch the container process, will retry: {error.strerror}")
             container.watchable = False

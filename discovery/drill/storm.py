@@ -51,7 +51,7 @@ class LargeService:
             The counts by URL. They are filled in when the block ends.
 
         Raises:
-            Unfit: an API does not list the whole service, or it answered no read during the storm.
+            ClusterError: an API does not list the whole service, or it answered no read during the storm.
         """
         url = self._target.nodes[node].url
         await self._check_listed(url)
@@ -61,7 +61,7 @@ class LargeService:
             yield reads
         for read_url, counts in reads.items():
             if not counts.answered:
-                reason = counts.error or f"{counts.deferred:,} were told to retry"
+                reason = counts.error or f"{counts.deferred:,} were deferred with Retry-After"
                 raise ClusterError(f"no read of {read_url} was answered during the storm: {reason}")
 
     async def _check_listed(self, url: str) -> None:

@@ -69,5 +69,5 @@ def test_all_skips_the_read_storm_under_a_rate_limit(tmp_path: Path) -> None:
     with single_node(tmp_path, "--http-rate-limit", "120") as node:
         results = drill(node, "all")
         assert {result.failure for result in results.values()} == {""}
-        assert "at most 120 requests a second" in results["read-storm"].skipped
+        assert "at most 120 requests per second" in results["read-storm"].skipped
         assert services(node, "default") == []

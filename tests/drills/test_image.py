@@ -159,8 +159,8 @@ def test_image_runs_unprivileged_with_read_only_root(deployed: Deployment) -> No
 
 @pytest.mark.timeout(400)
 def test_stopped_container_drains_and_keeps_its_data(deployed: Deployment) -> None:
-    put = "docker exec discovery-n2 discovery kv put kept value --server http://172.28.53.12:8500"
-    get = "docker exec discovery-n2 discovery kv get kept --server http://172.28.53.12:8500 || true"
+    put = "docker exec discovery-n2 discovery kv put durable value --server http://172.28.53.12:8500"
+    get = "docker exec discovery-n2 discovery kv get durable --server http://172.28.53.12:8500 || true"
     deployed.shell(put)
     deployed.shell("docker stop --time 60 discovery-n2")
     state = deployed.inspect("discovery-n2")["State"]

@@ -272,7 +272,7 @@ def test_failing_deregistration_gives_up_when_lease_expires(records: RecordDirec
     tracked._deregister_deadline = 0.0  # the deadline has passed
     assert tracked.deregister() is None
     assert list(records.keys()) == []
-    assert "the registration ends with its lease" in messages[0]
+    assert "the registration remains until its lease expires" in messages[0]
 
 
 @pytest.mark.parametrize(
@@ -299,6 +299,8 @@ def test_missing_address_is_logged_once_and_retried(
 def test_full_record_directory_does_not_break_logging(
     records: RecordDirectory, container: Container, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """An exception here would stop the heartbeats of all other containers."""
+
     def full(key: str, text: str) -> None:
         raise OSError(28, "No space left on device")
 

@@ -171,7 +171,7 @@ lock_type = "file"
 [network]
 network_backend = "cni"
 network_config_dir = "{networks}"
-cni_plugin_dirs = ["{ours}", "{plugins}"]
+cni_plugin_dirs = ["{local}", "{plugins}"]
 default_network = "pods"
 """
 
@@ -190,7 +190,7 @@ def test_podman_cni_network_registers_containers(hook_host: HookHost, tmp_path: 
     conflist = {"cniVersion": "0.4.0", "name": "pods", "plugins": [bridge, plugin_config]}
     (networks / "pods.conflist").write_text(json.dumps(conflist))
     folder = plugin_folder(tmp_path / "plugins")
-    config = CONTAINERS_CONF.format(networks=networks, ours=folder, plugins=PLUGINS)
+    config = CONTAINERS_CONF.format(networks=networks, local=folder, plugins=PLUGINS)
     hook_host.kill_agent()  # it cannot see the namespace files in Podman's sandbox; the plugin starts one that can
     with podman(hook_host.network, config=config) as engine:
         # so that the sandbox cleans it up

@@ -21,15 +21,16 @@ from discovery import limits
 from discovery.containers.model import labels, services
 
 VERSIONS: Final = ("0.4.0", "1.0.0")
-(
-    ERR_INCOMPATIBLE_VERSION,
-    ERR_UNSUPPORTED_FIELD,
-    ERR_INVALID_ENVIRONMENT,
-    ERR_DECODING_FAILURE,
-    ERR_INVALID_CONFIG,
-    ERR_TRY_AGAIN_LATER,
-    ERR_PLUGIN,
-) = 1, 2, 4, 6, 7, 11, 100
+
+# Error codes from the CNI specification. Codes from 100 on are plugin-specific.
+ERR_INCOMPATIBLE_VERSION: Final = 1
+ERR_UNSUPPORTED_FIELD: Final = 2
+ERR_INVALID_ENVIRONMENT: Final = 4
+ERR_DECODING_FAILURE: Final = 6
+ERR_INVALID_CONFIG: Final = 7
+ERR_TRY_AGAIN_LATER: Final = 11
+ERR_PLUGIN: Final = 100
+
 KEYS: Final = frozenset(
     {"cniVersion", "name", "type", "prevResult", "args", "runtimeConfig", "capabilities", "ipMasq", "ipam", "dns",
      "servers", "token_file", "directory", "wait", "required", "service", "namespace", "ports", "ttl", "tags", "meta",

@@ -195,7 +195,7 @@ def _wrong_answers(observations: Observations) -> Measure:
 
 def _storm_measures(observations: Observations) -> list[Measure]:
     reads = observations.reads.values()
-    deferred = f"{sum(counts.deferred for counts in reads):,} more were told to retry"
+    deferred = f"{sum(counts.deferred for counts in reads):,} more were deferred with Retry-After"
     errors = _summarize(f"{url}: {counts.error}" for url, counts in observations.reads.items() if counts.failed)
     return [
         Measure("elections", "Leader elections", observations.elections, "", 0, 0),

@@ -53,6 +53,7 @@ def record(name: str, **fields: Any) -> Record:
 def test_unreachable_servers_delay_only_their_own_containers(
     records: RecordDirectory, hook_agent: HookAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """With shared threads, one server list's timeouts would let the other containers' leases expire."""
     calls: queue.SimpleQueue[str] = queue.SimpleQueue()
     release = threading.Event()
 

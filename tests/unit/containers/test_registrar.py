@@ -66,6 +66,7 @@ async def test_client_fails_over_and_sticks_to_working_server(servers: list[Serv
 
 @pytest.mark.parametrize("status", [429, 502, 503, 504])
 async def test_retryable_status_fails_over_and_conflict_does_not(servers: list[Server], status: int) -> None:
+    """A 429 from the rate limit is not a rejection of the registration."""
     servers[0].status = status
     async with AsyncClient([server.url for server in servers]) as client:
         assert (await client.send("PUT", "/x", None, {})).server == servers[1].url

@@ -66,6 +66,7 @@ async def test_failed_command_error_gives_cause(line: list[str], timeout: float,
 
 
 async def test_cancelled_action_waits_for_its_command(tmp_path: Path) -> None:
+    """Undoing a partition while its command is still running could leave the partition in place."""
     started, go, done = tmp_path / "begun", tmp_path / "go", tmp_path / "done"
     code = f"touch {started}; until [ -e {go} ]; do sleep 0.02; done; touch {done}"
     task = asyncio.create_task(injector(["sh", "-c", code], 60).perform("kill", "n1"))

@@ -107,6 +107,7 @@ Refusals = dict[bool, int]
 async def test_keys_are_deleted_in_batches_and_failure_is_reported(
     refusals: Refusals, expected_limits: list[str | None], expected_errors: list[str]
 ) -> None:
+    """A single DELETE of more than 10,000 keys is rejected."""
     limits: list[str | None] = []
 
     async def delete(request: web.Request) -> web.Response:

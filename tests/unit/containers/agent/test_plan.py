@@ -57,6 +57,7 @@ def test_exited_container_is_removed_with_cause() -> None:
 
 
 def test_exit_during_registration_is_removed_with_cause() -> None:
+    """A container can be resolvable, and be killed, before the response to its registration arrives."""
     planner = Planner()
     planner.set_claims("c1", [claim()])
     assert planner.next_action(WEB) == Register(claim())

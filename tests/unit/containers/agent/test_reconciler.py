@@ -194,6 +194,7 @@ async def test_status_and_address_changes_keep_the_lease(reconciler: Reconciler,
 
 
 async def test_flapping_status_does_not_postpone_heartbeats(reconciler: Reconciler, registry: FakeRegistry) -> None:
+    """A status change does not renew the lease, so postponing the heartbeat would get the container evicted."""
     reconciler.set_claims("c1", [claim()])
     await until(lambda: reconciler.planner.registered)
     statuses = itertools.cycle(("not_ready", "ready"))

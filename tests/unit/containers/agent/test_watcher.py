@@ -368,6 +368,7 @@ async def test_invalid_labels_are_reported_once_and_affect_no_other_container(en
 
 
 async def test_failed_inspection_affects_no_other_container(env: WatcherEnv) -> None:
+    """Podman can return 500 for a single container."""
     other = "f" * 64
     env.add_container()
     env.add_container(other)
@@ -392,6 +393,7 @@ async def test_failed_inspection_is_retried_soon(env: WatcherEnv, monkeypatch: p
 
 @pytest.mark.parametrize("path", ["/events", "/containers/json", "/version"])
 async def test_engine_error_status_is_retried_as_unavailable(env: WatcherEnv, path: str) -> None:
+    """A proxy in front of the socket can return 403."""
     env.add_container()
     env.engine.error_statuses[path] = 403
     env.task = asyncio.create_task(env.watcher.run())
@@ -408,6 +410,7 @@ async def test_engine_error_status_is_retried_as_unavailable(env: WatcherEnv, pa
     ],
 )
 async def test_malformed_engine_response_is_retried_as_unavailable(env: WatcherEnv, path: str, body: Any) -> None:
+    """A rootless socket belongs to an ordinary user, who must not be able to crash the agent for all engines."""
     env.add_container()
     env.engine.overrides[path] = body
     env.task = asyncio.create_task(env.watcher.run())

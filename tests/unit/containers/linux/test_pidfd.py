@@ -49,6 +49,7 @@ async def test_watch_of_reaped_process_raises() -> None:
 
 
 async def test_watch_of_zombie_raises() -> None:
+    """After conmon is killed, Podman reports "running" forever and the process can remain a zombie."""
     child = process("")
     os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
     with pytest.raises(pidfd.ProcessGone):
@@ -97,17 +98,17 @@ def test_listener_in_same_pid_namespace_is_detected(tmp_path: Path) -> None:
         pidfd.shares_pid_namespace(str(tmp_path / "s"))
 
 
-OTHERS, OURS = "a" * 64, "b" * 64
+OTHER_ID, OWN_ID = "a" * 64, "b" * 64
 LONG_AGO, NOW = "2020-01-01T00:00:00.123456789Z", datetime.now(UTC).isoformat()
 
 
 @pytest.mark.parametrize(
     ("groups", "started_at", "reused"),
     [
-        (f"0::/docker/{OTHERS}", LONG_AGO, True),
-        (f"0::/docker/{OTHERS}", NOW, False),
-        (f"0::/docker/{OTHERS}", "never", False),
-        (f"0::/docker/{OTHERS}/docker/{OURS}", LONG_AGO, False),
+        (f"0::/docker/{OTHER_ID}", LONG_AGO, True),
+        (f"0::/docker/{OTHER_ID}", NOW, False),
+        (f"0::/docker/{OTHER_ID}", "never", False),
+        (f"0::/docker/{OTHER_ID}/docker/{OWN_ID}", LONG_AGO, False),
         ("0::/user.slice/x.scope", LONG_AGO, False),
         ("0::/", LONG_AGO, False),
     ],
@@ -118,11 +119,11 @@ def test_pid_reuse_requires_later_start_and_another_containers_cgroup(
 ) -> None:
     read = Path.read_text
     monkeypatch.setattr(Path, "read_text", lambda self: groups if self.name == "cgroup" else read(self))
-    assert pidfd.is_pid_reused(os.getpid(), OURS, started_at) is reused
+    assert pidfd.is_pid_reused(os.getpid(), OWN_ID, started_at) is reused
 
 
 def test_missing_process_does_not_count_as_reused() -> None:
-    assert not pidfd.is_pid_reused(2**22 + 1, OURS, LONG_AGO)
+    assert not pidfd.is_pid_reused(2**22 + 1, OWN_ID, LONG_AGO)
 
 
 def test_start_timestamp_is_recent() -> None:

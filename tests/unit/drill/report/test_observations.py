@@ -25,16 +25,16 @@ def test_longest_gap_is_bounded_by_span_and_shrinks_with_more_moments(times: lis
 
 
 def test_subtract_spans() -> None:
-    whole = Span(0, 10)
-    assert subtract_spans(whole, []) == [whole]
-    assert subtract_spans(whole, [Span(8, 12), Span(2, 3), Span(2.5, 4)]) == [Span(0, 2), Span(4, 8)]
-    assert subtract_spans(whole, [Span(-1, 11)]) == []
+    outer = Span(0, 10)
+    assert subtract_spans(outer, []) == [outer]
+    assert subtract_spans(outer, [Span(8, 12), Span(2, 3), Span(2.5, 4)]) == [Span(0, 2), Span(4, 8)]
+    assert subtract_spans(outer, [Span(-1, 11)]) == []
 
 
 @given(spans, st.lists(spans, max_size=5), moments)
-def test_subtract_spans_keeps_exactly_the_uncovered_moments(whole: Span, holes: list[Span], moment: float) -> None:
-    parts = subtract_spans(whole, holes)
-    inside = whole.begin < moment < whole.end
+def test_subtract_spans_keeps_exactly_the_uncovered_moments(outer: Span, holes: list[Span], moment: float) -> None:
+    parts = subtract_spans(outer, holes)
+    inside = outer.begin < moment < outer.end
     if inside and not any(hole.contains(moment) for hole in holes):
         assert any(span.contains(moment) for span in parts)
     if any(hole.begin < moment < hole.end for hole in holes):
