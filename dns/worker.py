@@ -171,11 +171,11 @@ class Worker:
             return
         batched = self.responder.settings.udp_batches
         for host, port in self.options.listen:
-            later = self.tsig_handler or self.forwarding
-            front = DeferringServer(later) if later is not None else None
-            self.udp.append(UdpSocket(self.loop, host, port, self._udp_server(host, front), batched=batched))
-            if front is not None:
-                front.sock = self.udp[-1].sock
+            handler = self.tsig_handler or self.forwarding
+            deferring = DeferringServer(handler) if handler is not None else None
+            self.udp.append(UdpSocket(self.loop, host, port, self._udp_server(host, deferring), batched=batched))
+            if deferring is not None:
+                deferring.sock = self.udp[-1].sock
         for fd in self.options.tcp_fd:
             self.tcp.listen(fd)
         if self.encrypted is not None:
@@ -183,12 +183,12 @@ class Worker:
         self.feed.mark_bound()
         log.info("DNS worker is listening", extra={"synced": self.feed.synced})
 
-    def _udp_server(self, host: str, front: DeferringServer | None) -> Server:
+    def _udp_server(self, host: str, deferring: DeferringServer | None) -> Server:
         """Return the server for one UDP address.
 
         Only loopback clients reach a loopback address, so it needs no rate limiter if loopback is exempt.
         """
-        server = front or self.responder
+        server = deferring or self.responder
         settings = self.responder.settings
         address = ipaddress.ip_address(host)
         is_exempt = address.is_loopback and any(address in ipaddress.ip_network(own) for own in settings.rate_exempt)

@@ -93,7 +93,7 @@ class PendingQuery:
         "truncated_reply",
         "upstreams",
         "waiters",
-    )  # fmt: skip
+    )
 
     def __init__(self, query_key: QueryKey, upstreams: list[Upstream], own_id: bytes, now: float) -> None:
         self.query_key = query_key

@@ -290,9 +290,14 @@ def _with_cname_chain(local: Response, target: Labels, upstream: Response) -> Re
         ]
 
     return Response(
-        upstream.rcode, [*local.answer, *with_owner(upstream.answer)], with_owner(upstream.authority), with_owner(upstream.additional),
-        authoritative=upstream.rcode != codes.SERVFAIL, ede=upstream.ede, truncated=upstream.truncated,
-    )  # fmt: skip
+        upstream.rcode,
+        [*local.answer, *with_owner(upstream.answer)],
+        with_owner(upstream.authority),
+        with_owner(upstream.additional),
+        authoritative=upstream.rcode != codes.SERVFAIL,
+        ede=upstream.ede,
+        truncated=upstream.truncated,
+    )
 
 
 def _build_pools(

@@ -263,7 +263,7 @@ def _soa_minimum(soa: RRSet) -> int:
 
 
 def read_path(packet: bytes) -> list[bytes]:
-    """Return the server IDs in the path option of a query that :func:`discovery.dns.protocol.message.parse_query` accepted."""
+    """Return the server IDs in the path option of a valid query."""
     try:
         offset = name.skip(packet, message.HEADER_BYTES) + 4
         for _ in range(sum(message.HEADER.unpack_from(packet)[3:])):

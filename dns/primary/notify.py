@@ -10,15 +10,14 @@ from __future__ import annotations
 import contextlib
 import math
 import socket
-import struct
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+import dnslib
+
 from discovery.config import upstreams
-from discovery.dns.primary import transfer
 from discovery.dns.protocol import codes, tsig
-from discovery.dns.protocol.message import AA, HEADER_BYTES, TCP_BYTES_MAX, Query, encode_response
-from discovery.dns.protocol.sections import Response
+from discovery.dns.protocol.message import HEADER_BYTES
 from discovery.dns.transport.loop import READ, Loop
 from discovery.dns.zone.catalog import Origin
 from discovery.security.tsig_keyfile import Key
@@ -28,8 +27,19 @@ INTERVAL_S: Final = 0.3
 RETRY_S: Final = 1.0  # doubles with each retry
 RETRY_S_MAX: Final = 60.0
 _DOUBLINGS_MAX: Final = 10
-OPCODE: Final = 4 << 11
 _REPLY_BYTES_MAX: Final = 4096
+
+
+def notify_message(origin: Origin, serial: int, ident: int) -> bytes:
+    """Encode a NOTIFY with the zone's new SOA as a hint (section 3.7)."""
+    apex = dnslib.DNSLabel(origin.labels)
+    soa = dnslib.RD(origin.soa(serial)[2:])  # the zone's own RDATA, without its length prefix
+    message = dnslib.DNSRecord(
+        dnslib.DNSHeader(id=ident, bitmap=0, opcode=dnslib.OPCODE.NOTIFY, aa=1),
+        q=dnslib.DNSQuestion(apex, codes.SOA),
+        a=dnslib.RR(apex, codes.SOA, ttl=origin.settings.ttl, rdata=soa),
+    )
+    return bytes(message.pack())
 
 
 class NotifySchedule:
@@ -100,18 +110,11 @@ class Notifier:
         for secondary in self._secondaries:
             due_s = secondary.schedule.seconds_until_due(serial, now)
             if not due_s:
-                secondary.send(self._message(serial), int(self._wall_clock()))
+                secondary.send(notify_message(self._origin, serial, self._random(16)), int(self._wall_clock()))
                 secondary.schedule.record_sent(serial, now)
                 due_s = secondary.schedule.seconds_until_due(serial, now)
             wait_s = min(wait_s, due_s)
         return wait_s
-
-    def _message(self, serial: int) -> bytes:
-        """Build a NOTIFY with the new SOA as a hint (section 3.7)."""
-        question = self._origin.wire + struct.pack("!HH", codes.SOA, codes.IN)
-        query = Query(self._random(16), 0, self._origin.labels, codes.SOA, codes.IN, question)
-        message = encode_response(query, Response(answer=[transfer.soa(self._origin, serial)]), TCP_BYTES_MAX)
-        return message[:2] + struct.pack("!H", OPCODE | AA) + message[4:]
 
     def close(self) -> None:
         """Close all sockets."""

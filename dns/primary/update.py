@@ -15,10 +15,10 @@ from __future__ import annotations
 import functools
 import heapq
 import ipaddress
-import struct
 from collections.abc import Callable, Iterable
 from typing import Final, cast, get_args
 
+import dnslib
 import msgspec
 from msgspec.structs import replace
 
@@ -26,7 +26,7 @@ from discovery import limits
 from discovery.command import Deregister, Register
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.lookup.resolver import Source, StoreCatalog
-from discovery.dns.protocol import codes, name
+from discovery.dns.protocol import codes, name, presentation
 from discovery.dns.protocol.name import Kind, Labels, ParsedName
 from discovery.dns.zone.catalog import Origin
 from discovery.dns.zone.instance import packed
@@ -42,9 +42,6 @@ _DYNAMIC_KINDS: Final = frozenset(
 )
 """Names whose records depend on registrations. All other names have constant records or none."""
 _META_TYPES: Final = range(128, 256)  # not zone data (RFC 6895 section 3.1)
-_RR_HEADER: Final = struct.Struct("!HHIH")
-_ZONE: Final = struct.Struct("!HH")
-_SRV: Final = struct.Struct("!HHH")
 
 
 class UpdateRejected(Exception):
@@ -56,14 +53,19 @@ class UpdateRejected(Exception):
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """A record of an update. ``data`` is the raw RDATA, and ``target`` is the decompressed target of an SRV record."""
+    """A record of an update. ``data`` is the raw RDATA. ``srv`` is set for an SRV record that has RDATA."""
 
     labels: Labels
     rtype: int
     rclass: int
     ttl: int
     data: bytes
-    target: Labels = ()
+    srv: dnslib.SRV = None
+
+    @property
+    def target(self) -> Labels:
+        """The decompressed target of an SRV record, else ``()``."""
+        return () if self.srv is None else cast(Labels, self.srv.target.label)
 
 
 class Request(msgspec.Struct, frozen=True):
@@ -73,47 +75,61 @@ class Request(msgspec.Struct, frozen=True):
     updates: tuple[Record, ...]
 
 
+class _BoundedBuffer(dnslib.DNSBuffer):  # type: ignore[misc]
+    """A dnslib buffer that is safe for input from the network.
+
+    dnslib's own ``decode_name`` recurses on every compression pointer and does not limit the length of a name.
+    """
+
+    def __init__(self, message: bytes) -> None:
+        super().__init__(message)
+        self.offset = 0
+        self._message = message
+
+    def decode_name(self, last: int = -1) -> dnslib.DNSLabel:
+        """Decode the name at the current offset, in lower case."""
+        labels, self.offset = _read_name(self._message, self.offset)
+        return dnslib.DNSLabel(labels)
+
+
 def read(message: bytes, zone: Labels) -> Request:
     """Parse an update whose TSIG record has been verified and removed.
 
     Raises:
         UpdateRejected: with FORMERR, NOTAUTH (wrong zone), NOTZONE, or REFUSED (too many records).
     """
+    buffer = _BoundedBuffer(message)
     try:
-        _, _, zones, prerequisites, updates, _ = struct.unpack_from("!HHHHHH", message)
-        labels, offset = _read_name(message, 12)
-        rtype, rclass = _ZONE.unpack_from(message, offset)
-        offset += _ZONE.size
-        if zones != 1 or rtype != codes.SOA:
+        header = dnslib.DNSHeader.parse(buffer)
+        zone_section = dnslib.DNSQuestion.parse(buffer)
+        zones, prerequisites, updates = header.q, header.a, header.auth  # UPDATE renames the sections (section 2.2)
+        if zones != 1 or zone_section.qtype != codes.SOA:
             raise UpdateRejected(codes.FORMERR)
-        if labels != zone or rclass != codes.IN:
+        if zone_section.qname.label != zone or zone_section.qclass != codes.IN:
             raise UpdateRejected(codes.NOTAUTH)
         if prerequisites + updates > limits.DNS_UPDATE_RECORDS_MAX:
             raise UpdateRejected(codes.REFUSED)
-        records = []
-        for _ in range(prerequisites + updates):
-            record, offset = _read_record(message, offset)
-            records.append(record)
-    except (struct.error, IndexError, name.BadName):
+        records = [_read_record(buffer) for _ in range(prerequisites + updates)]
+    except (dnslib.DNSError, dnslib.BufferError, IndexError, name.BadName):
         raise UpdateRejected(codes.FORMERR) from None
     if any(record.labels[-len(zone) :] != zone for record in records):
         raise UpdateRejected(codes.NOTZONE)
     return Request(tuple(records[:prerequisites]), tuple(records[prerequisites:]))
 
 
-def _read_record(message: bytes, offset: int) -> tuple[Record, int]:
-    labels, offset = _read_name(message, offset)
-    rtype, rclass, ttl, length = _RR_HEADER.unpack_from(message, offset)
-    offset += _RR_HEADER.size
-    data = message[offset : offset + length]
-    if len(data) != length:
-        raise UpdateRejected(codes.FORMERR)
-    target: Labels = ()
+def _read_record(buffer: _BoundedBuffer) -> Record:
+    """Parse one record. ``dnslib.RR.parse`` would reject empty RDATA, and would decode types that are never used."""
+    owner = buffer.decode_name()
+    rtype, rclass, ttl, length = buffer.unpack("!HHIH")
+    data = buffer.get(length)
+    srv = None
     if rtype == codes.SRV and data:
-        target, end = _read_name(message, offset + _SRV.size)
-        if end != offset + length:
+        end = buffer.offset
+        buffer.offset -= length
+        srv = dnslib.SRV.parse(buffer, length)
+        if buffer.offset != end:
             raise UpdateRejected(codes.FORMERR)
-    return Record(labels, rtype, rclass, ttl, data, target), offset + length
+    return Record(owner.label, rtype, rclass, ttl, data, srv)
 
 
 def _read_name(message: bytes, offset: int) -> tuple[Labels, int]:
@@ -262,7 +278,11 @@ def _check_prerequisite(prerequisite: Record, prerequisites: Iterable[Record], c
 
 def _canonical(record: Record) -> bytes:
     """Return the RDATA with its target name decompressed."""
-    return record.data[: _SRV.size] + name.to_wire(record.target) if record.target else record.data
+    if record.srv is None:
+        return record.data
+    buffer = dnslib.DNSBuffer()
+    record.srv.pack(buffer)
+    return bytes(buffer.data)
 
 
 def _prescan(update: Record) -> None:
@@ -330,7 +350,7 @@ def _apply_address(spec: Instance, update: Record) -> Instance:
             if size is not None and len(ipaddress.ip_address(existing).packed) != size
         ]
         return replace(spec, addresses=tuple(remaining), networks=())
-    address = str(ipaddress.ip_address(update.data))
+    address = presentation.rdata(update.rtype, update.data)
     others = tuple(existing for existing in spec.addresses if existing != address)
     if update.rclass == _CLASS_NONE:
         return replace(spec, addresses=others, networks=())
@@ -353,17 +373,17 @@ def _delete_srv_rrset(spec: Instance, update: Record) -> Instance:
 
 def _delete_srv_record(spec: Instance, update: Record) -> Instance:
     port, protocol = _port(update)
-    number = _SRV.unpack_from(update.data)[2]
+    number = update.srv.port
     remaining = [existing for existing in spec.ports if existing != Port(port, number, protocol)]
     return replace(spec, ports=tuple(remaining))
 
 
 def _add_srv_record(spec: Instance, update: Record) -> Instance:
     """Set a port. A named port has one number, so the record replaces any previous one."""
-    priority, weight, number = _SRV.unpack_from(update.data)
+    srv = update.srv
     port, protocol = _port(update)
-    ports = (*_delete_srv_rrset(spec, update).ports, Port(port, number, protocol))
-    return replace(spec, ports=ports, priority=priority, weight=weight)
+    ports = (*_delete_srv_rrset(spec, update).ports, Port(port, srv.port, protocol))
+    return replace(spec, ports=ports, priority=srv.priority, weight=srv.weight)
 
 
 _SRV_OPERATIONS: Final = {codes.IN: _add_srv_record, _CLASS_ANY: _delete_srv_rrset, _CLASS_NONE: _delete_srv_record}
@@ -405,5 +425,5 @@ def _check_conflicts(key: _InstanceKey, updates: Iterable[Record], source: Sourc
 def _removes(update: Record, addresses: set[str], types: set[int]) -> bool:
     """Return whether an update would delete an address that another instance has at the same name."""
     if update.rclass == _CLASS_NONE:
-        return str(ipaddress.ip_address(update.data)) in addresses
+        return presentation.rdata(update.rtype, update.data) in addresses
     return update.rtype in types or (update.rtype == codes.ANY and bool(addresses))

@@ -339,8 +339,8 @@ class ServiceView:
             del self.hosts[host]
 
     def target(self, instance: PublishedInstance) -> bytes:
-        """Return a label that resolves only to ``instance``: its hostname if that is not shared, else its unique label."""
+        """Return the label for an SRV target: the instance's hostname if that is not shared, else its unique label."""
         host, unique = instance.labels
         entry = self.hosts[host]
-        alone = entry is instance or (isinstance(entry, HostGroup) and len(entry.instances) == 1)
-        return host if alone else unique
+        is_unshared = entry is instance or (isinstance(entry, HostGroup) and len(entry.instances) == 1)
+        return host if is_unshared else unique
