@@ -1,4 +1,4 @@
-"""DNS over TLS and HTTPS with a real worker: kdig and curl get what UDP says; nonsense and stalls harm nobody else."""
+"""DNS over TLS and HTTPS with a real worker: real clients, the transport, and misbehaving clients."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ QUESTIONS = [
 
 @pytest.mark.parametrize(("name", "rtype"), QUESTIONS)
 @pytest.mark.parametrize("transport", ["+tls", "+https", "+https-get"])
-def test_kdig_gets_the_same_as_by_udp(
+def test_kdig_gets_same_response_as_over_udp(
     worker: DnsWorker,
     authority: Authority,
     require_tool: Callable[[str, str], str],
@@ -87,20 +87,22 @@ def test_kdig_gets_the_same_as_by_udp(
 ) -> None:
     kdig = require_tool(*KDIG)
 
-    def ask(port: int, *options: str) -> tuple[str, list[str]]:
-        line = [kdig, f"@{worker.host}", "-p", str(port), name, rtype, "+timeout=30", "+retry=0", *options]
-        text = subprocess.run(line, capture_output=True, text=True, check=False).stdout
+    def run_kdig(port: int, *options: str) -> tuple[str, list[str]]:
+        command = [kdig, f"@{worker.host}", "-p", str(port), name, rtype, "+timeout=30", "+retry=0", *options]
+        text = subprocess.run(command, capture_output=True, text=True, check=False).stdout
         status = text.partition("; status: ")[2].partition(";")[0]
         return status, sorted(row for row in text.splitlines() if row and row[0] != ";")
 
     port = worker.tls_port if transport == "+tls" else worker.https_port
     trust = (f"+tls-ca={authority.ca}", "+tls-hostname=n1", "+padding")
-    expected = ask(worker.port)  # and by TCP what does not fit
-    assert expected[0], "no answer"
-    assert ask(port, transport, *trust) == expected
+    expected = run_kdig(worker.port)  # kdig falls back to TCP for large responses
+    assert expected[0], "no response"
+    assert run_kdig(port, transport, *trust) == expected
 
 
 class Page(http.server.BaseHTTPRequestHandler):
+    """A web page with fixed content."""
+
     def do_GET(self) -> None:
         self.send_response(200)
         self.end_headers()
@@ -111,28 +113,28 @@ class Page(http.server.BaseHTTPRequestHandler):
 
 @pytest.fixture(name="page")
 def _page() -> Iterator[int]:
-    """The port of a page on 127.0.0.1."""
+    """Serve a web page on 127.0.0.1 and yield its port."""
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Page) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield server.server_port
         server.shutdown()
 
 
-def test_curl_finds_a_service_by_doh(
+def test_curl_resolves_service_over_doh(
     worker: DnsWorker, authority: Authority, page: int, require_tool: Callable[[str, str], str]
 ) -> None:
     curl = require_tool("curl", "curl")
     doh = ["--doh-url", f"https://n1:{worker.https_port}/dns-query", "--cacert", str(authority.ca)]
-    known = ["--resolve", f"n1:{worker.https_port}:{worker.host}", "--noproxy", "*", "--max-time", "60"]
+    options = ["--resolve", f"n1:{worker.https_port}:{worker.host}", "--noproxy", "*", "--max-time", "60"]
     url = f"http://page.default.svc.cluster.local:{page}/"
-    found = subprocess.run([curl, "-sS", *doh, *known, url], capture_output=True, text=True)
-    assert (found.stdout, found.stderr) == ("found", "")
+    process = subprocess.run([curl, "-sS", *doh, *options, url], capture_output=True, text=True)
+    assert (process.stdout, process.stderr) == ("found", "")
 
 
-def test_a_browser_finds_a_service_by_doh(
+def test_chromium_resolves_service_over_doh(
     authority: Authority, page: int, tmp_path: Path, require_tool: Callable[[str, str], str]
 ) -> None:
-    """In a zone that is not below ``local``: for that browsers ask by multicast (RFC 6762)."""
+    """The zone is not below ``local``, because browsers resolve those names with multicast DNS (RFC 6762)."""
     chromium = require_tool("chromium", "chromium")
     files = authority.files("n1")
     authority.install(files, authority.issue("n1", "127.0.0.1"))
@@ -144,46 +146,46 @@ def test_a_browser_finds_a_service_by_doh(
         (tmp_path / "Local State").write_text(json.dumps({"dns_over_https": doh}))
         options = ["--headless=new", "--no-sandbox", "--no-proxy-server", "--ignore-certificate-errors", "--dump-dom"]
         url = f"http://page.default.svc.example.test:{page}/"
-        line = [chromium, *options, f"--user-data-dir={tmp_path}", url]
-        shown = subprocess.run(line, capture_output=True, text=True, timeout=100).stdout
+        command = [chromium, *options, f"--user-data-dir={tmp_path}", url]
+        dom = subprocess.run(command, capture_output=True, text=True, timeout=100).stdout
     node.close()
-    assert "found" in shown
+    assert "found" in dom
 
 
-def curled(worker: DnsWorker, authority: Authority, path: str, *options: str, body: bytes = b"") -> tuple[str, bytes]:
-    """Headers and body of what curl is answered; ``body`` is sent as a DNS message."""
-    known = ["--resolve", f"n1:{worker.https_port}:{worker.host}", "--noproxy", "*", "--cacert", str(authority.ca)]
+def run_curl(worker: DnsWorker, authority: Authority, path: str, *options: str, body: bytes = b"") -> tuple[str, bytes]:
+    """Send a request with curl and return the response's headers and body. ``body`` is posted as a DNS message."""
+    connect = ["--resolve", f"n1:{worker.https_port}:{worker.host}", "--noproxy", "*", "--cacert", str(authority.ca)]
     message = ["-H", "content-type: application/dns-message", "--data-binary", "@-"] if body else []
-    line = [requirements.require_tool("curl", "curl"), "-sSi", "--max-time", "60", *known, *message, *options]
-    answer = subprocess.run([*line, f"https://n1:{worker.https_port}{path}"], input=body, capture_output=True)
-    assert answer.returncode == 0, answer.stderr
-    head, _, found = answer.stdout.partition(b"\r\n\r\n")
-    return head.decode(), found
+    command = [requirements.require_tool("curl", "curl"), "-sSi", "--max-time", "60", *connect, *message, *options]
+    process = subprocess.run([*command, f"https://n1:{worker.https_port}{path}"], input=body, capture_output=True)
+    assert process.returncode == 0, process.stderr
+    head, _, response_body = process.stdout.partition(b"\r\n\r\n")
+    return head.decode(), response_body
 
 
-def test_a_request_without_a_question_is_told_what_is_wrong(worker: DnsWorker, authority: Authority) -> None:
-    head, found = curled(worker, authority, "/")
-    assert (head.split()[1], found) == ("404", b"DNS is asked at /dns-query\n")
-    head, found = curled(worker, authority, "/dns-query", "-d", "x")
-    assert (head.split()[1], b"application/dns-message" in found) == ("415", True)
+def test_doh_invalid_request_gets_explanatory_error(worker: DnsWorker, authority: Authority) -> None:
+    head, body = run_curl(worker, authority, "/")
+    assert (head.split()[1], body) == ("404", b"not found; send DNS queries to /dns-query\n")
+    head, body = run_curl(worker, authority, "/dns-query", "-d", "x")
+    assert (head.split()[1], b"application/dns-message" in body) == ("415", True)
     response = query_packet(WEB)[:2] + b"\x80" + query_packet(WEB)[3:]
-    head, found = curled(worker, authority, "/dns-query", body=response)
-    assert (head.split()[1], found) == ("400", b"not a DNS question\n")
-    head, found = curled(worker, authority, "/dns-query", "--http1.1")
-    assert (head.split()[1], found) == ("505", b"DNS over HTTPS is served by HTTP/2 only.\n")
+    head, body = run_curl(worker, authority, "/dns-query", body=response)
+    assert (head.split()[1], body) == ("400", b"the message is not a DNS query\n")
+    head, body = run_curl(worker, authority, "/dns-query", "--http1.1")
+    assert (head.split()[1], body) == ("505", b"DNS over HTTPS is served by HTTP/2 only.\n")
 
 
-def test_caches_may_keep_an_answer_as_long_as_its_records(worker: DnsWorker, authority: Authority) -> None:
-    head, found = curled(worker, authority, "/dns-query", body=query_packet(WEB))
+def test_doh_max_age_equals_record_ttl(worker: DnsWorker, authority: Authority) -> None:
+    head, body = run_curl(worker, authority, "/dns-query", body=query_packet(WEB))
     assert "content-type: application/dns-message" in head
     assert "cache-control: max-age=5" in head
-    assert content(found) == content(worker.query_tcp(query_packet(WEB)))
+    assert content(body) == content(worker.query_tcp(query_packet(WEB)))
 
 
 # The transport
 
 
-def test_many_questions_on_one_connection_in_one_go(worker: DnsWorker, authority: Authority) -> None:
+def test_dot_pipelined_queries(worker: DnsWorker, authority: Authority) -> None:
     with tls(worker, client(authority, "dot")) as sock:
         assert sock.selected_alpn_protocol() == "dot"
         sock.sendall(b"".join(framed(query_packet(WEB, ident=number)) for number in range(300)))
@@ -191,7 +193,7 @@ def test_many_questions_on_one_connection_in_one_go(worker: DnsWorker, authority
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_a_client_that_closes_its_half_still_gets_its_answers(
+def test_dot_half_closed_client_gets_responses(
     worker: DnsWorker, authority: Authority, version: ssl.TLSVersion
 ) -> None:
     context = client(authority)
@@ -200,7 +202,7 @@ def test_a_client_that_closes_its_half_still_gets_its_answers(
         sock.sendall(framed(query_packet(WEB, ident=1)) * 50)
         socket.socket.shutdown(sock, socket.SHUT_WR)
         assert {read_framed(sock)[:2] for _ in range(50)} == {b"\0\1"}
-        assert sock.recv(1) == b"", "then it is closed, and says so"
+        assert sock.recv(1) == b"", "the server must then close with close_notify"
 
 
 def test_tls_1_1_is_refused(worker: DnsWorker, authority: Authority) -> None:
@@ -212,28 +214,30 @@ def test_tls_1_1_is_refused(worker: DnsWorker, authority: Authority) -> None:
         tls(worker, context)
 
 
-def test_answers_are_padded_for_who_pads(worker: DnsWorker, authority: Authority) -> None:
+def test_dot_pads_responses_to_padded_queries(worker: DnsWorker, authority: Authority) -> None:
     for pad in (0, 128):
-        asked = dns.message.make_query(WEB, "A", use_edns=0, pad=pad)
+        query = dns.message.make_query(WEB, "A", use_edns=0, pad=pad)
         with tls(worker, client(authority)) as sock:
-            sock.sendall(framed(asked.to_wire()))
+            sock.sendall(framed(query.to_wire()))
             reply = read_framed(sock)
         assert (len(reply) % padding.BLOCK_BYTES == 0) == bool(pad)
         assert len(dns.message.from_wire(reply).answer[0]) == 80
     padded = dns.message.make_query(WEB, "A", use_edns=0, pad=128)
     with worker.tcp() as sock:
         sock.sendall(framed(padded.to_wire()))
-        assert len(read_framed(sock)) % padding.BLOCK_BYTES, "never in the clear (RFC 7830 section 6)"
+        assert len(read_framed(sock)) % padding.BLOCK_BYTES, (
+            "unencrypted responses must not be padded (RFC 7830 section 6)"
+        )
 
 
-def test_without_a_key_nobody_writes_or_takes_the_zone(worker: DnsWorker, authority: Authority) -> None:
+def test_unsigned_update_and_transfer_are_rejected(worker: DnsWorker, authority: Authority) -> None:
     update = dns.update.UpdateMessage("cluster.local")
     update.add("new.default.svc", 5, "A", "10.9.9.9")
     for message in (update.to_wire(), query_packet("cluster.local", "AXFR"), query_packet("cluster.local", "IXFR")):
         with tls(worker, client(authority)) as sock:
             sock.sendall(framed(message))
             by_tls = read_framed(sock)
-        _, by_https = curled(worker, authority, "/dns-query", body=message)
+        _, by_https = run_curl(worker, authority, "/dns-query", body=message)
         assert by_tls == by_https == worker.query_tcp(message)
         assert dns.message.from_wire(by_tls).rcode() in (dns.rcode.REFUSED, dns.rcode.NOTIMP, dns.rcode.FORMERR)
 
@@ -247,12 +251,12 @@ def signed(message: bytes, name: str) -> bytes:
 
 @pytest.fixture(name="keyed")
 def _keyed(authority: Authority, tmp_path: Path) -> Iterator[tuple[DnsWorker, FeedNode]]:
-    """A worker that knows a writer's and a reader's key, and a server for names outside."""
+    """Yield a worker with a write key, a read-only key and an upstream."""
     (tmp_path / "key").write_text(base64.b64encode(SECRET).decode())
     keys = {name: str(tmp_path / "key") for name in ("writer", "reader")}
     node = FeedNode(tmp_path / "feed")
-    with upstream(answering("www.example.com. 300 IN A 192.0.2.7")) as outside:
-        settings = {"tsig_keys": keys, "update_keys": ["writer"], "forward": [outside.address]}
+    with upstream(answering("www.example.com. 300 IN A 192.0.2.7")) as server:
+        settings = {"tsig_keys": keys, "update_keys": ["writer"], "forward": [server.address]}
         with DnsWorker(node.path, settings=settings, certificate=authority.files("n1")) as worker:
             node.accept()
             node.sync([instance_record(instance("web", "web-0", "10.0.0.1"))])
@@ -260,7 +264,7 @@ def _keyed(authority: Authority, tmp_path: Path) -> Iterator[tuple[DnsWorker, Fe
     node.close()
 
 
-def test_with_a_key_one_writes_by_both_and_takes_the_zone_by_tls(
+def test_signed_update_works_over_both_and_transfer_only_over_tls(
     keyed: tuple[DnsWorker, FeedNode], authority: Authority
 ) -> None:
     worker, node = keyed
@@ -276,27 +280,27 @@ def test_with_a_key_one_writes_by_both_and_takes_the_zone_by_tls(
         confirm()
         assert read_framed(sock)[3] & 15 == codes.YXDOMAIN
         with concurrent.futures.ThreadPoolExecutor() as pool:
-            posted = pool.submit(curled, worker, authority, "/dns-query", body=message)
+            posted = pool.submit(run_curl, worker, authority, "/dns-query", body=message)
             confirm()
             assert posted.result()[1][3] & 15 == codes.YXDOMAIN
         transfer = signed(query_packet("cluster.local", "AXFR"), "reader")
-        refused = [curled(worker, authority, "/dns-query", body=signed(update.to_wire(), "reader"))[1]]
-        refused.append(curled(worker, authority, "/dns-query", body=transfer)[1])
-        assert [reply[3] & 15 for reply in refused] == [codes.REFUSED] * 2, "one response is one message"
+        refused = [run_curl(worker, authority, "/dns-query", body=signed(update.to_wire(), "reader"))[1]]
+        refused.append(run_curl(worker, authority, "/dns-query", body=transfer)[1])
+        assert [reply[3] & 15 for reply in refused] == [codes.REFUSED] * 2, "DoH cannot carry a transfer"
         sock.sendall(framed(query_packet(WEB, ident=5)))
-        assert read_framed(sock)[:2] == b"\0\5", "nobody else gets what was refused there"
+        assert read_framed(sock)[:2] == b"\0\5", "the refused transfer must not leak to this connection"
         sock.sendall(framed(transfer))
         zone = read_framed(sock)
     assert zone[3] & 15 == codes.NOERROR
     assert int.from_bytes(zone[6:8], "big") > 5
 
 
-def test_names_outside_are_asked_for_by_both(keyed: tuple[DnsWorker, FeedNode], authority: Authority) -> None:
+def test_forwarding_works_over_dot_and_doh(keyed: tuple[DnsWorker, FeedNode], authority: Authority) -> None:
     worker, _ = keyed
-    asked = query_packet("www.example.com", rd=True)
-    head, by_https = curled(worker, authority, "/dns-query", body=asked)
+    query = query_packet("www.example.com", rd=True)
+    head, by_https = run_curl(worker, authority, "/dns-query", body=query)
     with tls(worker, client(authority)) as sock:
-        sock.sendall(framed(asked))
+        sock.sendall(framed(query))
         by_tls = read_framed(sock)
     for reply in (by_https, by_tls):
         assert [str(record) for record in dns.message.from_wire(reply).answer[0]] == ["192.0.2.7"]
@@ -305,7 +309,7 @@ def test_names_outside_are_asked_for_by_both(keyed: tuple[DnsWorker, FeedNode], 
 
 # Bad clients
 
-HELLOS = {
+INVALID_HANDSHAKES = {
     "plain DNS": framed(query_packet(WEB)),
     "plain HTTP": b"GET /dns-query HTTP/1.1\r\nHost: n1\r\n\r\n",
     "zeros": bytes(1000),
@@ -313,25 +317,23 @@ HELLOS = {
 }
 
 
-@pytest.mark.parametrize("data", HELLOS.values(), ids=HELLOS)
-def test_nonsense_in_place_of_a_handshake_ends_its_own_connection(
-    worker: DnsWorker, authority: Authority, data: bytes
-) -> None:
+@pytest.mark.parametrize("data", INVALID_HANDSHAKES.values(), ids=INVALID_HANDSHAKES)
+def test_invalid_handshake_closes_only_its_connection(worker: DnsWorker, authority: Authority, data: bytes) -> None:
     with tls(worker, client(authority)) as good:
         for port in (worker.tls_port, worker.https_port):
             with socket.create_connection((worker.host, port), 30) as bad:
                 bad.sendall(data)
                 bad.shutdown(socket.SHUT_WR)
                 with contextlib.suppress(ConnectionResetError):
-                    while bad.recv(1000):  # an alert, perhaps
+                    while bad.recv(1000):  # possibly a TLS alert
                         pass
         good.sendall(framed(query_packet(WEB, ident=9)))
         assert read_framed(good)[:2] == b"\0\x09"
 
 
-def test_who_stalls_is_closed_and_others_are_not_kept_waiting(worker: DnsWorker, authority: Authority) -> None:
+def test_stalled_connections_time_out_without_blocking_others(worker: DnsWorker, authority: Authority) -> None:
     ports = (worker.tls_port, worker.https_port)
-    begun = time.monotonic()
+    started = time.monotonic()
     with contextlib.ExitStack() as stack:
         stalled = [stack.enter_context(socket.create_connection((worker.host, port), 30)) for port in ports * 8]
         for port in ports:
@@ -348,32 +350,32 @@ def test_who_stalls_is_closed_and_others_are_not_kept_waiting(worker: DnsWorker,
             with contextlib.suppress(ConnectionResetError):
                 while sock.recv(1000):
                     pass
-    assert time.monotonic() - begun > limits.DNS_TLS_HANDSHAKE_S_MAX - 1.5, "they had their time"
+    assert time.monotonic() - started > limits.DNS_TLS_HANDSHAKE_S_MAX - 1.5, "closed before the handshake timeout"
 
 
-def test_a_new_certificate_is_shown_without_a_restart(authority: Authority, tmp_path: Path) -> None:
+def test_certificate_is_reloaded_without_restart(authority: Authority, tmp_path: Path) -> None:
     files = authority.files("n1")
     node = FeedNode(tmp_path / "feed")
     with DnsWorker(node.path, certificate=files) as worker:
         node.accept()
         node.sync([instance_record(instance("web", "web-0", "10.0.0.1"))])
 
-        def shown() -> str:
+        def served_serial() -> str:
             with tls(worker, client(authority)) as sock:
                 certificate = sock.getpeercert()
                 assert certificate is not None
                 return str(certificate["serialNumber"])
 
-        with tls(worker, client(authority)) as standing:
-            before = shown()
+        with tls(worker, client(authority)) as established:
+            before = served_serial()
             authority.install(files, authority.issue("n1"))
-            eventually(lambda: shown() != before, 30, "a new certificate")
-            standing.sendall(framed(query_packet("web.default.svc.cluster.local", ident=3)))
-            assert read_framed(standing)[:2] == b"\0\3"
+            eventually(lambda: served_serial() != before, 30, "a new certificate")
+            established.sendall(framed(query_packet("web.default.svc.cluster.local", ident=3)))
+            assert read_framed(established)[:2] == b"\0\3"
     node.close()
 
 
-def test_a_node_serves_both_beside_https_and_counts_them(
+def test_node_serves_dot_and_doh_and_exports_their_metrics(
     authority: Authority, tmp_path: Path, require_tool: Callable[[str, str], str]
 ) -> None:
     kdig = require_tool(*KDIG)
@@ -384,20 +386,21 @@ def test_a_node_serves_both_beside_https_and_counts_them(
         ready = node.start().wait_ready(60).output()
         for transport in ("tls", "https"):
             port = ready.partition(f" dns-{transport}=127.0.0.1:")[2].split()[0]
-            line = [kdig, "@127.0.0.1", "-p", port, f"+{transport}", f"+tls-ca={authority.ca}", "+tls-hostname=n1"]
-            line += ["+timeout=30", "+short", "dns-version.cluster.local", "TXT"]
-            assert subprocess.run(line, capture_output=True, text=True).stdout == '"1.1.0"\n'
+            entry = [kdig, "@127.0.0.1", "-p", port, f"+{transport}", f"+tls-ca={authority.ca}", "+tls-hostname=n1"]
+            entry += ["+timeout=30", "+short", "dns-version.cluster.local", "TXT"]
+            assert subprocess.run(entry, capture_output=True, text=True).stdout == '"1.1.0"\n'
         metrics = f"https://127.0.0.1:{node.http_port}/metrics"
-        counted = [
-            f'discovery_dns_encrypted_queries_total{{transport="{one}",worker="0"}} 1.0' for one in ("https", "tls")
+        expected = [
+            f'discovery_dns_encrypted_queries_total{{transport="{transport_name}",worker="0"}} 1.0'
+            for transport_name in ("https", "tls")
         ]
 
-        def shown() -> bool:
-            context = ssl._create_unverified_context()  # the certificate is for a name
+        def has_metrics() -> bool:
+            context = ssl._create_unverified_context()  # the certificate does not cover the IP address
             with urllib.request.urlopen(metrics, context=context, timeout=30) as answer:
                 lines = answer.read().decode().splitlines()
-            return all(line in lines for line in counted)
+            return all(entry in lines for entry in expected)
 
-        eventually(shown, 30, "both counted")
+        eventually(has_metrics, 30, "metrics for both transports")
     finally:
         node.close()

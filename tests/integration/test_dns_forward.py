@@ -1,4 +1,4 @@
-"""Names outside the zone through a real worker and real sockets, from servers that behave well, ill or not at all."""
+"""Forwarding through a real worker and real sockets, with healthy, faulty and silent upstreams."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ OUTSIDE = "www.example.com"
 RECORD = f"{OUTSIDE}. 300 IN A 192.0.2.7"
 SOA = "example.com. 300 IN SOA ns.example.com. root.example.com. 1 2 3 4 60"
 Workers = Callable[..., tuple[DnsWorker, FeedNode]]
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
 @pytest.fixture(name="workers")
@@ -45,27 +45,27 @@ def _workers(tmp_path: Path) -> Iterator[Workers]:
         yield make
 
 
-def ask(worker: DnsWorker, name: str, rtype: str = "A", *, edns: int | None = None, rd: bool = True) -> Any:
-    return dnslib.DNSRecord.parse(worker.query(query_packet(name, rtype, edns=edns, rd=rd), timeout_s=PATIENCE_S))
+def query(worker: DnsWorker, name: str, rtype: str = "A", *, edns: int | None = None, rd: bool = True) -> Any:
+    return dnslib.DNSRecord.parse(worker.query(query_packet(name, rtype, edns=edns, rd=rd), timeout_s=TIMEOUT_S))
 
 
-def counted(node: FeedNode) -> dict[str, float]:
-    """What a worker tells of itself the next time."""
+def read_metrics(node: FeedNode) -> dict[str, float]:
+    """Return the metrics from the worker's next report."""
     return {sample.name: sample.value for sample in node.receive(frames.Stats).samples}
 
 
-def data(answer: Any) -> list[str]:
-    return [str(record.rdata) for record in answer.rr]
+def data(response: Any) -> list[str]:
+    return [str(record.rdata) for record in response.rr]
 
 
-def rcode(answer: Any) -> str:
-    return str(dnslib.RCODE.get(answer.header.rcode))
+def rcode(response: Any) -> str:
+    return str(dnslib.RCODE.get(response.header.rcode))
 
 
-def test_a_name_outside_is_answered_by_the_server_outside_and_one_inside_by_us(workers: Workers) -> None:
+def test_only_names_outside_the_zone_are_forwarded(workers: Workers) -> None:
     with upstream(answering(RECORD)) as server:
         worker, _ = workers(server.address)
-        outside, inside = ask(worker, OUTSIDE), ask(worker, WEB)
+        outside, inside = query(worker, OUTSIDE), query(worker, WEB)
     assert data(outside) == ["192.0.2.7"]
     assert (outside.header.ra, outside.header.aa, outside.header.rd) == (1, 0, 1)
     assert data(inside) == ["10.0.0.7"]
@@ -74,50 +74,50 @@ def test_a_name_outside_is_answered_by_the_server_outside_and_one_inside_by_us(w
 
 
 @pytest.mark.parametrize("batched", [True, False])
-def test_both_ways_to_move_datagrams_bring_answers_back(workers: Workers, batched: bool) -> None:
+def test_forwarding_works_with_batched_and_plain_udp(workers: Workers, batched: bool) -> None:
     with upstream(answering(RECORD)) as server:
         worker, _ = workers(server.address, udp_batches=batched)
-        assert data(ask(worker, OUTSIDE)) == ["192.0.2.7"]
-        assert data(ask(worker, OUTSIDE)) == ["192.0.2.7"]
+        assert data(query(worker, OUTSIDE)) == ["192.0.2.7"]
+        assert data(query(worker, OUTSIDE)) == ["192.0.2.7"]
 
 
-def test_the_second_question_is_answered_from_what_is_known(workers: Workers) -> None:
+def test_repeated_query_is_served_from_cache(workers: Workers) -> None:
     with upstream(answering(RECORD)) as server:
         worker, _ = workers(server.address)
-        first, second = ask(worker, OUTSIDE), ask(worker, "WWW.example.COM")
+        first, second = query(worker, OUTSIDE), query(worker, "WWW.example.COM")
     assert data(first) == data(second)
     assert len(server.packets) == 1
     assert str(second.q.qname) == "WWW.example.COM."
     assert str(second.rr[0].rname) == "WWW.example.COM."
 
 
-def test_questions_go_out_from_other_ports_with_other_ids_and_other_letters(workers: Workers) -> None:
+def test_upstream_queries_randomize_port_id_and_case(workers: Workers) -> None:
     with upstream(answering(rcode="NXDOMAIN")) as server:
         worker, _ = workers(server.address)
         for number in range(12):
-            ask(worker, f"number-{number}-of-a-dozen.example.com")
+            query(worker, f"number-{number}-of-a-dozen.example.com")
     assert len({sender[1] for sender in server.senders}) >= 11
     assert len({packet[:2] for packet in server.packets}) >= 11
     assert len({name[-len("-of-a-dozen.example.com.") :] for name in server.names}) >= 11
 
 
-def test_a_denial_comes_with_its_soa_and_is_remembered(workers: Workers) -> None:
+def test_nxdomain_is_cached_with_its_soa(workers: Workers) -> None:
     with upstream(answering(rcode="NXDOMAIN", authority=SOA)) as server:
         worker, _ = workers(server.address)
-        first, second = ask(worker, "absent.example.com"), ask(worker, "absent.example.com")
+        first, second = query(worker, "absent.example.com"), query(worker, "absent.example.com")
     assert rcode(first) == rcode(second) == "NXDOMAIN"
     assert [record.rtype for record in second.auth] == [dnslib.QTYPE.SOA]
     assert len(server.packets) == 1
 
 
 def forger(change: Callable[[bytes], bytes]) -> Callable[[Upstream, bytes, bool], list[bytes]]:
-    """Sends a forged answer and the true one behind it."""
+    """Return a behavior that sends a forged response followed by the real one."""
 
-    def behave(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
+    def behavior(server: Upstream, packet: bytes, tcp: bool) -> list[bytes]:
         forged = bytes(reply_to(packet, f"{OUTSIDE}. 300 IN A 203.0.113.66").pack())
         return [change(forged), bytes(reply_to(packet, RECORD).pack())]
 
-    return behave
+    return behavior
 
 
 FORGERIES = {
@@ -132,316 +132,320 @@ FORGERIES = {
 }
 
 
-@pytest.mark.parametrize("what", FORGERIES)
-def test_what_answers_something_else_is_ignored_and_the_answer_waited_for(workers: Workers, what: str) -> None:
-    with upstream(forger(FORGERIES[what])) as server:
+@pytest.mark.parametrize("case", FORGERIES)
+def test_mismatched_response_is_ignored(workers: Workers, case: str) -> None:
+    with upstream(forger(FORGERIES[case])) as server:
         worker, _ = workers(server.address)
-        assert data(ask(worker, OUTSIDE)) == ["192.0.2.7"]
-        assert data(ask(worker, OUTSIDE)) == ["192.0.2.7"]
+        assert data(query(worker, OUTSIDE)) == ["192.0.2.7"]
+        assert data(query(worker, OUTSIDE)) == ["192.0.2.7"]
 
 
-def test_an_answer_from_another_port_is_ignored(workers: Workers) -> None:
-    def behave(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
+def test_response_from_another_port_is_ignored(workers: Workers) -> None:
+    def behavior(server: Upstream, packet: bytes, tcp: bool) -> list[bytes]:
         if len(server.senders) == 1:
             server.send_from_other_port(
                 bytes(reply_to(packet, f"{OUTSIDE}. 9 IN A 203.0.113.66").pack()), server.senders[0]
             )
         return [bytes(reply_to(packet, RECORD).pack())] if len(server.senders) > 1 else []
 
-    def after(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
-        return behave(server, packet, stream)
+    def after(server: Upstream, packet: bytes, tcp: bool) -> list[bytes]:
+        return behavior(server, packet, tcp)
 
     with upstream(after) as server:
         worker, _ = workers(server.address)
-        assert data(ask(worker, OUTSIDE)) == ["192.0.2.7"]
+        assert data(query(worker, OUTSIDE)) == ["192.0.2.7"]
 
 
-def test_an_answer_in_other_letters_is_asked_for_again_over_tcp(workers: Workers) -> None:
-    def behave(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
-        reply = bytes(reply_to(packet, RECORD if stream else f"{OUTSIDE}. 300 IN A 203.0.113.66").pack())
+def test_case_mismatch_retries_over_tcp(workers: Workers) -> None:
+    def behavior(server: Upstream, packet: bytes, tcp: bool) -> list[bytes]:
+        reply = bytes(reply_to(packet, RECORD if tcp else f"{OUTSIDE}. 300 IN A 203.0.113.66").pack())
         return [reply[:12] + reply[12:29].swapcase() + reply[29:]]
 
-    with upstream(behave) as server:
+    with upstream(behavior) as server:
         worker, _ = workers(server.address)
-        assert data(ask(worker, OUTSIDE)) == ["192.0.2.7"]
+        assert data(query(worker, OUTSIDE)) == ["192.0.2.7"]
 
 
-def test_many_forgeries_move_the_question_to_tcp(workers: Workers) -> None:
-    def behave(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
+def test_many_mismatches_retry_over_tcp(workers: Workers) -> None:
+    def behavior(server: Upstream, packet: bytes, tcp: bool) -> list[bytes]:
         reply = bytes(reply_to(packet, RECORD).pack())
-        return [reply] if stream else [bytes((reply[0] ^ 1, number)) + reply[2:] for number in range(40)]
+        return [reply] if tcp else [bytes((reply[0] ^ 1, number)) + reply[2:] for number in range(40)]
 
-    with upstream(behave) as server:
+    with upstream(behavior) as server:
         worker, _ = workers(server.address)
-        assert data(ask(worker, OUTSIDE)) == ["192.0.2.7"]
+        assert data(query(worker, OUTSIDE)) == ["192.0.2.7"]
 
 
 MANY = [f"{OUTSIDE}. 300 IN A 10.9.{number >> 8}.{number & 255}" for number in range(300)]
 
 
-def large(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
-    return [bytes(reply_to(packet, *MANY).pack() if stream else reply_to(packet, MANY[0], tc=1).pack())]
+def large(server: Upstream, packet: bytes, tcp: bool) -> list[bytes]:
+    return [bytes(reply_to(packet, *MANY).pack() if tcp else reply_to(packet, MANY[0], tc=1).pack())]
 
 
-def test_an_answer_cut_short_is_fetched_over_tcp_and_given_as_far_as_it_fits(workers: Workers) -> None:
+def test_truncated_response_is_fetched_over_tcp_and_cut_to_client_size(workers: Workers) -> None:
     with upstream(large) as server:
         worker, _ = workers(server.address)
-        short, longer = ask(worker, OUTSIDE), ask(worker, OUTSIDE, edns=1232)
+        short, longer = query(worker, OUTSIDE), query(worker, OUTSIDE, edns=1232)
         with worker.tcp() as sock:
             sock.sendall(framed(query_packet(OUTSIDE, rd=True)))
-            whole = dnslib.DNSRecord.parse(read_framed(sock))
-    assert (len(whole.rr), whole.header.tc) == (300, 0)
+            complete = dnslib.DNSRecord.parse(read_framed(sock))
+    assert (len(complete.rr), complete.header.tc) == (300, 0)
     assert (short.header.tc, longer.header.tc) == (1, 1)
     assert 25 <= len(short.rr) < len(longer.rr) < 80
 
 
-def test_half_an_answer_is_better_than_none_when_tcp_fails(workers: Workers) -> None:
-    def behave(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
-        return [] if stream else large(server, packet, stream)
+def test_truncated_response_is_used_when_tcp_fails(workers: Workers) -> None:
+    def behavior(server: Upstream, packet: bytes, tcp: bool) -> list[bytes]:
+        return [] if tcp else large(server, packet, tcp)
 
-    with upstream(behave) as server:
+    with upstream(behavior) as server:
         worker, _ = workers(server.address)
-        answer = ask(worker, OUTSIDE)
-    assert (len(answer.rr), answer.header.tc) == (1, 1)
+        response = query(worker, OUTSIDE)
+    assert (len(response.rr), response.header.tc) == (1, 1)
 
 
-def test_a_server_that_knows_no_edns_is_asked_without(workers: Workers) -> None:
-    def behave(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
+def test_upstream_without_edns_is_queried_without_it(workers: Workers) -> None:
+    def behavior(server: Upstream, packet: bytes, tcp: bool) -> list[bytes]:
         if dnslib.DNSRecord.parse(packet).ar:
             return [packet[:2] + b"\x81\x81" + packet[4:6] + bytes(6) + packet[12 : 12 + 21]]
         return [bytes(reply_to(packet, RECORD).pack())]
 
-    with upstream(behave) as server:
+    with upstream(behavior) as server:
         worker, _ = workers(server.address)
-        assert data(ask(worker, OUTSIDE, edns=1232)) == ["192.0.2.7"]
-        ask(worker, "other.example.com")
+        assert data(query(worker, OUTSIDE, edns=1232)) == ["192.0.2.7"]
+        query(worker, "other.example.com")
     assert len(server.packets) == 3
 
 
-def test_while_one_server_is_silent_another_answers(workers: Workers) -> None:
-    with upstream(silent) as mute, upstream(answering(RECORD)) as server:
-        worker, _ = workers(mute.address, server.address)
+def test_silent_upstream_fails_over(workers: Workers) -> None:
+    with upstream(silent) as silent_server, upstream(answering(RECORD)) as server:
+        worker, _ = workers(silent_server.address, server.address)
         for number in range(5):
-            assert data(ask(worker, f"n{number}.example.com")) == ["192.0.2.7"]
+            assert data(query(worker, f"n{number}.example.com")) == ["192.0.2.7"]
 
 
-@pytest.mark.parametrize("answered", ["SERVFAIL", "REFUSED"])
-def test_a_server_that_cannot_is_passed_over_at_once(workers: Workers, answered: str) -> None:
-    with upstream(answering(rcode=answered)) as unable, upstream(answering(RECORD)) as server:
-        worker, _ = workers(unable.address, server.address)
-        assert data(ask(worker, OUTSIDE)) == ["192.0.2.7"]
+@pytest.mark.parametrize("error_rcode", ["SERVFAIL", "REFUSED"])
+def test_upstream_error_fails_over(workers: Workers, error_rcode: str) -> None:
+    with upstream(answering(rcode=error_rcode)) as failing, upstream(answering(RECORD)) as server:
+        worker, _ = workers(failing.address, server.address)
+        assert data(query(worker, OUTSIDE)) == ["192.0.2.7"]
 
 
-def test_a_server_that_is_gone_costs_nothing_and_nobody_left_is_servfail(workers: Workers) -> None:
+def test_unreachable_upstream_fails_over_then_servfail(workers: Workers) -> None:
     with upstream(answering(RECORD)) as gone, upstream(answering(RECORD)) as server:
         worker, _ = workers(gone.address, server.address)
         gone.close()
-        assert data(ask(worker, OUTSIDE)) == ["192.0.2.7"]
+        assert data(query(worker, OUTSIDE)) == ["192.0.2.7"]
         server.close()
-        failed = ask(worker, "other.example.com", edns=1232)
+        failed = query(worker, "other.example.com", edns=1232)
     assert rcode(failed) == "SERVFAIL"
     assert extended_errors(failed) == [22]
-    assert rcode(ask(worker, "short")) == "NXDOMAIN"
+    assert rcode(query(worker, "short")) == "NXDOMAIN"
 
 
-def extended_errors(answer: Any) -> list[int]:
-    options = [option for record in answer.ar if record.rtype == dnslib.QTYPE.OPT for option in record.rdata]
+def extended_errors(response: Any) -> list[int]:
+    options = [option for record in response.ar if record.rtype == dnslib.QTYPE.OPT for option in record.rdata]
     return [struct.unpack("!H", option.data[:2])[0] for option in options if option.code == 15]
 
 
-def test_what_was_known_is_told_when_nobody_answers_any_more(workers: Workers) -> None:
+def test_stale_response_is_served_when_upstreams_are_down(workers: Workers) -> None:
     with upstream(answering(f"{OUTSIDE}. 1 IN A 192.0.2.7")) as server:
         worker, _ = workers(server.address)
-        assert ask(worker, OUTSIDE).rr[0].ttl == 1
+        assert query(worker, OUTSIDE).rr[0].ttl == 1
         server.close()
 
         def stale() -> bool:
-            answer = ask(worker, OUTSIDE, edns=1232)
-            assert data(answer) == ["192.0.2.7"]
-            return extended_errors(answer) == [3]
+            response = query(worker, OUTSIDE, edns=1232)
+            assert data(response) == ["192.0.2.7"]
+            return extended_errors(response) == [3]
 
-        eventually(stale, PATIENCE_S, "an answer marked as stale")
+        eventually(stale, TIMEOUT_S, "a response marked as stale")
 
 
-def test_a_silent_server_keeps_no_question_about_the_zone_waiting(workers: Workers) -> None:
+def test_silent_upstream_does_not_delay_local_queries(workers: Workers) -> None:
     with upstream(silent) as server:
         worker, _ = workers(server.address)
         with worker.udp() as waiting:
             for number in range(200):
                 waiting.send(query_packet(f"n{number}.example.com", rd=True, ident=number))
-            eventually(lambda: len(server.packets) >= 50, PATIENCE_S, "the questions to arrive")
+            eventually(lambda: len(server.packets) >= 50, TIMEOUT_S, "the questions to arrive")
             started = time.monotonic()
             for _ in range(50):
-                assert data(ask(worker, WEB)) == ["10.0.0.7"]
-            assert time.monotonic() - started < 20.0  # 200 questions that wait 4 s each
+                assert data(query(worker, WEB)) == ["10.0.0.7"]
+            assert time.monotonic() - started < 20.0  # 200 forwarded queries wait 4 s each
 
 
-def test_many_who_ask_the_same_cost_one_question(workers: Workers) -> None:
+def test_identical_queries_share_one_upstream_query(workers: Workers) -> None:
     with upstream(silent) as server:
         worker, _ = workers(server.address)
-        with worker.udp() as one:
+        with worker.udp() as sock:
             for number in range(100):
-                one.send(query_packet(OUTSIDE, rd=True, ident=number))
-            eventually(lambda: server.packets, PATIENCE_S, "the question to arrive")
-            assert data(ask(worker, WEB)) == ["10.0.0.7"]  # all before it have been read
+                sock.send(query_packet(OUTSIDE, rd=True, ident=number))
+            eventually(lambda: server.packets, TIMEOUT_S, "the question to arrive")
+            assert data(query(worker, WEB)) == ["10.0.0.7"]  # all earlier queries have now been read
             server.behavior = answering(RECORD)
-            one.settimeout(PATIENCE_S)
-            assert {one.recv(512)[1] for _ in range(100)} == set(range(100))
+            sock.settimeout(TIMEOUT_S)
+            assert {sock.recv(512)[1] for _ in range(100)} == set(range(100))
     assert len({name.lower() for name in server.names}) == 1
-    assert len(server.packets) <= 12  # sent again when the machine is slow
+    assert len(server.packets) <= 12  # allows for retries on a slow machine
 
 
-def test_an_alias_that_leads_out_of_the_zone_is_followed(workers: Workers) -> None:
+def test_external_cname_is_followed(workers: Workers) -> None:
     with upstream(answering(f"{OUTSIDE}. 9 IN CNAME cdn.example.net.", "cdn.example.net. 9 IN A 192.0.2.9")) as server:
         worker, _ = workers(server.address)
-        answer = ask(worker, "out.default.svc.cluster.local")
-        alias = ask(worker, "out.default.svc.cluster.local", "CNAME")
-    assert data(answer) == [f"{OUTSIDE}.", "cdn.example.net.", "192.0.2.9"]
-    assert [str(record.rname) for record in answer.rr][1:] == [f"{OUTSIDE}.", "cdn.example.net."]
+        response = query(worker, "out.default.svc.cluster.local")
+        alias = query(worker, "out.default.svc.cluster.local", "CNAME")
+    assert data(response) == [f"{OUTSIDE}.", "cdn.example.net.", "192.0.2.9"]
+    assert [str(record.rname) for record in response.rr][1:] == [f"{OUTSIDE}.", "cdn.example.net."]
     assert data(alias) == [f"{OUTSIDE}."]
 
 
-def test_a_zone_has_servers_of_its_own_and_reverse_names_of_private_addresses_stay(workers: Workers) -> None:
-    with upstream(answering(RECORD)) as world, upstream(answering("x. 9 IN A 192.0.2.1")) as office:
-        worker, _ = workers(world.address, f"corp.example={office.address}", f"9.10.in-addr.arpa={office.address}")
-        assert data(ask(worker, "files.corp.example")) == ["192.0.2.1"]
-        assert data(ask(worker, "corp.example.com")) == ["192.0.2.7"]
-        assert rcode(ask(worker, "1.1.9.10.in-addr.arpa", "PTR")) == "NOERROR"
-        assert rcode(ask(worker, "1.1.8.10.in-addr.arpa", "PTR")) == "NXDOMAIN"
+def test_forward_zones_and_special_use_names(workers: Workers) -> None:
+    with upstream(answering(RECORD)) as default, upstream(answering("x. 9 IN A 192.0.2.1")) as office:
+        worker, _ = workers(default.address, f"corp.example={office.address}", f"9.10.in-addr.arpa={office.address}")
+        assert data(query(worker, "files.corp.example")) == ["192.0.2.1"]
+        assert data(query(worker, "corp.example.com")) == ["192.0.2.7"]
+        assert rcode(query(worker, "1.1.9.10.in-addr.arpa", "PTR")) == "NOERROR"
+        assert rcode(query(worker, "1.1.8.10.in-addr.arpa", "PTR")) == "NXDOMAIN"
         for special in ("a.invalid", "a.onion", "a.test", "printer.local", "1.254.169.in-addr.arpa"):
-            assert rcode(ask(worker, special)) == "NXDOMAIN", special
-        assert data(ask(worker, "localhost")) == ["127.0.0.1"]
-        assert rcode(ask(worker, f"absent.{WEB}")) == "NXDOMAIN"
-    assert {name.lower() for name in world.names} == {"corp.example.com."}
+            assert rcode(query(worker, special)) == "NXDOMAIN", special
+        assert data(query(worker, "localhost")) == ["127.0.0.1"]
+        assert rcode(query(worker, f"absent.{WEB}")) == "NXDOMAIN"
+    assert {name.lower() for name in default.names} == {"corp.example.com."}
     assert {name.lower() for name in office.names} == {"files.corp.example.", "1.1.9.10.in-addr.arpa."}
 
 
-def test_who_may_not_ask_is_refused_even_what_is_known(workers: Workers) -> None:
+def test_disallowed_client_is_refused(workers: Workers) -> None:
     with upstream(answering(RECORD)) as server:
         worker, _ = workers(server.address, forward_clients=["10.0.0.0/8"])
-        refused = ask(worker, OUTSIDE, edns=1232)
+        refused = query(worker, OUTSIDE, edns=1232)
         assert (rcode(refused), extended_errors(refused)) == ("REFUSED", [18])
-        assert rcode(ask(worker, "short")) == "NXDOMAIN"
-        assert data(ask(worker, WEB)) == ["10.0.0.7"]
-        assert data(ask(worker, "out.default.svc.cluster.local")) == [f"{OUTSIDE}."]
+        assert rcode(query(worker, "short")) == "NXDOMAIN"
+        assert data(query(worker, WEB)) == ["10.0.0.7"]
+        assert data(query(worker, "out.default.svc.cluster.local")) == [f"{OUTSIDE}."]
     assert server.packets == []
 
 
-def test_who_does_not_want_us_to_ask_is_not_served(workers: Workers) -> None:
+def test_query_without_rd_is_not_forwarded(workers: Workers) -> None:
     with upstream(answering(RECORD)) as server:
         worker, _ = workers(server.address)
-        assert rcode(ask(worker, OUTSIDE, rd=False)) == "REFUSED"
+        assert rcode(query(worker, OUTSIDE, rd=False)) == "REFUSED"
     assert server.packets == []
 
 
-def test_two_servers_that_send_questions_to_each_other_notice(workers: Workers) -> None:
-    with upstream(silent) as place:
-        first, node = workers(place.address)
+def test_loop_between_two_servers_is_detected(workers: Workers) -> None:
+    with upstream(silent) as relay:
+        first, node = workers(relay.address)
         second, _ = workers(f"127.0.0.1:{first.port}")
-        place.behavior = passing_on(second)
-        assert rcode(ask(first, OUTSIDE)) == "SERVFAIL"
-        eventually(lambda: counted(node)["dns_forward_loops_total"] >= 1, PATIENCE_S, "the loop to be counted")
-    assert len(place.packets) <= 6
+        relay.behavior = relay_to(second)
+        assert rcode(query(first, OUTSIDE)) == "SERVFAIL"
+        eventually(lambda: read_metrics(node)["dns_forward_loops_total"] >= 1, TIMEOUT_S, "the loop to be counted")
+    assert len(relay.packets) <= 6
 
 
-def passing_on(worker: DnsWorker) -> Callable[[Upstream, bytes, bool], list[bytes]]:
-    """Stands for a network: what it is asked another is asked, and what that answers it answers."""
+def relay_to(worker: DnsWorker) -> Callable[[Upstream, bytes, bool], list[bytes]]:
+    """Return a behavior that relays each query to ``worker`` and its response back."""
 
-    def behave(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
+    def behavior(server: Upstream, packet: bytes, tcp: bool) -> list[bytes]:
         with contextlib.suppress(TimeoutError):
             return [worker.query(packet, timeout_s=3.0)]
         return []
 
-    return behave
+    return behavior
 
 
-def test_a_loop_through_a_server_that_passes_on_nothing_but_the_question_is_noticed_by_its_letters(
+def test_loop_through_server_that_strips_edns_is_detected_by_case(
     workers: Workers,
 ) -> None:
     with upstream(silent) as foreign:
         worker, node = workers(foreign.address)
 
-        def behave(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
-            asked = dnslib.DNSRecord.parse(packet)
-            asked.ar = []
-            return [worker.query(bytes(asked.pack()), timeout_s=3.0)]
+        def behavior(server: Upstream, packet: bytes, tcp: bool) -> list[bytes]:
+            request = dnslib.DNSRecord.parse(packet)
+            request.ar = []
+            return [worker.query(bytes(request.pack()), timeout_s=3.0)]
 
-        foreign.behavior = behave
-        assert rcode(ask(worker, OUTSIDE)) == "SERVFAIL"
-        eventually(lambda: counted(node)["dns_forward_loops_total"] >= 1, PATIENCE_S, "the loop to be counted")
+        foreign.behavior = behavior
+        assert rcode(query(worker, OUTSIDE)) == "SERVFAIL"
+        eventually(lambda: read_metrics(node)["dns_forward_loops_total"] >= 1, TIMEOUT_S, "the loop to be counted")
     assert len(foreign.packets) <= 6
 
 
-def test_tcp_clients_are_answered_as_answers_come_and_may_close_their_side(workers: Workers) -> None:
+def test_half_closed_tcp_client_gets_deferred_responses(workers: Workers) -> None:
     with upstream(answering(RECORD)) as server:
         worker, _ = workers(server.address)
         with worker.tcp() as sock:
-            asked = [
+            packets = [
                 query_packet(OUTSIDE, rd=True, ident=1),
                 query_packet(WEB, ident=2),
                 query_packet("n.example.com", rd=True, ident=3),
             ]
-            sock.sendall(b"".join(map(framed, asked)))
+            sock.sendall(b"".join(map(framed, packets)))
             sock.shutdown(socket.SHUT_WR)
             assert {int.from_bytes(read_framed(sock)[:2], "big") for _ in range(3)} == {1, 2, 3}
             assert sock.recv(1) == b""
 
 
-def test_more_open_questions_of_a_tcp_client_than_are_owed_wait_their_turn(workers: Workers) -> None:
+def test_tcp_queries_beyond_deferred_limit_wait(workers: Workers) -> None:
     with upstream(silent) as server:
         worker, _ = workers(server.address)
         with worker.tcp() as sock:
             names = [f"n{number}.example.com" for number in range(150)]
-            sock.sendall(b"".join(framed(query_packet(name, rd=True, ident=at)) for at, name in enumerate(names)))
-            eventually(lambda: len(server.packets) >= 64, PATIENCE_S, "the first questions to arrive")
+            sock.sendall(b"".join(framed(query_packet(name, rd=True, ident=index)) for index, name in enumerate(names)))
+            eventually(lambda: len(server.packets) >= 64, TIMEOUT_S, "the first questions to arrive")
             server.behavior = answering(RECORD)
             assert {int.from_bytes(read_framed(sock)[:2], "big") for _ in names} == set(range(150))
 
 
-def test_one_client_never_takes_the_last_place_of_another(workers: Workers) -> None:
+def test_one_client_cannot_take_all_forwarding_slots(workers: Workers) -> None:
     with upstream(silent) as server:
         worker, _ = workers(server.address)
         with worker.udp() as greedy, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as modest:
-            greedy.settimeout(PATIENCE_S)
+            greedy.settimeout(TIMEOUT_S)
             for number in range(600):
                 greedy.send(query_packet(f"n{number}.example.com", rd=True, ident=number))
                 if number % 50 == 49:
-                    assert data(ask(worker, WEB)) == ["10.0.0.7"]  # the batch has been read
+                    assert data(query(worker, WEB)) == ["10.0.0.7"]  # the batch has been read
             modest.bind(("127.0.0.2", 0))
             modest.connect((worker.host, worker.port))
             modest.send(query_packet("modest.example.com", rd=True))
-            eventually(lambda: "modest.example.com." in [name.lower() for name in server.names], PATIENCE_S, "his turn")
+            eventually(
+                lambda: "modest.example.com." in [name.lower() for name in server.names],
+                TIMEOUT_S,
+                "the second client's query",
+            )
 
 
-def test_a_worker_that_is_told_to_go_leaves_no_question_unanswered(workers: Workers) -> None:
+def test_shutdown_responds_to_pending_forwarded_queries(workers: Workers) -> None:
     with upstream(silent) as server:
         worker, _ = workers(server.address)
         with worker.udp() as sock:
-            sock.settimeout(PATIENCE_S)
+            sock.settimeout(TIMEOUT_S)
             sock.send(query_packet(OUTSIDE, rd=True))
-            eventually(lambda: server.packets, PATIENCE_S, "the question to arrive")
+            eventually(lambda: server.packets, TIMEOUT_S, "the question to arrive")
             assert worker.stop() == 0
             assert rcode(dnslib.DNSRecord.parse(sock.recv(512))) == "SERVFAIL"
 
 
-def test_counters_tell_what_became_of_the_questions(workers: Workers) -> None:
+def test_forwarding_metrics(workers: Workers) -> None:
     with upstream(answering(RECORD)) as server:
         worker, node = workers(server.address)
-        ask(worker, OUTSIDE)
-        ask(worker, OUTSIDE)
+        query(worker, OUTSIDE)
+        query(worker, OUTSIDE)
 
-        eventually(lambda: counted(node)["dns_forward_cache_hits_total"] == 1, PATIENCE_S, "the counters")
-        found = counted(node)
-    assert found["dns_forward_questions_total"] == 1
-    assert found["dns_upstream_answers_total"] == 1
-    assert found["dns_upstream_up"] == 1
-    assert found["dns_dropped_total"] == 0
+        eventually(lambda: read_metrics(node)["dns_forward_cache_hits_total"] == 1, TIMEOUT_S, "the counters")
+        samples = read_metrics(node)
+    assert samples["dns_forward_questions_total"] == 1
+    assert samples["dns_upstream_answers_total"] == 1
+    assert samples["dns_upstream_up"] == 1
+    assert samples["dns_dropped_total"] == 0
 
 
 @pytest.mark.parametrize("batched", [True, False])
-@pytest.mark.parametrize(("wildcard", "asked"), [("0.0.0.0", "127.0.0.9"), ("::", "::1")])
-def test_a_late_answer_comes_from_the_address_that_was_asked(
-    tmp_path: Path, wildcard: str, asked: str, batched: bool
+@pytest.mark.parametrize(("wildcard", "address"), [("0.0.0.0", "127.0.0.9"), ("::", "::1")])
+def test_deferred_response_comes_from_queried_address(
+    tmp_path: Path, wildcard: str, address: str, batched: bool
 ) -> None:
     node = FeedNode(tmp_path / "feed")
     with upstream(answering(RECORD)) as server:
@@ -450,8 +454,8 @@ def test_a_late_answer_comes_from_the_address_that_was_asked(
             node.accept()
             node.sync()
             with socket.socket(worker.listener.family, socket.SOCK_DGRAM) as sock:
-                sock.settimeout(PATIENCE_S)
-                sock.connect((asked, worker.port))  # takes nothing from another address
+                sock.settimeout(TIMEOUT_S)
+                sock.connect((address, worker.port))  # a connected socket ignores other addresses
                 sock.send(query_packet(OUTSIDE, rd=True))
                 assert data(dnslib.DNSRecord.parse(sock.recv(512))) == ["192.0.2.7"]
     node.close()

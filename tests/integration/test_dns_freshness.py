@@ -1,4 +1,4 @@
-"""A node with two workers under load, each stopped now and then: no answer is older than what was acknowledged."""
+"""A node with two workers under load, each paused in turn: no response is older than an acknowledged write."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from harness.cluster.nodes import Node
 from harness.fakes.dns_case import query_packet
 
 SERVICES = 4
-WRITES, ANSWERS = 300, 600
-PATIENCE_S = 60.0
-JOLT_S = 0.02  # much less than a worker may be behind before it is replaced
-GONE_EACH = 5  # of the versions of an instance, each so manieth is that it is not there
+WRITES, QUERIES = 300, 600
+TIMEOUT_S = 60.0
+PAUSE_S = 0.02  # far below the lag at which a worker is replaced
+DELETE_EVERY = 5  # every Nth version of an instance is a deletion
 
 
 @pytest.fixture(name="node")
@@ -36,11 +36,11 @@ def _node(tmp_path: Path) -> Iterator[Node]:
 
 
 class History:
-    """The versions of one instance: which was begun last, which was acknowledged last."""
+    """The versions of one instance: the last one started and the last one acknowledged."""
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.begun = self.acknowledged = 0
+        self.started = self.acknowledged = 0
 
     @property
     def name(self) -> str:
@@ -50,77 +50,77 @@ class History:
         return f"10.{self.number}.{version >> 8}.{version & 255}"
 
     def write(self, node: Node) -> bool:
-        """The next version; whether it counts."""
-        self.begun += 1
-        if self.begun % GONE_EACH == 0:
-            answer = node.request("DELETE", f"namespaces/default/services/{self.name}/instances/one")
+        """Write the next version. Return whether it was acknowledged as visible."""
+        self.started += 1
+        if self.started % DELETE_EVERY == 0:
+            response = node.request("DELETE", f"namespaces/default/services/{self.name}/instances/one")
         else:
-            answer = node.register(self.name, "one", self.address(self.begun), ttl=None)
-        assert answer.status in (200, 201, 204)
-        if answer.headers["x-registry-visible"] == "true":  # else a worker was too slow, and is replaced
-            self.acknowledged = self.begun
-        return self.acknowledged == self.begun
+            response = node.register(self.name, "one", self.address(self.started), ttl=None)
+        assert response.status in (200, 201, 204)
+        if response.headers["x-registry-visible"] == "true":  # otherwise a worker was too slow and is being replaced
+            self.acknowledged = self.started
+        return self.acknowledged == self.started
 
-    def ask(self, node: Node) -> bool:
-        """Any version since the one that was acknowledged before the question may be the answer; whether one came."""
+    def check(self, node: Node) -> bool:
+        """Check that DNS returns the last acknowledged version or a later one. Return whether it responded."""
         first = self.acknowledged
         try:
-            answer = node.query(f"{self.name}.default", timeout_s=5)
-        except OSError:  # the worker was replaced before it answered
+            response = node.query(f"{self.name}.default", timeout_s=5)
+        except OSError:  # the worker was replaced before it responded
             return False
-        versions = range(first, self.begun + 1)
-        allowed = {() if version % GONE_EACH == 0 else (self.address(version),) for version in versions}
-        assert tuple(answer.addresses) in allowed, f"{answer}, acknowledged was version {first}"
+        versions = range(first, self.started + 1)
+        allowed = {() if version % DELETE_EVERY == 0 else (self.address(version),) for version in versions}
+        assert tuple(response.addresses) in allowed, f"{response}, but version {first} was acknowledged"
         return True
 
 
-def test_under_load_no_answer_is_older_than_the_last_acknowledged_change(node: Node) -> None:
+def test_responses_under_load_are_never_older_than_acknowledged_writes(node: Node) -> None:
     histories = [History(number) for number in range(SERVICES)]
     for history in histories:
         history.write(node)
-    done = {"written": 0, "asked": 0}
+    done = {"written": 0, "queried": 0}
     lock, failed = threading.Lock(), threading.Event()
-    until = time.monotonic() + PATIENCE_S
+    until = time.monotonic() + TIMEOUT_S
 
-    def wanted() -> bool:
-        more = done["written"] < WRITES or done["asked"] < ANSWERS
+    def should_continue() -> bool:
+        more = done["written"] < WRITES or done["queried"] < QUERIES
         return more and not failed.is_set() and time.monotonic() < until
 
-    def repeat(what: str, step: Callable[[], bool]) -> None:
-        while wanted():
+    def repeat(counter: str, step: Callable[[], bool]) -> None:
+        while should_continue():
             try:
-                counts = step()
+                succeeded = step()
             except BaseException:
                 failed.set()
                 raise
             with lock:
-                done[what] += counts
+                done[counter] += succeeded
 
     def flood() -> None:
         packets = [query_packet(f"{history.name}.default.svc.cluster.local") for history in histories]
         generator = Generator(node.dns_port, packets * 16, 0)
         try:
-            while wanted():
+            while should_continue():
                 generator.run(0.1, lambda: None)
         finally:
             generator.close()
 
-    def jolt() -> None:
-        """Now one worker is behind, now the other: also his answers must not be older."""
-        while wanted():
+    def pause_workers() -> None:
+        """Make each worker lag in turn."""
+        while should_continue():
             for pid in node.worker_processes():
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGSTOP)
-                    time.sleep(JOLT_S)
+                    time.sleep(PAUSE_S)
                     os.kill(pid, signal.SIGCONT)
-                time.sleep(JOLT_S)
+                time.sleep(PAUSE_S)
 
-    draw = random.Random(20261124)
+    rng = random.Random(20261124)
     with ThreadPoolExecutor(SERVICES + 4) as pool:
-        running = [pool.submit(repeat, "written", partial(history.write, node)) for history in histories]
-        running += [pool.submit(repeat, "asked", lambda: draw.choice(histories).ask(node)) for _ in range(2)]
-        running += [pool.submit(flood), pool.submit(jolt)]
-        for one in running:
-            one.result()
+        futures = [pool.submit(repeat, "written", partial(history.write, node)) for history in histories]
+        futures += [pool.submit(repeat, "queried", lambda: rng.choice(histories).check(node)) for _ in range(2)]
+        futures += [pool.submit(flood), pool.submit(pause_workers)]
+        for future in futures:
+            future.result()
     assert done["written"] >= WRITES
-    assert done["asked"] >= ANSWERS
+    assert done["queried"] >= QUERIES

@@ -1,4 +1,4 @@
-"""A real worker behind the node's real side of the feed: registered means resolvable, through a restart of the node."""
+"""A real worker with the real feed server: writes are resolvable when visible, also across a node restart."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ WEB = "web.default.svc.cluster.local"
 
 
 class Node:
-    """Store and hub without Raft: a command is applied as soon as it is given."""
+    """A store and a feed server without Raft. Commands are applied immediately."""
 
     def __init__(self) -> None:
         self.store = Store()
@@ -26,7 +26,7 @@ class Node:
         self.index = 0
 
     def apply(self, command: Register | Deregister | StartHistory) -> int:
-        """Apply and publish; the revision afterwards."""
+        """Apply and publish a command. Return the new revision."""
         self.index += 1
         outcome = self.store.apply(encode(command), Meta(self.index, 1, 1_700_000_000_000 + self.index))
         if outcome.group is not None:
@@ -64,7 +64,7 @@ async def test_every_write_is_resolvable_when_it_is_visible(tmp_path: Path) -> N
         await node.hub.stop()
 
 
-async def test_a_worker_follows_the_node_that_comes_after_the_first(tmp_path: Path) -> None:
+async def test_worker_follows_a_restarted_node(tmp_path: Path) -> None:
     first = Node()
     await first.hub.start(str(tmp_path / "feed"))
     with DnsWorker(tmp_path / "feed") as worker:
@@ -77,7 +77,7 @@ async def test_a_worker_follows_the_node_that_comes_after_the_first(tmp_path: Pa
         assert await first.hub.visible(first.store.revision, 5)
         await first.hub.stop()
 
-        second = Node()  # it replays its log, and is behind the worker at first
+        second = Node()  # replays its log, so it starts behind the worker
         await second.hub.start(str(tmp_path / "feed"))
         second.hub.set_workers([(0, worker.process.pid)])
         second.apply(StartHistory("h1"))
@@ -86,7 +86,7 @@ async def test_a_worker_follows_the_node_that_comes_after_the_first(tmp_path: Pa
         second.hub.set_store(second.store)
         second.hub.publish_state(True, 0)
         await asyncio.sleep(0.2)
-        assert await rcode(worker, f"web-4.{WEB}") == codes.NOERROR, "never below its own revision"
+        assert await rcode(worker, f"web-4.{WEB}") == codes.NOERROR, "the worker must not go back to an older revision"
         for number in range(3, 7):
             second.register(number)
         assert await second.hub.visible(second.store.revision, 5)

@@ -1,4 +1,4 @@
-"""A real node whose clients ask from two networks, made of addresses of loopback: by UDP, TCP and HTTP."""
+"""A real node with clients on two loopback networks, over UDP, TCP and HTTP."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from harness.cluster.nodes import Node, eventually
 
 BLUE, GREEN, ELSEWHERE = "127.1.0.1", "127.2.0.1", "127.3.0.1"
 WEB = "web.default.svc.cluster.local"
-PLACES = [{"address": "10.1.0.7", "network": "blue"}, {"address": "10.2.0.7", "network": "green"}]
+ADDRESSES = [{"address": "10.1.0.7", "network": "blue"}, {"address": "10.2.0.7", "network": "green"}]
 
 
 @pytest.fixture(scope="module")
@@ -22,7 +22,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     node.options = ("--network", "blue=127.1.0.0/16", "--network", "green=127.2.0.0/16")
     try:
         node.start().wait_ready()
-        eventually(lambda: register(node, "web", "w1", PLACES).status == 201, 30, "the level that networks need")
+        eventually(lambda: register(node, "web", "w1", ADDRESSES).status == 201, 30, "the level that networks need")
         yield node
     finally:
         node.close()
@@ -33,7 +33,7 @@ def register(node: Node, service: str, id: str, addresses: object):  # type: ign
     return node.request("PUT", path, {"addresses": addresses, "ports": {"http": 80}, "ttl": None})
 
 
-def ask(node: Node, client: str, name: str = WEB, rtype: str = "A", *, tcp: bool = False) -> dnslib.DNSRecord:
+def query(node: Node, client: str, name: str = WEB, rtype: str = "A", *, tcp: bool = False) -> dnslib.DNSRecord:
     packet = dnslib.DNSRecord.question(name, rtype).pack()
     kind = socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM
     with socket.socket(socket.AF_INET, kind) as sock:
@@ -47,53 +47,51 @@ def ask(node: Node, client: str, name: str = WEB, rtype: str = "A", *, tcp: bool
 
 
 def addresses(message: dnslib.DNSRecord) -> list[str]:
-    return sorted(str(one.rdata) for one in (*message.rr, *message.ar) if one.rtype in (1, 28))
+    return sorted(str(item.rdata) for item in (*message.rr, *message.ar) if item.rtype in (1, 28))
 
 
 @pytest.mark.parametrize("tcp", [False, True])
 @pytest.mark.parametrize(
     ("client", "expected"), [(BLUE, ["10.1.0.7"]), (GREEN, ["10.2.0.7"]), (ELSEWHERE, ["10.1.0.7", "10.2.0.7"])]
 )
-def test_a_client_is_told_the_address_on_the_network_it_asks_from(
-    node: Node, client: str, expected: list[str], tcp: bool
-) -> None:
+def test_client_gets_addresses_on_its_network(node: Node, client: str, expected: list[str], tcp: bool) -> None:
     for _ in range(4):
-        assert addresses(ask(node, client, tcp=tcp)) == expected
-        assert addresses(ask(node, client, f"w1.{WEB}", tcp=tcp)) == expected
-        assert addresses(ask(node, client, f"_http._tcp.{WEB}", "SRV", tcp=tcp)) == expected
-        assert len(ask(node, client, "7.0.2.10.in-addr.arpa", "PTR", tcp=tcp).rr) == 1
+        assert addresses(query(node, client, tcp=tcp)) == expected
+        assert addresses(query(node, client, f"w1.{WEB}", tcp=tcp)) == expected
+        assert addresses(query(node, client, f"_http._tcp.{WEB}", "SRV", tcp=tcp)) == expected
+        assert len(query(node, client, "7.0.2.10.in-addr.arpa", "PTR", tcp=tcp).rr) == 1
 
 
-def test_over_http_one_may_ask_as_somebody_else(node: Node) -> None:
+def test_resolve_api_honors_client_parameter(node: Node) -> None:
     def resolved(query: str) -> list[str]:
-        found = node.request("GET", f"resolve?name={WEB}&type=A{query}").json()["answers"]
-        return sorted(one["data"] for one in found)
+        result = node.request("GET", f"resolve?name={WEB}&type=A{query}").json()["answers"]
+        return sorted(item["data"] for item in result)
 
     assert resolved(f"&client={BLUE}") == ["10.1.0.7"]
     assert resolved(f"&client={GREEN}") == ["10.2.0.7"]
     assert resolved("") == ["10.1.0.7", "10.2.0.7"]
 
 
-def test_a_change_shows_at_once_on_every_network(node: Node) -> None:
+def test_change_is_visible_at_once_on_every_network(node: Node) -> None:
     for number in range(20):
-        places = [PLACES[0], {"address": f"10.2.1.{number}", "network": "green"}]
-        assert register(node, "moving", "m", places).status in (200, 201)
-        assert addresses(ask(node, GREEN, "moving.default.svc.cluster.local")) == [f"10.2.1.{number}"]
-        assert addresses(ask(node, BLUE, "moving.default.svc.cluster.local")) == ["10.1.0.7"]
+        endpoints = [ADDRESSES[0], {"address": f"10.2.1.{number}", "network": "green"}]
+        assert register(node, "moving", "m", endpoints).status in (200, 201)
+        assert addresses(query(node, GREEN, "moving.default.svc.cluster.local")) == [f"10.2.1.{number}"]
+        assert addresses(query(node, BLUE, "moving.default.svc.cluster.local")) == ["10.1.0.7"]
 
 
-def test_a_restart_keeps_the_networks_of_addresses(tmp_path: Path) -> None:
+def test_address_networks_survive_restart(tmp_path: Path) -> None:
     node = Node("n1", tmp_path)
     node.options = ("--network", "blue=127.1.0.0/16")
     try:
         node.start().wait_ready()
-        eventually(lambda: register(node, "web", "w1", PLACES).status == 201, 30, "the level that networks need")
+        eventually(lambda: register(node, "web", "w1", ADDRESSES).status == 201, 30, "the level that networks need")
         node.kill()
         node.restart()
         assert node.request("GET", "namespaces/default/services/web/instances/w1").json()["networks"] == [
             "blue",
             "green",
         ]
-        assert addresses(ask(node, BLUE)) == ["10.1.0.7"]
+        assert addresses(query(node, BLUE)) == ["10.1.0.7"]
     finally:
         node.close()

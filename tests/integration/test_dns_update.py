@@ -1,4 +1,4 @@
-"""A client that speaks DNS only registers and removes an instance: nsupdate against a real node, and who may not."""
+"""Dynamic updates against a real node: nsupdate, access control and replay protection."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def _node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 
 def addresses(node: Node, name: str = HOST) -> list[str]:
     reply = dns.query.udp(dns.message.make_query(name, "A"), node.dns[0], 5, node.dns[1])
-    return sorted(str(one) for rrset in reply.answer for one in rrset)
+    return sorted(str(item) for rrset in reply.answer for item in rrset)
 
 
 @pytest.mark.parametrize("tcp", [False, True], ids=["udp", "tcp"])
@@ -55,14 +55,14 @@ def test_nsupdate_registers_and_removes_an_instance(
     def run(*lines: str) -> str:
         text = "\n".join([f"server {node.dns[0]} {node.dns[1]}", "zone cluster.local", *lines, "send", ""])
         command = [nsupdate, *(["-v"] if tcp else []), "-k", str(node.folder / "writer")]
-        done = subprocess.run(command, input=text, capture_output=True, text=True)
-        return done.stdout + done.stderr
+        process = subprocess.run(command, input=text, capture_output=True, text=True)
+        return process.stdout + process.stderr
 
     port = f"update add _http._tcp.web.default.svc.cluster.local 60 SRV 0 3 8080 {HOST}"
     assert run(f"prereq nxdomain {HOST}", f"update add {HOST} 60 A 10.0.0.7", port) == ""
-    assert addresses(node) == ["10.0.0.7"], "the answer came, so it is resolvable"
-    seen = node.request("GET", "namespaces/default/services/web/instances/web-0").json()
-    assert (seen["ports"], seen["weight"], seen["dns_ttl"], seen["lease"]) == (
+    assert addresses(node) == ["10.0.0.7"], "an acknowledged update must be resolvable"
+    record = node.request("GET", "namespaces/default/services/web/instances/web-0").json()
+    assert (record["ports"], record["weight"], record["dns_ttl"], record["lease"]) == (
         [{"name": "http", "port": 8080, "protocol": "tcp"}], 3, 60, None,
     )  # fmt: skip
     assert "YXDOMAIN" in run(f"prereq nxdomain {HOST}", f"update add {HOST} 60 A 10.0.0.8")
@@ -73,17 +73,17 @@ def test_nsupdate_registers_and_removes_an_instance(
 
 
 def packet(secret: str, *, name: str = "", late_s: int = 0, address: str = "10.0.0.7", delete: bool = False) -> bytes:
-    asked = dns.update.UpdateMessage("cluster.local")
+    request = dns.update.UpdateMessage("cluster.local")
     if delete:
-        asked.delete(f"{HOST}.")
+        request.delete(f"{HOST}.")
     else:
-        asked.add(f"{HOST}.", 5, "A", address)
+        request.add(f"{HOST}.", 5, "A", address)
     key = Key(name or secret, "hmac-sha256", SECRETS[secret])
-    return tsig.sign_request(asked.to_wire(), key, int(time.time()) - late_s)
+    return tsig.sign_request(request.to_wire(), key, int(time.time()) - late_s)
 
 
-def sent(node: Node, message: bytes, tcp: bool) -> tuple[int, int]:
-    """Response code, and the error in the signature of the answer."""
+def exchange(node: Node, message: bytes, tcp: bool) -> tuple[int, int]:
+    """Send a message. Return the RCODE and the TSIG error of the response."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM) as sock:
         sock.settimeout(30)
         sock.connect(node.dns)
@@ -95,7 +95,7 @@ def sent(node: Node, message: bytes, tcp: bool) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize("tcp", [False, True], ids=["udp", "tcp"])
-def test_who_may_not_changes_nothing_on_any_transport(node: Node, tcp: bool) -> None:
+def test_unauthorized_update_changes_nothing(node: Node, tcp: bool) -> None:
     before = node.request("GET", "cluster").json()["revision"]
     plain = dns.update.UpdateMessage("cluster.local")
     plain.add(f"{HOST}.", 5, "A", "10.0.0.7")
@@ -107,34 +107,34 @@ def test_who_may_not_changes_nothing_on_any_transport(node: Node, tcp: bool) -> 
         (packet("writer", late_s=400), (codes.NOTAUTH, tsig.BADTIME)),
     ]
     for message, expected in cases:
-        assert sent(node, message, tcp) == expected
+        assert exchange(node, message, tcp) == expected
     assert addresses(node) == []
     assert node.request("GET", "cluster").json()["revision"] == before
 
 
-def test_a_message_that_is_sent_again_changes_nothing(node: Node) -> None:
-    """What somebody has listened to does not bring back what is gone, though its signature still holds."""
+def test_replayed_update_changes_nothing(node: Node) -> None:
+    """Replaying a captured message does not restore a deleted instance, although its signature is still valid."""
     add, delete = packet("writer"), packet("writer", delete=True)
-    for message, there in ((add, ["10.0.0.7"]), (add, ["10.0.0.7"]), (delete, []), (add, []), (delete, [])):
-        assert sent(node, message, tcp=False) == (codes.NOERROR, 0)
-        assert addresses(node) == there
+    for message, expected in ((add, ["10.0.0.7"]), (add, ["10.0.0.7"]), (delete, []), (add, []), (delete, [])):
+        assert exchange(node, message, tcp=False) == (codes.NOERROR, 0)
+        assert addresses(node) == expected
 
 
-def test_what_was_refused_cannot_be_sent_again_either(node: Node) -> None:
-    asked = dns.update.UpdateMessage("cluster.local")
-    asked.present(f"{HOST}.")
-    asked.add(f"{HOST}.", 5, "A", "10.0.0.66")
-    message = tsig.sign_request(asked.to_wire(), Key("writer", "hmac-sha256", SECRETS["writer"]), int(time.time()))
-    assert sent(node, message, tcp=False)[0] == codes.NXDOMAIN
-    assert sent(node, packet("writer", address="10.0.0.9"), tcp=False)[0] == codes.NOERROR
-    assert sent(node, message, tcp=False)[0] == codes.NXDOMAIN, "the first answer, from memory"
+def test_replayed_rejected_update_stays_rejected(node: Node) -> None:
+    request = dns.update.UpdateMessage("cluster.local")
+    request.present(f"{HOST}.")
+    request.add(f"{HOST}.", 5, "A", "10.0.0.66")
+    message = tsig.sign_request(request.to_wire(), Key("writer", "hmac-sha256", SECRETS["writer"]), int(time.time()))
+    assert exchange(node, message, tcp=False)[0] == codes.NXDOMAIN
+    assert exchange(node, packet("writer", address="10.0.0.9"), tcp=False)[0] == codes.NOERROR
+    assert exchange(node, message, tcp=False)[0] == codes.NXDOMAIN, "expected the stored result"
     assert addresses(node) == ["10.0.0.9"]
-    assert sent(node, packet("writer", delete=True), tcp=False)[0] == codes.NOERROR
+    assert exchange(node, packet("writer", delete=True), tcp=False)[0] == codes.NOERROR
 
 
 @pytest.mark.parametrize("tcp", [False, True], ids=["udp", "tcp"])
-def test_whose_outcome_nobody_knows_is_told_servfail(tmp_path: Path, tcp: bool) -> None:
-    """The node process dies with an update in its hands, and is not there for the next one."""
+def test_update_with_unknown_outcome_gets_servfail(tmp_path: Path, tcp: bool) -> None:
+    """The node process dies while handling one update, and is still down for the next."""
     node = FeedNode(tmp_path / "feed")
     (tmp_path / "writer").write_text(base64.b64encode(SECRETS["writer"]).decode())
     settings: dict[str, object] = {"tsig_keys": {"writer": str(tmp_path / "writer")}, "update_keys": ["writer"]}
@@ -148,9 +148,9 @@ def test_whose_outcome_nobody_knows_is_told_servfail(tmp_path: Path, tcp: bool) 
                 message = packet("writer")
                 sock.sendall(framed(message) if tcp else message)
                 if number == 0:
-                    asked = node.receive(frames.Update)
-                    assert (asked.key, asked.message) == ("writer", tsig.split(message).message)  # type: ignore[union-attr]
-                    node.send(frames.Updated(asked.id, rcode))
+                    frame = node.receive(frames.Update)
+                    assert (frame.key, frame.message) == ("writer", tsig.split(message).message)  # type: ignore[union-attr]
+                    node.send(frames.Updated(frame.id, rcode))
                 elif number == 1:
                     node.receive(frames.Update)
                     node.close()

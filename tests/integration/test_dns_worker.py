@@ -1,4 +1,4 @@
-"""A worker as a real process: what resolvers see of it, how it comes, goes and outlives its node."""
+"""A worker as a real process: startup, serving, shutdown, and the loss of its node."""
 
 from __future__ import annotations
 
@@ -61,17 +61,17 @@ def addresses(worker: DnsWorker, name: str = WEB) -> set[str]:
 
 def dig(worker: DnsWorker, *arguments: str) -> list[str]:
     command = ["dig", f"@{worker.host}", "-p", str(worker.port), "+tries=1", "+time=3", *arguments]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    return ran.stdout.splitlines()
+    process = subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr
+    return process.stdout.splitlines()
 
 
-def test_dig_finds_what_was_registered(worker: DnsWorker, require_tool: Callable[[str, str], str]) -> None:
+def test_dig_resolves_registered_instances(worker: DnsWorker, require_tool: Callable[[str, str], str]) -> None:
     require_tool("dig", "bind9-dnsutils")
-    everybody = {"10.0.0.0", "10.0.0.1", "10.0.0.2"}
+    expected = {"10.0.0.0", "10.0.0.1", "10.0.0.2"}
     for transport in ("+notcp", "+tcp"):
         for edns in ("+edns", "+noedns", "+bufsize=512", "+cookie", "+dnssec", "+nsid"):
-            assert set(dig(worker, transport, edns, "+short", WEB)) == everybody
+            assert set(dig(worker, transport, edns, "+short", WEB)) == expected
     assert sorted(dig(worker, "+short", SRV, "SRV")) == [f"0 1 8080 web-{number}.{WEB}." for number in range(3)]
     assert dig(worker, "+short", "-x", "10.0.0.1") == [f"web-1.{WEB}."]
     assert any("status: NXDOMAIN" in line for line in dig(worker, f"gone.{WEB}"))
@@ -83,7 +83,7 @@ def test_dig_finds_what_was_registered(worker: DnsWorker, require_tool: Callable
     assert not [line for line in dig(worker, WEB) if "malformed" in line.lower() or "extra" in line.lower()]
 
 
-def test_a_change_is_answered_as_soon_as_it_is_acknowledged(node: FeedNode, worker: DnsWorker) -> None:
+def test_change_is_served_once_acknowledged(node: FeedNode, worker: DnsWorker) -> None:
     for revision in range(2, 502, 2):
         number = revision + 1000
         node.change(revision, frames.PutInstance(record(number)))
@@ -93,7 +93,7 @@ def test_a_change_is_answered_as_soon_as_it_is_acknowledged(node: FeedNode, work
         assert addresses(worker) == {"10.0.0.0", "10.0.0.1", "10.0.0.2"}
 
 
-def test_without_batches_it_does_the_same(node: FeedNode) -> None:
+def test_changes_are_served_without_udp_batching(node: FeedNode) -> None:
     with DnsWorker(node.path, settings={"log_level": "warning", "udp_batches": False}) as worker:
         node.accept()
         node.sync(records(3))
@@ -103,17 +103,17 @@ def test_without_batches_it_does_the_same(node: FeedNode) -> None:
             assert len(addresses(worker)) == revision + 2
 
 
-def test_its_port_is_closed_until_it_knows_what_to_answer(node: FeedNode) -> None:
-    """After SERVFAIL some clients give up at once; from a closed port they go on to ask elsewhere, or again."""
+def test_port_is_closed_until_first_sync(node: FeedNode) -> None:
+    """Some clients give up after SERVFAIL, but they retry or fail over if the port is closed."""
     with DnsWorker(node.path) as worker:
-        assert node.accept().bound, "no write counts as visible without it"
+        assert node.accept().bound, "writes must wait for this worker"
         with pytest.raises(ConnectionRefusedError):
             worker.query(query_packet(WEB))
         node.sync(records(1))
         assert addresses(worker) == {"10.0.0.0"}
 
 
-def test_when_the_first_sync_takes_long_it_fails_rather_than_denies(node: FeedNode) -> None:
+def test_slow_first_sync_gives_servfail_not_nxdomain(node: FeedNode) -> None:
     with DnsWorker(node.path) as worker:
         node.accept()
         reply = parsed(worker.query_until(query_packet(WEB, edns=1232), bool))
@@ -123,13 +123,13 @@ def test_when_the_first_sync_takes_long_it_fails_rather_than_denies(node: FeedNo
         assert addresses(worker) == {"10.0.0.0"}
 
 
-def test_a_replacement_joins_the_port_only_when_it_is_in_step(node: FeedNode) -> None:
+def test_replacement_listens_only_once_node_awaits_it(node: FeedNode) -> None:
     with DnsWorker(node.path, join="synced") as worker:
         assert not node.accept().bound
         with pytest.raises(ConnectionRefusedError):
             worker.query(query_packet(WEB))
         node.sync(records(1))
-        # Until the node has read that acknowledgement it may acknowledge a write without this worker.
+        # Until the node has read that acknowledgment, it may acknowledge a write without waiting for this worker.
         node.send(frames.State(leader=True, stale_ms=0, revision=1))
         node.change(2, frames.PutInstance(record(1)))
         with pytest.raises(ConnectionRefusedError):
@@ -142,66 +142,64 @@ def test_a_replacement_joins_the_port_only_when_it_is_in_step(node: FeedNode) ->
             assert len(parsed(read_framed(sock)).rr) == 2
 
 
-def test_it_answers_on_when_the_node_process_dies_and_says_stale_after_two_seconds(
-    node: FeedNode, worker: DnsWorker
-) -> None:
+def test_worker_keeps_serving_and_reports_stale_when_node_dies(node: FeedNode, worker: DnsWorker) -> None:
     node.close()
-    asked = query_packet(WEB, edns=1232)
-    begun = time.monotonic()
-    assert parsed(worker.query(asked)).ar[0].rdata == []
-    reply = parsed(worker.query_until(asked, lambda data: bool(parsed(data).ar[0].rdata)))
-    assert 1.0 < time.monotonic() - begun < 20.0
+    packet = query_packet(WEB, edns=1232)
+    started = time.monotonic()
+    assert parsed(worker.query(packet)).ar[0].rdata == []
+    reply = parsed(worker.query_until(packet, lambda data: bool(parsed(data).ar[0].rdata)))
+    assert 1.0 < time.monotonic() - started < 20.0
     assert reply.ar[0].rdata[0].data == codes.EDE_STALE.to_bytes(2, "big")
     assert len(reply.rr) == 3
-    again = FeedNode(node.path)
-    hello = again.accept()
+    restarted = FeedNode(node.path)
+    hello = restarted.accept()
     assert (hello.history, hello.revision, hello.bound) == ("h1", 1, True)
-    again.send(frames.State(leader=True, stale_ms=0), frames.Resume("h1", 1))
-    assert again.receive(frames.Ack).revision == 1
-    assert parsed(worker.query(asked)).ar[0].rdata == []
-    again.change(2, frames.PutInstance(record(7)))
+    restarted.send(frames.State(leader=True, stale_ms=0), frames.Resume("h1", 1))
+    assert restarted.receive(frames.Ack).revision == 1
+    assert parsed(worker.query(packet)).ar[0].rdata == []
+    restarted.change(2, frames.PutInstance(record(7)))
     assert "10.0.0.7" in addresses(worker)
-    again.close()
+    restarted.close()
 
 
-def test_a_big_view_does_not_keep_questions_waiting(node: FeedNode, worker: DnsWorker) -> None:
-    """While 30,000 instances arrive, the slowest answer takes a fraction of the time that applying them does."""
+def test_large_full_sync_does_not_block_queries(node: FeedNode, worker: DnsWorker) -> None:
+    """While 30,000 instances are applied, the slowest response takes only a fraction of that time."""
     waits = []
 
-    def ask() -> None:
-        """No longer than the worker computed meanwhile: for the rest the machine ran others."""
+    def measure() -> None:
+        """Record one latency, capped at the worker's CPU time so that other load on the machine does not count."""
         with contextlib.closing(Probe(worker.port, [query_packet(WEB)])) as probe:
             used, end = on_cpu_s([worker.process.pid]), time.monotonic() + 5
             probe.send()
             while probe.lost:
-                assert time.monotonic() < end, "no answer"
+                assert time.monotonic() < end, "no response"
                 time.sleep(0.001)
                 probe.receive()
             waits.append(min(probe.times[0], on_cpu_s([worker.process.pid]) - used))
 
     for frame in frames.full_view(frames.Begin("h1", 50, 50), records(30_000), ()):
         node.send_bytes(frame)
-        ask()
+        measure()
     while not node.has_acknowledged(50):
-        ask()
+        measure()
     assert max(waits) < 0.2
     assert len(addresses(worker)) == 73
 
 
 def test_stale_gauge_is_reported_as_soon_as_it_changes(node: FeedNode, worker: DnsWorker) -> None:
-    """A gauge that waited for the periodic report made `status` fail on a cluster that was ready."""
+    """`discovery status` reads this gauge, and would fail on a ready cluster if it lagged."""
     node.send(frames.State(leader=False, stale_ms=60_000))
     while frames.Sample("dns_stale", (), 1) not in node.receive(frames.Stats).samples:
         pass
     node.send(frames.State(leader=True, stale_ms=0))
     worker.query_until(query_packet(WEB, edns=1232), lambda data: not parsed(data).ar[0].rdata)
-    worker.query(query_packet(WEB))  # the turn that cleared the mark has ended
+    worker.query(query_packet(WEB))  # the loop iteration that cleared the flag has now ended
     worker.process.kill()
     while frames.Sample("dns_stale", (), 0) not in node.receive(frames.Stats).samples:
         pass
 
 
-def test_counters_come_once_a_second(node: FeedNode, worker: DnsWorker) -> None:
+def test_metrics_are_reported_periodically(node: FeedNode, worker: DnsWorker) -> None:
     for _ in range(10):
         worker.query(query_packet(WEB))
     worker.query(query_packet("example.com"))
@@ -210,16 +208,16 @@ def test_counters_come_once_a_second(node: FeedNode, worker: DnsWorker) -> None:
         stats = node.receive(frames.Stats).samples
         return {(sample.name, *(text for pair in sample.labels for text in pair)): sample.value for sample in stats}
 
-    found = samples()
-    while found["dns_queries_total",] < 11:
-        found = samples()
-    assert found["dns_responses_total", "rcode", "NOERROR"] == 10
-    assert found["dns_responses_total", "rcode", "REFUSED"] == 1
-    assert found["dns_cache_hits_total",] == 8, "one to learn its shape, one to deal every rotation"
-    assert found["dns_revision",] == 1
+    metrics = samples()
+    while metrics["dns_queries_total",] < 11:
+        metrics = samples()
+    assert metrics["dns_responses_total", "rcode", "NOERROR"] == 10
+    assert metrics["dns_responses_total", "rcode", "REFUSED"] == 1
+    assert metrics["dns_cache_hits_total",] == 8, "one miss creates the template, one fills the cache"
+    assert metrics["dns_revision",] == 1
 
 
-def test_sigterm_ends_it_after_what_has_arrived_was_answered(worker: DnsWorker) -> None:
+def test_sigterm_responds_to_queued_queries_then_exits(worker: DnsWorker) -> None:
     socks = [worker.udp() for _ in range(50)]
     os.kill(worker.process.pid, signal.SIGSTOP)
     for number, sock in enumerate(socks):
@@ -233,7 +231,7 @@ def test_sigterm_ends_it_after_what_has_arrived_was_answered(worker: DnsWorker) 
         sock.close()
 
 
-def test_ctrl_c_is_the_supervisors_affair(worker: DnsWorker) -> None:
+def test_sigint_is_ignored(worker: DnsWorker) -> None:
     worker.process.send_signal(signal.SIGINT)
     assert addresses(worker) == {"10.0.0.0", "10.0.0.1", "10.0.0.2"}
     assert worker.stop() == 0
@@ -247,7 +245,7 @@ signal.pause()
 """
 
 
-def test_it_dies_with_its_parent_however_that_dies(node: FeedNode) -> None:
+def test_worker_exits_when_parent_is_killed(node: FeedNode) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
@@ -259,12 +257,12 @@ def test_it_dies_with_its_parent_however_that_dies(node: FeedNode) -> None:
         assert node.accept().pid == pid
         parent.kill()
     end = time.monotonic() + 5
-    while _lives(pid):
+    while _is_alive(pid):
         assert time.monotonic() < end, "the worker outlived its parent"
         time.sleep(0.01)
 
 
-def _lives(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except FileNotFoundError:
@@ -292,11 +290,11 @@ def test_workers_share_a_port(node: FeedNode, tmp_path: Path) -> None:
     other.close()
 
 
-def test_who_asks_at_loopback_is_limited_once_loopback_is_no_longer_exempt(node: FeedNode) -> None:
-    """A client that may ask as he likes by default, and the same when the networks that may are named without his."""
-    told: dict[str, object] = {"log_level": "warning", "rate_limit": 20, "rate_slip": 0}
+def test_loopback_is_rate_limited_unless_exempt(node: FeedNode) -> None:
+    """The same client is unlimited if ``rate_exempt`` includes loopback, and limited if it does not."""
+    settings: dict[str, object] = {"log_level": "warning", "rate_limit": 20, "rate_slip": 0}
     for exempt, fewest, most in ((["127.0.0.0/8"], 200, 200), (["10.0.0.0/8"], 20, 150)):
-        with DnsWorker(node.path, settings={**told, "rate_exempt": exempt}) as worker:
+        with DnsWorker(node.path, settings={**settings, "rate_exempt": exempt}) as worker:
             node.accept()
             node.sync(records(3))
             with worker.udp() as sock:
@@ -318,20 +316,20 @@ def test_ipv6(node: FeedNode) -> None:
         assert addresses(worker) == {"10.0.0.0", "10.0.0.1"}
 
 
-@pytest.mark.parametrize(("wildcard", "asked"), [("0.0.0.0", "127.0.0.5"), ("0.0.0.0", "127.0.0.1"), ("::", "::1")])
-def test_an_answer_comes_from_the_address_that_was_asked(node: FeedNode, wildcard: str, asked: str) -> None:
-    """A connected socket takes answers only from the address it asked."""
+@pytest.mark.parametrize(("wildcard", "address"), [("0.0.0.0", "127.0.0.5"), ("0.0.0.0", "127.0.0.1"), ("::", "::1")])
+def test_wildcard_response_comes_from_queried_address(node: FeedNode, wildcard: str, address: str) -> None:
+    """A connected socket accepts responses only from the address that it sent to."""
     with DnsWorker(node.path, host=wildcard) as worker:
         node.accept()
         node.sync(records(2))
-        worker.host = asked
+        worker.host = address
         assert addresses(worker) == {"10.0.0.0", "10.0.0.1"}
         with worker.tcp() as sock:
             sock.sendall(framed(query_packet(WEB)))
             assert len(parsed(read_framed(sock)).rr) == 2
 
 
-def test_random_packets_leave_it_unmoved(node: FeedNode, worker: DnsWorker) -> None:
+def test_random_packets_do_not_crash_worker(node: FeedNode, worker: DnsWorker) -> None:
     rng = random.Random(3)
     with worker.udp() as sock:
         sock.setblocking(False)
@@ -340,14 +338,14 @@ def test_random_packets_leave_it_unmoved(node: FeedNode, worker: DnsWorker) -> N
             data = rng.randbytes(rng.randrange(60)) if number % 3 else seed[: rng.randrange(len(seed))]
             try:
                 sock.send(data)
-            except OSError:  # its buffer is full, or an empty datagram
+            except OSError:  # the send buffer is full, or the datagram is empty
                 continue
             if number % 64 == 0:
                 assert addresses(worker) == {"10.0.0.0", "10.0.0.1", "10.0.0.2"}
     assert worker.process.poll() is None
 
 
-def test_a_datagram_longer_than_any_question_is_dropped_not_cut(worker: DnsWorker) -> None:
+def test_oversized_datagram_is_dropped(worker: DnsWorker) -> None:
     with worker.udp() as sock:
         sock.settimeout(0.2)
         sock.send(query_packet(WEB) + b"\0" * 5000)
@@ -356,8 +354,8 @@ def test_a_datagram_longer_than_any_question_is_dropped_not_cut(worker: DnsWorke
     assert len(addresses(worker)) == 3
 
 
-def test_an_answer_that_cannot_be_sent_costs_nobody_else_his(worker: DnsWorker) -> None:
-    """A raw packet whose source port is 0 cannot be answered; the batch that holds it must go on."""
+def test_send_failure_does_not_affect_rest_of_batch(worker: DnsWorker) -> None:
+    """A query from source port 0 cannot get a response. The other responses of its batch must still be sent."""
     try:
         raw = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_UDP)
     except PermissionError:
@@ -375,8 +373,8 @@ def test_an_answer_that_cannot_be_sent_costs_nobody_else_his(worker: DnsWorker) 
             assert len(parsed(sock.recv(4096)).rr) == 3
 
 
-def test_the_receive_buffer_holds_thousands_of_questions(worker: DnsWorker) -> None:
-    """The default of 212,992 bytes holds 256; a worker that is busy for a moment must not lose the rest."""
+def test_receive_buffer_holds_thousands_of_queries(worker: DnsWorker) -> None:
+    """The default of 212,992 bytes holds 256 queries. A worker that is briefly busy must not lose the rest."""
     os.kill(worker.process.pid, signal.SIGSTOP)
     with worker.udp() as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 * 1024 * 1024)

@@ -28,8 +28,8 @@ class Upstream:
         senders: the source addresses of the UDP queries.
     """
 
-    def __init__(self, behave: Behavior, host: str = "127.0.0.1", port: int = 0) -> None:
-        self.behavior = behave
+    def __init__(self, behavior: Behavior, host: str = "127.0.0.1", port: int = 0) -> None:
+        self.behavior = behavior
         self.names: list[str] = []
         self.packets: list[bytes] = []
         self.senders: list[Sender] = []
@@ -114,9 +114,9 @@ def _sockets(host: str, port: int) -> tuple[socket.socket, socket.socket]:
 
 
 @contextlib.contextmanager
-def upstream(behave: Behavior, host: str = "127.0.0.1", port: int = 0) -> Iterator[Upstream]:
+def upstream(behavior: Behavior, host: str = "127.0.0.1", port: int = 0) -> Iterator[Upstream]:
     """Run an :class:`Upstream` for the duration of the context."""
-    server = Upstream(behave, host, port)
+    server = Upstream(behavior, host, port)
     try:
         yield server
     finally:
@@ -147,12 +147,12 @@ def reply_to(packet: bytes, *records: str, rcode: str = "NOERROR", authority: st
 def answering(*records: str, **fields: Any) -> Behavior:
     """Return a behavior that responds to every query with the same records."""
 
-    def behave(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
+    def behavior(server: Upstream, packet: bytes, tcp: bool) -> list[bytes]:
         return [bytes(reply_to(packet, *records, **fields).pack())]
 
-    return behave
+    return behavior
 
 
-def silent(server: Upstream, packet: bytes, stream: bool) -> list[bytes]:
+def silent(server: Upstream, packet: bytes, tcp: bool) -> list[bytes]:
     """Ignore every query."""
     return []

@@ -1,8 +1,7 @@
-"""Packets bred from a kept corpus: whatever comes, the server answers as it should, and every way says the same.
+"""Mutation fuzzing of the responder: every packet gets a valid response or none, and all paths agree.
 
-A fuzzer in plain Python. What leads to an answer of a new kind (response code, flags, counts, the way it was made) is
-bred from in turn, so that it finds its way past the first checks. Meanwhile the catalogue changes. What once went
-wrong is kept in ``packets.txt``.
+A packet that produces a new kind of response (RCODE, flags, counts, code path) joins the corpus, which lets the fuzzer
+get past the first checks. The catalog changes during the run. The seed corpus is ``packets.txt``.
 """
 
 from __future__ import annotations
@@ -30,103 +29,103 @@ NAMES = [
     b"\3vip\7default\3svc" + ZONE, b"\5alias\7default\3svc" + ZONE, b"\2ns\3dns" + ZONE, ZONE, b"\5local\0", b"\0",
     b"\0011\0010\0010\00210\7in-addr\4arpa\0", b"\7version\4bind\0", b"\3www\7example\3com\0", b"\4nope" + ZONE,
 ]  # fmt: skip
-KEPT_MAX = 3000
-PARSED_EACH = 20  # of answers of kinds that were seen before, one in so many is read by the two libraries
-CHANGED_EACH = 50  # packets between two changes of the catalogue
+CORPUS_MAX = 3000
+PARSE_EVERY = 20  # responses of known kinds are parsed by dnspython and dnslib only this often
+CHANGE_EVERY = 50  # packets between catalog changes
 CLIENT = ("192.0.2.1", 53)
 Kind = tuple[object, ...]
 
 
-class Breeder:
-    """Packets made from kept ones, by one to four changes."""
+class Mutator:
+    """Generates packets by applying one to four mutations to a corpus entry."""
 
     def __init__(self, seed: int) -> None:
-        self.draw = random.Random(seed)
+        self.rng = random.Random(seed)
         lines = Path(__file__).with_name("packets.txt").read_text().splitlines()
-        self.kept = [bytes.fromhex(text) for line in lines if (text := line.partition("#")[0].strip())]
+        self.corpus = [bytes.fromhex(text) for line in lines if (text := line.partition("#")[0].strip())]
         self.seen: set[Kind] = set()
 
     def packet(self) -> bytes:
-        data = bytearray(self.draw.choice(self.kept))
-        for _ in range(self.draw.randint(1, 4)):
-            self.draw.choice(CHANGES)(self, data)
+        data = bytearray(self.rng.choice(self.corpus))
+        for _ in range(self.rng.randint(1, 4)):
+            self.rng.choice(MUTATIONS)(self, data)
         return bytes(data[:4096])
 
-    def learn(self, packet: bytes, kind: Kind) -> bool:
-        """Keep a packet whose answer is of a new kind; whether it is."""
+    def record_result(self, packet: bytes, kind: Kind) -> bool:
+        """Add a packet to the corpus if its response is of a new kind. Return whether it is."""
         if kind in self.seen:
             return False
         self.seen.add(kind)
-        if len(self.kept) < KEPT_MAX:
-            self.kept.append(packet)
+        if len(self.corpus) < CORPUS_MAX:
+            self.corpus.append(packet)
         return True
 
     def byte(self, data: bytearray) -> None:
         if data:
-            data[self.draw.randrange(len(data))] = self.draw.randrange(256)
+            data[self.rng.randrange(len(data))] = self.rng.randrange(256)
 
     def bit(self, data: bytearray) -> None:
         if data:
-            data[self.draw.randrange(len(data))] ^= 1 << self.draw.randrange(8)
+            data[self.rng.randrange(len(data))] ^= 1 << self.rng.randrange(8)
 
     def cut(self, data: bytearray) -> None:
-        at = self.draw.randrange(len(data) + 1)
-        del data[at : at + self.draw.randint(1, 6)]
+        index = self.rng.randrange(len(data) + 1)
+        del data[index : index + self.rng.randint(1, 6)]
 
     def insert(self, data: bytearray) -> None:
-        at = self.draw.randrange(len(data) + 1)
-        data[at:at] = self.draw.randbytes(self.draw.randint(1, 6))
+        index = self.rng.randrange(len(data) + 1)
+        data[index:index] = self.rng.randbytes(self.rng.randint(1, 6))
 
     def splice(self, data: bytearray) -> None:
-        other = self.draw.choice(self.kept)
-        data[self.draw.randrange(len(data) + 1) :] = other[self.draw.randrange(len(other) + 1) :]
+        other = self.rng.choice(self.corpus)
+        data[self.rng.randrange(len(data) + 1) :] = other[self.rng.randrange(len(other) + 1) :]
 
     def header(self, data: bytearray) -> None:
-        """A flag word or a count of another packet's taste."""
+        """Replace the flags or a count with an interesting value."""
         if len(data) >= 12:
-            at = self.draw.choice([2, 4, 6, 8, 10])
-            values = [0, 1, 2, 0xFFFF] if at > 2 else [0, 0x100, 0x120, 0x130, 0x8000, 0x2800, 0x2000, 0x40, 0x7FFF]
-            data[at : at + 2] = struct.pack("!H", self.draw.choice(values))
+            index = self.rng.choice([2, 4, 6, 8, 10])
+            values = [0, 1, 2, 0xFFFF] if index > 2 else [0, 0x100, 0x120, 0x130, 0x8000, 0x2800, 0x2000, 0x40, 0x7FFF]
+            data[index : index + 2] = struct.pack("!H", self.rng.choice(values))
 
     def question(self, data: bytearray) -> None:
-        """A name that means something, a type and a class, with an OPT record or none; in any letter case."""
-        name = self.draw.choice(NAMES)
-        if self.draw.random() < 0.3:
-            name = bytes(b ^ 0x20 if 97 <= b <= 122 and self.draw.random() < 0.5 else b for b in name)
-        if self.draw.random() < 0.2:
-            label = self.draw.randbytes(self.draw.randint(1, 63))
+        """Replace the packet with a valid query for an interesting name, sometimes with random case or OPT."""
+        name = self.rng.choice(NAMES)
+        if self.rng.random() < 0.3:
+            name = bytes(b ^ 0x20 if 97 <= b <= 122 and self.rng.random() < 0.5 else b for b in name)
+        if self.rng.random() < 0.2:
+            label = self.rng.randbytes(self.rng.randint(1, 63))
             name = bytes((len(label),)) + label + name
         rtype, rclass = (
-            self.draw.choice([*codes.TYPE_TEXT, 41, 250, 251, 252, 65000]),
-            self.draw.choice([1] * 9 + [3, 255]),
+            self.rng.choice([*codes.TYPE_TEXT, 41, 250, 251, 252, 65000]),
+            self.rng.choice([1] * 9 + [3, 255]),
         )
-        flags = self.draw.choice([0, 0x100, 0x120, 0x110])
-        data[:] = struct.pack("!HHHHHH", self.draw.randrange(65536), flags, 1, 0, 0, 0) + name
+        flags = self.rng.choice([0, 0x100, 0x120, 0x110])
+        data[:] = struct.pack("!HHHHHH", self.rng.randrange(65536), flags, 1, 0, 0, 0) + name
         data += struct.pack("!HH", rtype, rclass)
-        if self.draw.random() < 0.5:
+        if self.rng.random() < 0.5:
             self.opt(data)
 
     def opt(self, data: bytearray) -> None:
-        """One more record: an OPT with options that are known or not, of the right length or not."""
+        """Append an OPT record with known and unknown options of valid and invalid lengths."""
         if len(data) < 12:
             return
         options = b""
-        for _ in range(self.draw.choice([0, 0, 0, 1, 1, 3])):
-            code, size = self.draw.choice([3, 8, 10, 11, 12, 15, 65001]), self.draw.choice([0, 2, 8, 8, 16, 24, 40])
-            options += struct.pack("!HH", code, size) + self.draw.randbytes(size)
-        size = self.draw.choice([0, 512, 1232, 4096, 0x4141, 65535, self.draw.randrange(65536)])
-        ttl = self.draw.choice([0, 0, 0, 0x8000, 0x10000, 0x4000, 1 << 24])
+        for _ in range(self.rng.choice([0, 0, 0, 1, 1, 3])):
+            code, size = self.rng.choice([3, 8, 10, 11, 12, 15, 65001]), self.rng.choice([0, 2, 8, 8, 16, 24, 40])
+            options += struct.pack("!HH", code, size) + self.rng.randbytes(size)
+        size = self.rng.choice([0, 512, 1232, 4096, 0x4141, 65535, self.rng.randrange(65536)])
+        ttl = self.rng.choice([0, 0, 0, 0x8000, 0x10000, 0x4000, 1 << 24])
         data += b"\0" + struct.pack("!HHIH", 41, size, ttl, len(options)) + options
         data[10:12] = struct.pack("!H", (int.from_bytes(data[10:12], "big") + 1) & 0xFFFF)
 
 
-CHANGES = [
-    Breeder.byte, Breeder.bit, Breeder.cut, Breeder.insert, Breeder.splice, Breeder.header, Breeder.opt,
-    Breeder.question, Breeder.question,
+MUTATIONS = [
+    Mutator.byte, Mutator.bit, Mutator.cut, Mutator.insert, Mutator.splice, Mutator.header, Mutator.opt,
+    Mutator.question, Mutator.question,
 ]  # fmt: skip
 
 
-def catalogue() -> Registry:
+def sample_registry() -> Registry:
     registry = Registry().put(
         *(instance("web", f"w{n}", f"10.0.0.{n}", ports={"http": 80, "dns/udp": 53}) for n in range(1, 4)),
         instance("web", "both", "10.0.0.9", "fd00::9", ports={"https": 443}, hostname="same", dns_ttl=2),
@@ -137,11 +136,11 @@ def catalogue() -> Registry:
     return registry
 
 
-class Bench:
-    """The same catalogue behind three servers: one that keeps answers, one that keeps none, one without fast ways."""
+class Rig:
+    """Three responders with the same catalog: one with all paths, one without the cache, one with neither."""
 
     def __init__(self) -> None:
-        registry, settings = catalogue(), Settings(node="n1")
+        registry, settings = sample_registry(), Settings(node="n1")
         self.cached, self.fast, self.slow = (responder(registry, settings) for _ in range(3))
         self.fast._cache.put = lambda *rest: None  # type: ignore[method-assign]
         self.fast._cache.put_all = lambda *rest: None  # type: ignore[method-assign]
@@ -149,7 +148,7 @@ class Bench:
         self.all = (self.cached, self.fast, self.slow)
 
     def change(self, number: int) -> None:
-        """One instance comes, moves or goes, in every catalogue."""
+        """Add, move or remove one instance in every catalog."""
         for server in self.all:
             zone = server.catalog
             assert isinstance(zone, Zone)
@@ -162,64 +161,64 @@ class Bench:
                     instance("web", f"w{number % 5}", f"10.0.1.{number % 250}", ports={"http": 80}, hostname=host)
                 )
 
-    def ask(self, packet: bytes) -> tuple[bytes | None, Kind]:
-        """The answer, the same from all, and of which kind it is."""
+    def query(self, packet: bytes) -> tuple[bytes | None, Kind]:
+        """Assert that all responders agree. Return the response and its kind."""
         before = (self.fast.general_queries, self.fast._fast_path.nxdomain_count, self.fast._fast_path.noerror_count)
-        fast, slow, cached = (asked(server, packet, quick=server is not self.slow) for server in self.all_in_turn())
-        assert fast == slow, f"the fast ways say {fast!r}, the general way {slow!r}"
+        fast, slow, cached = (send(server, packet, all_paths=server is not self.slow) for server in self.responders())
+        assert fast == slow, f"fast path: {fast!r}, general path: {slow!r}"
         assert (cached is None) == (fast is None)
         if fast is None or cached is None:
             return None, (None, len(packet) < 12)
-        same = 8 if is_whole(fast) else 4  # up to the number of answers, or to the flags
-        assert cached[:same] == fast[:same], f"kept is {cached!r}, made now {fast!r}"
+        compared = 8 if is_complete(fast) else 4  # compare through ANCOUNT, or only the flags
+        assert cached[:compared] == fast[:compared], f"cached: {cached!r}, uncached: {fast!r}"
         after = (self.fast.general_queries, self.fast._fast_path.nxdomain_count, self.fast._fast_path.noerror_count)
-        way = tuple(a - b for a, b in zip(after, before, strict=True))
-        return fast, (fast[2:4], fast[4:12], len(fast) // 100, way)
+        path = tuple(a - b for a, b in zip(after, before, strict=True))
+        return fast, (fast[2:4], fast[4:12], len(fast) // 100, path)
 
-    def all_in_turn(self) -> tuple[Responder, Responder, Responder]:
+    def responders(self) -> tuple[Responder, Responder, Responder]:
         return self.fast, self.slow, self.cached
 
-    def same(self, packet: bytes, reply: bytes) -> None:
-        """What is kept holds the records made now, but for sets that do not fit: each answer is another part."""
-        if not is_whole(reply):
+    def check_cached(self, packet: bytes, reply: bytes) -> None:
+        """Assert that the cached response has the same records, unless each response holds a different subset."""
+        if not is_complete(reply):
             return
-        kept = asked(self.cached, packet, quick=True)
-        assert records(kept) == records(reply)
+        cached = send(self.cached, packet, all_paths=True)
+        assert records(cached) == records(reply)
 
 
-def is_whole(reply: bytes) -> bool:
-    """Whether the answer is not a part of a larger set."""
+def is_complete(reply: bytes) -> bool:
+    """Return whether the response holds the complete RRset."""
     return not reply[2] & 2 and int.from_bytes(reply[6:8], "big") < limits.DNS_ANSWERS_DEFAULT
 
 
 def records(reply: bytes | None) -> object:
-    """Response code, answer and authority; ADDITIONAL may have found no room, in one order or the other."""
+    """Return the RCODE, answer and authority. The additional section may depend on the rotation."""
     rcode, answer, authority, _ = content(reply)
     return rcode, answer, authority
 
 
-def asked(server: Responder, packet: bytes, *, quick: bool) -> bytes | None:
-    if quick:
+def send(server: Responder, packet: bytes, *, all_paths: bool) -> bytes | None:
+    if all_paths:
         return next((reply for reply, _ in server.serve([(packet, CLIENT)])), None)
-    server.serve([])  # whose cookies: the same client's
+    server.serve([])  # resets the client-address function, so that cookies match
     server._sender = CLIENT
     return server._general_path_guarded(packet)
 
 
-def judge(packet: bytes, reply: bytes | None) -> None:
-    """What holds of every answer, whatever was asked."""
+def check_invariants(packet: bytes, reply: bytes | None) -> None:
+    """Assert the invariants of every response."""
     is_question = len(packet) >= 12 and not packet[2] & 0x80
-    assert (reply is not None) == is_question, "a question is answered, nothing else ever"
+    assert (reply is not None) == is_question, "exactly the queries must get a response"
     if reply is None:
         return
     assert reply[:2] == packet[:2]
-    assert reply[2] & 0xF9 == packet[2] & 0x79 | 0x80, "a response, opcode and RD as asked"
+    assert reply[2] & 0xF9 == packet[2] & 0x79 | 0x80, "QR must be set, and opcode and RD copied"
     assert reply[3] & 0xE0 == 0, "no RA, no Z, no AD"
     assert len(reply) <= 1232
 
 
-def read_by_others(reply: bytes) -> bool:
-    """dnspython and dnslib read the whole of it; whether dnslib can: labels it takes for UTF-8."""
+def parse_with_libraries(reply: bytes) -> bool:
+    """Parse a response with dnspython and dnslib. Return false if a label is not UTF-8, which dnslib rejects."""
     message = dns.message.from_wire(reply)
     labels = [label for question in message.question for label in question.name.labels]
     try:
@@ -230,31 +229,31 @@ def read_by_others(reply: bytes) -> bool:
     return True
 
 
-def fuzz(packets: int, seed: int) -> Breeder:
-    bench, breeder = Bench(), Breeder(seed)
+def fuzz(packets: int, seed: int) -> Mutator:
+    rig, mutator = Rig(), Mutator(seed)
     for number in range(packets):
-        if number % CHANGED_EACH == 0:
-            bench.change(number // CHANGED_EACH)
-        packet = breeder.packet()
+        if number % CHANGE_EVERY == 0:
+            rig.change(number // CHANGE_EVERY)
+        packet = mutator.packet()
         try:
-            reply, kind = bench.ask(packet)
-            judge(packet, reply)
-            is_new = breeder.learn(packet, kind)
-            if reply is not None and (is_new or number % PARSED_EACH == 0) and read_by_others(reply):
-                bench.same(packet, reply)
+            reply, kind = rig.query(packet)
+            check_invariants(packet, reply)
+            is_new = mutator.record_result(packet, kind)
+            if reply is not None and (is_new or number % PARSE_EVERY == 0) and parse_with_libraries(reply):
+                rig.check_cached(packet, reply)
         except Exception as error:
             raise AssertionError(f"seed {seed}, packet {number}: {packet.hex()}") from error
-    assert not any(server.errors for server in bench.all)
-    return breeder
+    assert not any(server.errors for server in rig.all)
+    return mutator
 
 
-def test_bred_packets_get_the_same_answer_every_way_and_others_can_read_it() -> None:
-    breeder = fuzz(6000, seed=20261124)
-    assert len(breeder.seen) > 100, "it finds its way past the first checks"
+def test_fuzzed_packets_get_same_valid_response_on_all_paths() -> None:
+    mutator = fuzz(6000, seed=20261124)
+    assert len(mutator.seen) > 100, "the fuzzer must get past the first checks"
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)  # 85 s on a quiet machine
-def test_a_million_bred_packets_get_the_same_answer_every_way() -> None:
+def test_million_fuzzed_packets_get_same_response_on_all_paths() -> None:
     for seed in range(10):
         fuzz(100_000, seed)

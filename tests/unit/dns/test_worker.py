@@ -1,4 +1,4 @@
-"""What a worker is made of, and what it costs."""
+"""A worker's imports, its command line, and the CPU cost of a change."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_a_worker_imports_neither_raft_nor_store_nor_http() -> None:
     assert [name for name in loaded for banned in FORBIDDEN if name == banned or name.startswith(banned + ".")] == []
 
 
-def test_the_command_line() -> None:
+def test_command_line_is_parsed() -> None:
     ports = ["--listen", "127.0.0.1:53", "--tcp-fd", "7", "--listen", "[::1]:54", "--tcp-fd", "8"]
     others = ["--index", "1", "--feed", "/run/f", "--zone", "cluster.local", "--settings", "{}", "--join", "synced"]
     options = worker.parse([*ports, *others])
@@ -42,36 +42,36 @@ def test_the_command_line() -> None:
 
 
 @pytest.mark.parametrize("arguments", [[], ["--index", "x"], ["--join", "later"]])
-def test_a_wrong_command_line_exits_with_2(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_command_line_exits_with_2(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         worker.parse(arguments)
     assert ended.value.code == 2
     capsys.readouterr()
 
 
-def test_a_change_costs_a_worker_a_few_microseconds() -> None:
-    """The design's budget is 5 us; the bound here leaves room for a loaded machine and for coverage."""
+def test_change_takes_microseconds() -> None:
+    """A change takes about 5 us. The bound allows for a loaded machine and for coverage measurement."""
     zone = Zone(Origin("cluster.local", Settings()))
     specs = [instance(f"s{n // 50}", f"web-{n}", f"10.0.{n >> 8}.{n & 255}", ports={"http": 80}) for n in range(5000)]
     best = 1e9
     for _ in range(3):
-        begun = time.process_time()
+        started = time.process_time()
         for spec in specs:
             zone.put_instance(spec)
         for spec in specs:
             zone.drop_instance("default", spec.service, spec.id)
-        best = min(best, (time.process_time() - begun) / (2 * len(specs)) * 1e6)
-    print(f"{best:.1f} us of CPU a change")
+        best = min(best, (time.process_time() - started) / (2 * len(specs)) * 1e6)
+    print(f"{best:.1f} us of CPU per change")
     assert best < 40
 
 
-def test_a_change_costs_the_same_in_a_service_of_ten_thousand() -> None:
+def test_change_cost_is_independent_of_service_size() -> None:
     zone = Zone(Origin("cluster.local", Settings()))
     for number in range(10_000):
         zone.put_instance(instance("web", f"w{number}", f"10.0.{number >> 8}.{number & 255}", ports={"http": 80}))
-    begun = time.process_time()
+    started = time.process_time()
     for number in range(2000):
         zone.drop_instance("default", "web", f"w{number}")
-    each = (time.process_time() - begun) / 2000 * 1e6
+    each = (time.process_time() - started) / 2000 * 1e6
     assert each < 100, f"{each:.1f} us"
     assert zone.find(b"default", b"web") is not None

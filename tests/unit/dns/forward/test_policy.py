@@ -1,4 +1,4 @@
-"""Which names leave the house, whither, and for whom."""
+"""The forwarding policy: which names are forwarded, to which zone, and for which clients."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ def zone(suffix: str = "cluster.local") -> Zone:
 
 
 def policy(*zones: str, suffix: str = "cluster.local") -> ForwardPolicy:
-    return ForwardPolicy(zone(suffix).origin, Routes([name.from_text(one) for one in zones]), FORWARD_CLIENTS)
+    return ForwardPolicy(zone(suffix).origin, Routes([name.from_text(item) for item in zones]), FORWARD_CLIENTS)
 
 
-def target(asked: ForwardPolicy, text: str, rtype: int = codes.A, suffix: str = "cluster.local") -> str | None:
+def target(rules: ForwardPolicy, text: str, rtype: int = codes.A, suffix: str = "cluster.local") -> str | None:
     labels = name.from_text(text)
-    found = asked.target(labels, rtype, resolve(zone(suffix), labels, rtype))
-    return None if found is None else name.to_text(found)
+    result = rules.target(labels, rtype, resolve(zone(suffix), labels, rtype))
+    return None if result is None else name.to_text(result)
 
 
 @pytest.mark.parametrize(
-    ("text", "wanted"),
+    ("text", "expected"),
     [
         ("www.example.com", "www.example.com."),
         ("short", "short."),
@@ -50,7 +50,7 @@ def target(asked: ForwardPolicy, text: str, rtype: int = codes.A, suffix: str = 
         ("web.default.svc.cluster.local", None),
         ("absent.default.svc.cluster.local", None),
         ("cluster.local", None),
-        ("local", None),  # above our zone: to deny it would deny the zone (RFC 8020)
+        ("local", None),  # an ancestor of the zone: NXDOMAIN would deny the zone too (RFC 8020)
         ("other.local", "other.local."),
         ("out.default.svc.cluster.local", "www.example.com."),
         ("hidden.default.svc.cluster.local", "printer.local."),
@@ -62,54 +62,54 @@ def target(asked: ForwardPolicy, text: str, rtype: int = codes.A, suffix: str = 
         ("8.8.8.8.in-addr.arpa", "8.8.8.8.in-addr.arpa."),
     ],
 )
-def test_what_is_the_last_word_and_what_is_asked_for_elsewhere(text: str, wanted: str | None) -> None:
-    assert target(policy("."), text) == wanted
+def test_forward_target(text: str, expected: str | None) -> None:
+    assert target(policy("."), text) == expected
 
 
-def test_the_alias_itself_is_ours() -> None:
+def test_cname_query_is_not_forwarded() -> None:
     assert target(policy("."), "out.default.svc.cluster.local", codes.CNAME) is None
     assert target(policy("."), "out.default.svc.cluster.local", codes.AAAA) == "www.example.com."
 
 
-def test_without_a_server_for_everything_only_its_own_zones_leave() -> None:
-    asked = policy("corp.example", "8.0.0.10.in-addr.arpa")
-    assert target(asked, "files.corp.example") == "files.corp.example."
-    assert target(asked, "www.example.com") is None
-    assert target(asked, "out.default.svc.cluster.local") is None
-    assert target(asked, "8.0.0.10.in-addr.arpa") == "8.0.0.10.in-addr.arpa."
-    assert target(asked, "7.0.0.10.in-addr.arpa") is None
-    assert target(asked, "9.0.0.10.in-addr.arpa") is None
+def test_without_default_upstream_only_forward_zones_are_forwarded() -> None:
+    rules = policy("corp.example", "8.0.0.10.in-addr.arpa")
+    assert target(rules, "files.corp.example") == "files.corp.example."
+    assert target(rules, "www.example.com") is None
+    assert target(rules, "out.default.svc.cluster.local") is None
+    assert target(rules, "8.0.0.10.in-addr.arpa") == "8.0.0.10.in-addr.arpa."
+    assert target(rules, "7.0.0.10.in-addr.arpa") is None
+    assert target(rules, "9.0.0.10.in-addr.arpa") is None
 
 
-def test_what_stands_above_our_zone_is_asked_for_elsewhere_but_not_denied() -> None:
+def test_zone_ancestors_are_forwarded() -> None:
     assert target(policy("."), "corp.example", suffix="k8s.corp.example") == "corp.example."
     assert target(policy("."), "web.corp.example", suffix="k8s.corp.example") == "web.corp.example."
 
 
 @pytest.mark.parametrize(
-    ("text", "wanted"),
+    ("text", "expected"),
     [
         ("7.0.0.10.in-addr.arpa", None),
         ("9.113.0.203.in-addr.arpa", None),  # may be registered
         ("10.in-addr.arpa", None),
         ("d.f.ip6.arpa", None),
-        ("1.168.192.in-addr.arpa", "1.168.192.in-addr.arpa."),  # has servers of its own
+        ("1.168.192.in-addr.arpa", "1.168.192.in-addr.arpa."),  # has a forward zone
         ("www.example.com", "www.example.com."),
         ("a.invalid", "a.invalid."),
     ],
 )
-def test_before_the_first_sync_no_reverse_name_is_denied(text: str, wanted: str | None) -> None:
-    host = Responder(Settings(), "")  # has no catalogue yet
+def test_reverse_names_are_not_denied_before_first_sync(text: str, expected: str | None) -> None:
+    server = Responder(Settings(), "")  # has no catalog yet
     query = message.parse_query(query_packet(text, "PTR", rd=True))
     assert query is not None
-    own = host.resolve_locally(query)
-    assert (own.rcode, own.ede) == (codes.SERVFAIL, codes.EDE_NOT_READY)
-    found = policy(".", "168.192.in-addr.arpa").target(query.labels, codes.PTR, own)
-    assert (None if found is None else name.to_text(found)) == wanted
+    local = server.resolve_locally(query)
+    assert (local.rcode, local.ede) == (codes.SERVFAIL, codes.EDE_NOT_READY)
+    result = policy(".", "168.192.in-addr.arpa").target(query.labels, codes.PTR, local)
+    assert (None if result is None else name.to_text(result)) == expected
 
 
 @pytest.mark.parametrize("rtype", [0, codes.OPT, codes.TSIG, codes.AXFR, codes.IXFR, 128])
-def test_types_that_no_zone_holds_stay(rtype: int) -> None:
+def test_meta_types_are_not_forwarded(rtype: int) -> None:
     assert target(policy("."), "www.example.com", rtype) is None
 
 
@@ -121,18 +121,18 @@ def test_types_that_no_zone_holds_stay(rtype: int) -> None:
         "1.254.169.in-addr.arpa", "1.64.100.in-addr.arpa", "1.0.0.127.in-addr.arpa", "d.f.ip6.arpa", "0.8.e.f.ip6.arpa",
     ],
 )  # fmt: skip
-def test_special_names_have_no_servers_but_those_of_a_zone_of_their_own(text: str) -> None:
+def test_special_use_names_need_their_own_forward_zone(text: str) -> None:
     labels = name.from_text(text)
     assert Routes([()]).zone(labels) is None
     assert Routes([(), labels]).zone(labels) == labels
 
 
 @pytest.mark.parametrize("text", ["example", "onion.example", "localhost.example", "1.0.32.172.in-addr.arpa", "arpa"])
-def test_names_that_only_look_special_have_them(text: str) -> None:
+def test_names_resembling_special_use_are_forwarded(text: str) -> None:
     assert Routes([()]).zone(name.from_text(text)) == ()
 
 
-def test_localhost_is_this_host_and_other_special_names_are_nowhere() -> None:
+def test_localhost_is_loopback_and_other_special_names_are_nxdomain() -> None:
     assert special_use_response(name.from_text("a.localhost"), codes.A).answer[0].data == [b"\0\4\x7f\0\0\1"]
     assert special_use_response((b"localhost",), codes.AAAA).answer[0].data == [b"\0\x10" + bytes(15) + b"\1"]
     assert special_use_response((b"localhost",), codes.TXT).answer == []
@@ -140,40 +140,44 @@ def test_localhost_is_this_host_and_other_special_names_are_nowhere() -> None:
 
 
 @given(st.lists(LABEL, max_size=6).map(tuple), st.sets(st.lists(LABEL, max_size=4).map(tuple)))
-def test_the_longest_zone_wins(labels: Labels, zones: set[Labels]) -> None:
-    holding = [one for one in zones if labels[len(labels) - len(one) :] == one and len(one) <= len(labels)]
-    longest = max(holding, key=len, default=None)
+def test_longest_forward_zone_wins(labels: Labels, zones: set[Labels]) -> None:
+    candidates = [
+        candidate
+        for candidate in zones
+        if labels[len(labels) - len(candidate) :] == candidate and len(candidate) <= len(labels)
+    ]
+    longest = max(candidates, key=len, default=None)
     expected = None if longest == () and is_special_use(labels) else longest
     assert Routes(zones).zone(labels) == expected
 
 
 @given(st.lists(LABEL, max_size=4).map(tuple), st.sampled_from([codes.A, codes.PTR, codes.CNAME, codes.ANY]))
-def test_no_name_of_the_zone_ever_leaves(below: Labels, rtype: int) -> None:
+def test_names_in_zone_are_never_forwarded(below: Labels, rtype: int) -> None:
     labels = (*below, b"cluster", b"local")
-    answer = resolve(zone(), labels, rtype)
-    found = policy(".", "com", "10.in-addr.arpa").target(labels, rtype, answer)
-    assert found is None or not is_in_zone(zone().origin, found)
+    response = resolve(zone(), labels, rtype)
+    result = policy(".", "com", "10.in-addr.arpa").target(labels, rtype, response)
+    assert result is None or not is_in_zone(zone().origin, result)
 
 
 @pytest.mark.parametrize(
-    ("host", "may"),
+    ("server", "allowed"),
     [
         ("127.0.0.1", True), ("::1", True), ("10.1.2.3", True), ("172.31.0.1", True), ("192.168.9.9", True),
         ("fd00::1", True), ("fe80::1%eth0", True), ("::ffff:10.0.0.1", True), ("169.254.1.1", True),
         ("8.8.8.8", False), ("172.32.0.1", False), ("2001:db8::1", False), ("::ffff:8.8.8.8", False),
     ],
 )  # fmt: skip
-def test_only_loopback_and_private_networks_may_ask(host: str, may: bool) -> None:
-    asked = policy(".")
-    assert asked.allows(host) is may
-    assert asked.allows(host) is may
+def test_only_loopback_and_private_clients_are_allowed(server: str, allowed: bool) -> None:
+    rules = policy(".")
+    assert rules.allows(server) is allowed
+    assert rules.allows(server) is allowed
 
 
-def test_what_one_host_may_ask_is_counted_together() -> None:
+def test_quota_key_groups_ipv6_by_64() -> None:
     assert quota_key("10.0.0.1") != quota_key("10.0.0.2")
     assert quota_key("fd00::1") == quota_key("fd00::2:3%eth0")
     assert quota_key("fd00::1") != quota_key("fd00:0:0:1::1")
 
 
-def test_the_settings_of_a_worker_without_forwarding_name_nobody() -> None:
+def test_forwarding_is_off_by_default() -> None:
     assert Settings().forward == ()

@@ -1,4 +1,4 @@
-"""The answers of DESIGN section 7, a row each: question, answer, response code, additional, authority."""
+"""The records of the zone, as a table of queries and expected responses. See ``docs/reference/dns.md``."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ OUTSIDE = {"rcode": "REFUSED", "authoritative": False}
 FD_1 = "1." + "0." * 29 + "d.f.ip6.arpa."
 
 
-def catalogue() -> Registry:
+def sample_registry() -> Registry:
     registry = Registry(serial=7)
     registry.put(
-        # headless: two families, a hostname of its own, an id that is no label, an instance that is not ready
+        # headless: both families, an explicit hostname, an ID that is not a label, and unpublished instances
         instance("web", "web-0", "10.0.0.1", "fd00::1", ports={"http": 8080, "dns/udp": 53}),
         instance("web", "web_1", "10.0.0.2", ports={"http": 8081}, weight=10, priority=3),
         instance("web", "c", "10.0.0.3", hostname="blue", ports={"": 99}),
@@ -34,7 +34,7 @@ def catalogue() -> Registry:
         instance("host", "a", "10.2.0.1", ports={"http": 80}),
         instance("host", "b", "10.2.0.1", ports={"http": 81}),
         instance("six", "db.1", "fd00::7"),
-        # none ready, published all the same, settings only
+        # no ready instance; publish_not_ready; settings only
         instance("down", "down-0", "10.3.0.1", ports={"http": 80}, status="not_ready"),
         instance("early", "early-0", "10.3.0.2", ports={"http": 80}, status="not_ready"),
         instance("early", "early-1", "10.3.0.3", status="maintenance"),
@@ -55,11 +55,11 @@ def catalogue() -> Registry:
             (Port("http", 80), Port(None, 81), Port("dns", 53, "udp")),
         ),
         instance("vip", "v-0", "10.5.0.1", namespace="prod", ports={"inner": 8080}),
-        # external: outside, inside, nowhere, a chain
+        # external: outside the zone, inside it, and dangling
         Service("default", "ext", "external", external_name="db.example.com"),
         Service("default", "alias", "external", external_name="web.default.svc.cluster.local", dns_ttl=3),
         Service("default", "dangling", "external", external_name="gone.default.svc.cluster.local"),
-        # elsewhere than in the reverse zones
+        # outside the local reverse zones
         instance("far", "far-0", "198.51.100.7"),
     )
     return registry
@@ -286,12 +286,12 @@ ELSEWHERE = [
      *ELSEWHERE],
     ids=lambda case: case.question.replace(" ", "/"),
 )  # fmt: skip
-def test_answer_is_as_the_table_says(case: Case) -> None:
-    check(responder(catalogue(), SETTINGS), case)
+def test_response_matches_table(case: Case) -> None:
+    check(responder(sample_registry(), SETTINGS), case)
 
 
 def chain(length: int, last: str) -> Registry:
-    """Aliases a0 → a1 → … → ``last``."""
+    """Return a CNAME chain a0 → a1 → … → ``last``."""
     names = [f"a{number}.default.svc.cluster.local" for number in range(length)]
     targets = [*names[1:], last]
     return Registry().put(
@@ -300,7 +300,7 @@ def chain(length: int, last: str) -> Registry:
     )
 
 
-def test_a_chain_of_eight_aliases_ends_in_an_address_after_seven_and_stops_at_eight() -> None:
+def test_cname_chain_is_followed_up_to_eight() -> None:
     server = responder(chain(7, "web.default.svc.cluster.local"))
     rows = [f"a{i}.default.svc.cluster.local. 5 IN CNAME a{i + 1}.default.svc.cluster.local." for i in range(6)]
     rows += ["a6.default.svc.cluster.local. 5 IN CNAME web.default.svc.cluster.local."]
@@ -313,14 +313,14 @@ def test_a_chain_of_eight_aliases_ends_in_an_address_after_seven_and_stops_at_ei
     check(longer, Case("a0.default.svc.cluster.local. A", "\n".join(eight)))
 
 
-def test_a_loop_of_aliases_ends() -> None:
+def test_cname_loop_terminates() -> None:
     server = responder(chain(1, "a0.default.svc.cluster.local"))
     reply = server.handle_message(b"\0\1\0\0\0\1\0\0\0\0\0\0\2a0\7default\3svc\7cluster\5local\0\0\1\0\1")
     assert reply is not None
     assert reply[3] & 15 == 0
 
 
-def test_eight_names_of_an_address_are_told_in_order() -> None:
+def test_ptr_returns_first_eight_names() -> None:
     registry = Registry().put(*(instance("web", f"w-{number:02}", "10.0.0.1") for number in reversed(range(20))))
     rows = "\n".join(
         f"1.0.0.10.in-addr.arpa. 5 IN PTR w-{number:02}.web.default.svc.cluster.local." for number in range(8)
@@ -328,25 +328,25 @@ def test_eight_names_of_an_address_are_told_in_order() -> None:
     check(responder(registry), Case("1.0.0.10.in-addr.arpa. PTR", rows))
 
 
-def test_a_zone_of_one_label_and_of_four_work_alike() -> None:
+def test_zones_with_one_and_four_labels() -> None:
     for zone in ("internal", "a.b.c.example"):
         registry = Registry().put(instance("web", "web-0", "10.0.0.1"))
         name = f"web.default.svc.{zone}."
         check(responder(registry, zone=zone), Case(f"{name} A", f"{name} 5 IN A 10.0.0.1"))
 
 
-def test_a_server_without_addresses_has_a_name_without_records() -> None:
+def test_name_server_without_addresses_is_nodata() -> None:
     soa = "cluster.local. 1 IN SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 1"
     check(responder(Registry()), Case("ns.dns.cluster.local. A", authority=soa))
 
 
-def test_an_empty_catalogue_has_svc_but_no_namespace() -> None:
+def test_empty_catalog_has_svc_but_no_namespace() -> None:
     soa = "cluster.local. 1 IN SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 1"
     check(responder(Registry()), Case("svc.cluster.local. A", authority=soa))
     check(responder(Registry()), Case("default.svc.cluster.local. A", authority=soa, rcode="NXDOMAIN"))
 
 
-def test_the_serial_wraps_as_rfc_1982_has_it() -> None:
+def test_serial_wraps_at_32_bits() -> None:
     registry = Registry(serial=2**32 + 5)
     soa = "cluster.local. 5 IN SOA ns.dns.cluster.local. hostmaster.cluster.local. 5 7200 1800 86400 1"
     check(responder(registry), Case("cluster.local. SOA", soa))

@@ -1,4 +1,4 @@
-"""Names in Consul's form: what each answers, from whichever way the answer comes, and that nothing of it goes stale."""
+"""The Consul zone: its records, and that cached and uncached responses agree."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ QUERIES = {
 }
 
 
-def catalogue() -> Registry:
+def sample_registry() -> Registry:
     return Registry(serial=7, nodes=NODES, queries=QUERIES).put(
         instance("web", "a", "10.0.0.1", ports={"": 8080}, tags=("v1", "Blue")),
         instance(
@@ -65,7 +65,7 @@ WEB_SRV = (
     "{0}.consul. 5 IN SRV 1 1 8080 0a000001.addr.dc1.consul.\n{0}.consul. 5 IN SRV 4 9 80 0a000002.addr.dc1.consul."
 )
 GLUE = "0a000001.addr.dc1.consul. 5 IN A 10.0.0.1\n0a000002.addr.dc1.consul. 5 IN A 10.0.0.2"
-EVERYWHERE = [
+WEB_NAMES = [
     "web.service",
     "web.service.dc1",
     "web.service.dc1.dc",
@@ -74,8 +74,8 @@ EVERYWHERE = [
     "_web._tcp",
 ]
 CASES = [
-    *(Case(f"{name}.consul A", WEB_A.format(name)) for name in EVERYWHERE),
-    *(Case(f"{name}.consul SRV", WEB_SRV.format(name), extra=GLUE) for name in EVERYWHERE),
+    *(Case(f"{name}.consul A", WEB_A.format(name)) for name in WEB_NAMES),
+    *(Case(f"{name}.consul SRV", WEB_SRV.format(name), extra=GLUE) for name in WEB_NAMES),
     Case("web.service.consul AAAA", **NODATA),
     Case("web.service.consul TXT", **NODATA),
     # tags, in any case and with dots
@@ -153,7 +153,7 @@ CASES = [
         "fd000000000000000000000000000007.addr.dc1.consul. 5 IN AAAA fd00::7",
     ),
     *(Case(f"{bad}.addr.dc1.consul A", **NXDOMAIN) for bad in ("0a0000", "0a00000g", "0a0000071", "x.0a000007")),
-    # apex, and what stands above names
+    # the apex and empty non-terminals
     Case("consul SOA", SOA.replace("1 IN", "5 IN", 1)),
     Case("consul NS", "consul. 5 IN NS ns.consul.", extra="ns.consul. 5 IN A 192.0.2.53"),
     Case("consul A", **NODATA),
@@ -162,32 +162,32 @@ CASES = [
         Case(f"{name}.consul A", **NODATA)
         for name in ("service", "node", "addr", "query", "dc1", "service.dc1", "dc1.dc", "dc", "_tcp.service", "_tcp")
     ),
-    # the other zone is as it was
+    # the main zone is unaffected
     Case("web.default.svc.cluster.local A", WEB_A.replace("{0}.consul", "web.default.svc.cluster.local")),
 ]
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.question)
-def test_what_each_name_answers(case: Case) -> None:
-    check(responder(catalogue(), SETTINGS), case)
+def test_response_matches_table(case: Case) -> None:
+    check(responder(sample_registry(), SETTINGS), case)
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.question)
-def test_the_node_resolves_the_same_from_its_store(case: Case) -> None:
+def test_resolver_matches_table(case: Case) -> None:
     name, rtype = case.question.split()
-    resolver = Resolver("cluster.local", SETTINGS, catalogue, lambda: False)
-    found = resolver.query(name, rtype)
-    assert found["rcode"] == case.rcode
-    assert len(found["answers"]) == len(case.answer.splitlines())
+    resolver = Resolver("cluster.local", SETTINGS, sample_registry, lambda: False)
+    result = resolver.query(name, rtype)
+    assert result["rcode"] == case.rcode
+    assert len(result["answers"]) == len(case.answer.splitlines())
 
 
-def test_without_the_option_the_zone_is_not_ours() -> None:
-    host = responder(catalogue(), Settings())
-    check(host, Case("web.service.consul A", rcode="REFUSED", authoritative=False))
-    assert all(view.tagged is None for view in host.catalog._services.values())  # type: ignore[union-attr]
+def test_consul_zone_is_refused_unless_configured() -> None:
+    server = responder(sample_registry(), Settings())
+    check(server, Case("web.service.consul A", rcode="REFUSED", authoritative=False))
+    assert all(view.tag_index is None for view in server.catalog._services.values())  # type: ignore[union-attr]
 
 
-# Ready answers against composed ones
+# Cached responses compared with new ones
 
 tagged = st.builds(
     lambda number, address, tags, status, port: Instance(
@@ -214,22 +214,22 @@ QUESTIONS = [query_packet(f"{name}.consul", rtype, edns=4096) for name in NAMES 
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.one_of(tagged, st.integers(0, 12), st.sampled_from(QUESTIONS)), min_size=6, max_size=30))
-def test_what_is_ready_is_what_would_be_composed_from_the_catalogue_of_now(steps: list[object]) -> None:
-    """Changes and questions in any order, against a server that is built anew for each question."""
+def test_cached_responses_follow_changes(steps: list[object]) -> None:
+    """Interleave changes and queries, and compare each response with one from a new responder."""
     registry = Registry(queries={"q": {"service": "web", "tags": ["v1", "!v2"]}})
     zone = registry.zone(SETTINGS)
-    host = Responder(SETTINGS)
-    host.install(zone)
-    asked: dict[bytes, None] = {}
+    server = Responder(SETTINGS)
+    server.install(zone)
+    packets: dict[bytes, None] = {}
     for step in steps:
         if isinstance(step, bytes):
-            asked[step] = None
+            packets[step] = None
         else:
             _change(registry, zone, step)
-        for packet in asked:
+        for packet in packets:
             expected = content(responder(registry, SETTINGS).handle_datagram(packet))
-            assert all(content(host.handle_datagram(packet)) == expected for _ in range(3))
-    assert not host.errors
+            assert all(content(server.handle_datagram(packet)) == expected for _ in range(3))
+    assert not server.errors
 
 
 def _change(registry: Registry, zone: Zone, step: object) -> None:
@@ -241,11 +241,11 @@ def _change(registry: Registry, zone: Zone, step: object) -> None:
         zone.drop_instance("default", "web", f"w{step}")
 
 
-def test_ready_answers_serve_these_names_too() -> None:
-    host = responder(catalogue(), SETTINGS)
+def test_consul_names_are_cached() -> None:
+    server = responder(sample_registry(), SETTINGS)
     packet = query_packet("v1.web.service.consul")
-    assert len({host.handle_datagram(packet) for _ in range(5)}) == 1
-    assert host.cache_hits == 4
+    assert len({server.handle_datagram(packet) for _ in range(5)}) == 1
+    assert server.cache_hits == 4
 
 
 LABELS = st.one_of(
@@ -258,17 +258,17 @@ LABELS = st.one_of(
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(LABELS, max_size=7), st.sampled_from(["A", "AAAA", "SRV", "ANY", "TXT"]))
-def test_whatever_is_asked_below_the_zone_is_answered_and_only_names_that_exist_are_kept(
-    below: list[bytes], rtype: str
-) -> None:
-    host = responder(catalogue(), SETTINGS)
-    name = b"".join(bytes((len(one),)) + one for one in (*below, b"consul")) + b"\0"
+def test_any_name_gets_response_and_nxdomain_is_not_cached(below: list[bytes], rtype: str) -> None:
+    server = responder(sample_registry(), SETTINGS)
+    name = b"".join(bytes((len(item),)) + item for item in (*below, b"consul")) + b"\0"
     packet = b"\0\1\0\0\0\1\0\0\0\0\0\0" + name + dnslib.QTYPE.reverse[rtype].to_bytes(2, "big") + b"\0\1"
-    reply = host.handle_datagram(packet)
+    reply = server.handle_datagram(packet)
     assert reply is not None, to_text(tuple(below))
-    assert not host.errors
+    assert not server.errors
     assert reply[3] & 15 in (0, 3)
     if reply[3] & 15 == 3:
-        assert not len(host._cache)
-        assert host.handle_datagram(packet) == host._general_path_guarded(packet) == reply, "now the shape is known"
-        assert host.responses_by_rcode()[3] == 3
+        assert not len(server._cache)
+        assert server.handle_datagram(packet) == server._general_path_guarded(packet) == reply, (
+            "the fast path must agree with the general path"
+        )
+        assert server.responses_by_rcode()[3] == 3

@@ -1,4 +1,4 @@
-"""DNS-based service discovery (RFC 6763): from a namespace to its types, their instances and what each says."""
+"""DNS-SD (RFC 6763): browsing from a namespace to its service types and their instances."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from harness.fakes.dns_case import Case, Registry, check, instance, query_packet
 
 NS = "default.svc.cluster.local."
 SOA = "cluster.local. 1 IN SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 1"
-ABSENT = {"authority": SOA, "rcode": "NXDOMAIN"}
-EMPTY = {"authority": SOA}
+NXDOMAIN = {"authority": SOA, "rcode": "NXDOMAIN"}
+NODATA = {"authority": SOA}
 
 
-def catalogue() -> Registry:
+def sample_registry() -> Registry:
     return Registry().put(
         instance("web", "web-0", "10.0.0.1", ports={"http": 80, "dns/udp": 53}, meta=(("path", "/a"), ("v", "2"))),
         instance("api", "0", "10.0.1.1", ports={"http": 81}, dns_ttl=3, weight=7),
@@ -36,12 +36,12 @@ CASES = [
         _services._dns-sd._udp.{NS} 5 IN PTR _http._tcp.{NS}
         _services._dns-sd._udp.{NS} 5 IN PTR _dns._udp.{NS}
         _services._dns-sd._udp.{NS} 5 IN PTR _https._tcp.{NS}"""),
-    Case("_services._dns-sd._udp.bare.svc.cluster.local. PTR", **EMPTY),
-    Case("_services._dns-sd._udp.gone.svc.cluster.local. PTR", **ABSENT),
-    Case(f"_services._dns-sd._udp.{NS} A", **EMPTY),
+    Case("_services._dns-sd._udp.bare.svc.cluster.local. PTR", **NODATA),
+    Case("_services._dns-sd._udp.gone.svc.cluster.local. PTR", **NXDOMAIN),
+    Case(f"_services._dns-sd._udp.{NS} A", **NODATA),
     Case(f"b._dns-sd._udp.{NS} PTR", f"b._dns-sd._udp.{NS} 5 IN PTR {NS}"),
     Case(f"lb._dns-sd._udp.{NS} PTR", f"lb._dns-sd._udp.{NS} 5 IN PTR {NS}"),
-    Case(f"x._dns-sd._udp.{NS} PTR", **ABSENT),
+    Case(f"x._dns-sd._udp.{NS} PTR", **NXDOMAIN),
     Case(f"_http._tcp.{NS} PTR", f"""
         _http._tcp.{NS} 3 IN PTR web-0._http._tcp.web.{NS}
         _http._tcp.{NS} 3 IN PTR 0._http._tcp.api.{NS}""",
@@ -56,35 +56,35 @@ CASES = [
         web-0._http._tcp.web.{NS} 5 IN SRV 0 1 80 web-0.web.{NS}
         web-0._http._tcp.web.{NS} 5 IN TXT "path=/a","v=2"
         web-0.web.{NS} 5 IN A 10.0.0.1"""),
-    Case(f"_http._tcp.{NS} SRV", **EMPTY),
-    Case(f"_gone._tcp.{NS} PTR", **ABSENT),
-    Case(f"_wire._sctp.{NS} PTR", **ABSENT),
-    Case(f"_wire._sctp.api.{NS} PTR", **EMPTY),
+    Case(f"_http._tcp.{NS} SRV", **NODATA),
+    Case(f"_gone._tcp.{NS} PTR", **NXDOMAIN),
+    Case(f"_wire._sctp.{NS} PTR", **NXDOMAIN),
+    Case(f"_wire._sctp.api.{NS} PTR", **NODATA),
     Case(f"web-0._http._tcp.web.{NS} SRV", f"web-0._http._tcp.web.{NS} 5 IN SRV 0 1 80 web-0.web.{NS}",
          extra=f"web-0.web.{NS} 5 IN A 10.0.0.1"),
     Case(f"web-0._http._tcp.web.{NS} TXT", f'web-0._http._tcp.web.{NS} 5 IN TXT "path=/a","v=2"'),
     Case(f"0._http._tcp.api.{NS} TXT", f'0._http._tcp.api.{NS} 3 IN TXT ""'),
-    Case(f"web-0._http._tcp.web.{NS} A", **EMPTY),
-    Case(f"web-1._http._tcp.web.{NS} SRV", **ABSENT),
-    Case(f"web-0._https._tcp.web.{NS} SRV", **ABSENT),
-    Case(f"web-0._http._tcp.gone.{NS} SRV", **ABSENT),
+    Case(f"web-0._http._tcp.web.{NS} A", **NODATA),
+    Case(f"web-1._http._tcp.web.{NS} SRV", **NXDOMAIN),
+    Case(f"web-0._https._tcp.web.{NS} SRV", **NXDOMAIN),
+    Case(f"web-0._http._tcp.gone.{NS} SRV", **NXDOMAIN),
     Case(f"_https._tcp.{NS} PTR", f"_https._tcp.{NS} 5 IN PTR vip._https._tcp.vip.{NS}"),
     Case(f"vip._https._tcp.vip.{NS} SRV", f"vip._https._tcp.vip.{NS} 5 IN SRV 0 1 443 vip.{NS}"),
     Case(f"vip._https._tcp.vip.{NS} TXT", f'vip._https._tcp.vip.{NS} 5 IN TXT ""'),
-    Case(f"other._https._tcp.vip.{NS} TXT", **ABSENT),
-    # what stands above a name exists (RFC 8020)
-    Case(f"_tcp.{NS} PTR", **EMPTY),
-    Case(f"_udp.{NS} PTR", **EMPTY),
-    Case(f"_dns-sd._udp.{NS} PTR", **EMPTY),
-    Case("_tcp.bare.svc.cluster.local. A", **ABSENT),
-    Case("_udp.bare.svc.cluster.local. A", **EMPTY),
-    Case("_udp.gone.svc.cluster.local. A", **ABSENT),
+    Case(f"other._https._tcp.vip.{NS} TXT", **NXDOMAIN),
+    # empty non-terminals (RFC 8020)
+    Case(f"_tcp.{NS} PTR", **NODATA),
+    Case(f"_udp.{NS} PTR", **NODATA),
+    Case(f"_dns-sd._udp.{NS} PTR", **NODATA),
+    Case("_tcp.bare.svc.cluster.local. A", **NXDOMAIN),
+    Case("_udp.bare.svc.cluster.local. A", **NODATA),
+    Case("_udp.gone.svc.cluster.local. A", **NXDOMAIN),
 ]  # fmt: skip
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.question.replace(" ", "/"))
-def test_what_browsers_ask(case: Case) -> None:
-    check(responder(catalogue()), case)
+def test_response_matches_table(case: Case) -> None:
+    check(responder(sample_registry()), case)
 
 
 def pointers(server: Responder, name: str) -> set[str]:
@@ -93,21 +93,21 @@ def pointers(server: Responder, name: str) -> set[str]:
     return {str(rr.target) for rrset in dns.message.from_wire(reply).answer for rr in rrset}
 
 
-def test_a_browser_finds_every_instance_from_the_namespace_alone() -> None:
-    server = responder(catalogue())
-    found = set()
+def test_browsing_finds_every_instance_of_namespace() -> None:
+    server = responder(sample_registry())
+    endpoints = set()
     for kind in pointers(server, f"_services._dns-sd._udp.{NS}"):
         for name in pointers(server, kind):
             reply = server.handle_message(query_packet(name, "SRV"))
             assert reply is not None
             (rrset,) = dns.message.from_wire(reply).answer
-            found |= {(name.split(".")[0], rr.port) for rr in rrset}
-    assert found == {("web-0", 80), ("web-0", 53), ("0", 81), ("vip", 443)}
+            endpoints |= {(name.split(".")[0], rr.port) for rr in rrset}
+    assert endpoints == {("web-0", 80), ("web-0", 53), ("0", 81), ("vip", 443)}
 
 
-def test_instances_come_and_go_at_once() -> None:
-    """Also under questions that many ask, whose answers are kept ready."""
-    server = responder(catalogue())
+def test_listing_follows_changes_at_once() -> None:
+    """This must hold for repeated queries too, which may be cached."""
+    server = responder(sample_registry())
     zone = server.catalog
     for number in range(20):
         spec = instance(f"new{number}", "n", "10.1.0.1", ports={"http": 80})
@@ -117,8 +117,8 @@ def test_instances_come_and_go_at_once() -> None:
         zone.drop_instance("default", f"new{number}", "n")  # type: ignore[union-attr]
 
 
-def test_a_second_service_of_a_type_is_seen_where_one_alone_was_told() -> None:
-    server = responder(catalogue())
+def test_listing_of_one_service_is_updated_when_second_appears() -> None:
+    server = responder(sample_registry())
     kind = "_http._tcp.other.svc.cluster.local."
     for _ in range(3):
         assert pointers(server, kind) == {"far-0._http._tcp.far.other.svc.cluster.local."}
@@ -128,22 +128,22 @@ def test_a_second_service_of_a_type_is_seen_where_one_alone_was_told() -> None:
     assert len(pointers(server, kind)) == 2
 
 
-def test_of_many_instances_as_many_as_an_answer_holds_are_told_in_turn() -> None:
+def test_large_listing_is_limited_and_rotates() -> None:
     specs = [instance(f"s{n % 30}", f"i{n}", f"10.0.{n}.1", ports={"http": 80}) for n in range(120)]
     server = responder(Registry().put(*specs), Settings(max_answers=10))
     seen: set[str] = set()
     for _ in range(60):
-        told = pointers(server, f"_http._tcp.{NS}")
-        assert len(told) == 10
-        seen |= told
+        names = pointers(server, f"_http._tcp.{NS}")
+        assert len(names) == 10
+        seen |= names
     assert len(seen) == 120
 
 
 @settings(max_examples=200, deadline=None)
 @given(st.lists(st.tuples(st.text(max_size=40), st.text(max_size=300)), max_size=64))
-def test_meta_becomes_a_txt_record_of_whole_pairs(pairs: list[tuple[str, str]]) -> None:
+def test_txt_holds_only_complete_meta_pairs(pairs: list[tuple[str, str]]) -> None:
     data = txt_rdata(pairs)
     assert 1 <= len(data) <= TXT_BYTES_MAX
     strings = dns.rdata.from_wire("IN", "TXT", data, 0, len(data)).strings
-    whole = {f"{key}={value}".encode() for key, value in pairs}
-    assert strings == (b"",) or set(strings) <= whole
+    expected = {f"{key}={value}".encode() for key, value in pairs}
+    assert strings == (b"",) or set(strings) <= expected

@@ -1,3 +1,5 @@
+"""The resolver behind ``GET /api/v1/resolve``."""
+
 from __future__ import annotations
 
 import pytest
@@ -56,37 +58,37 @@ ROWS = [
 
 
 @pytest.mark.parametrize(("name", "rtype", "rcode", "answers"), ROWS)
-def test_resolve_says_what_dns_answers(name: str, rtype: str, rcode: str, answers: list[tuple[object, ...]]) -> None:
+def test_query_matches_table(name: str, rtype: str, rcode: str, answers: list[tuple[object, ...]]) -> None:
     expected = [dict(zip(("name", "type", "ttl", "data"), row, strict=True)) for row in answers]
     assert resolver().query(name, rtype) == {"rcode": rcode, "answers": expected, "stale": False}
 
 
-def test_stale_is_said() -> None:
+def test_stale_flag_is_reported() -> None:
     assert resolver(stale=True).query(WEB, "A")["stale"] is True
 
 
-def test_without_a_state_nothing_is_denied() -> None:
+def test_missing_state_gives_servfail() -> None:
     assert resolver(registry=None).query(WEB, "A") == {"rcode": "SERVFAIL", "answers": [], "stale": True}
 
 
 @pytest.mark.parametrize("name", ["a..b", "a" * 64, "ä", ".".join(["a" * 60] * 5)])
-def test_a_name_that_no_question_can_carry(name: str) -> None:
-    with pytest.raises(InvalidInput) as refused:
+def test_invalid_name_is_rejected(name: str) -> None:
+    with pytest.raises(InvalidInput) as error:
         resolver().query(name, "A")
-    assert refused.value.errors[0].field == "name"
+    assert error.value.errors[0].field == "name"
 
 
 @pytest.mark.parametrize(
     "rtype", ["", "B", "TYPE", "TYPE65536", "TYPE-1", "TYPE1234567", "OPT", "AXFR", "TYPE252", "٣"]
 )
-def test_a_type_that_no_question_can_carry(rtype: str) -> None:
-    with pytest.raises(InvalidInput) as refused:
+def test_invalid_type_is_rejected(rtype: str) -> None:
+    with pytest.raises(InvalidInput) as error:
         resolver().query(WEB, rtype)
-    assert refused.value.errors[0].field == "type"
+    assert error.value.errors[0].field == "type"
 
 
-def test_the_store_is_a_source() -> None:
-    made = Resolver("cluster.local", Settings(), Store, lambda: False)
-    assert made.query(WEB, "A")["rcode"] == "NXDOMAIN"
-    assert made.query("1.0.0.10.in-addr.arpa", "PTR")["rcode"] == "NXDOMAIN"
-    assert made.query("svc.cluster.local", "A")["rcode"] == "NOERROR"
+def test_store_works_as_source() -> None:
+    store_resolver = Resolver("cluster.local", Settings(), Store, lambda: False)
+    assert store_resolver.query(WEB, "A")["rcode"] == "NXDOMAIN"
+    assert store_resolver.query("1.0.0.10.in-addr.arpa", "PTR")["rcode"] == "NXDOMAIN"
+    assert store_resolver.query("svc.cluster.local", "A")["rcode"] == "NOERROR"

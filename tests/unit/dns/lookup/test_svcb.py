@@ -1,4 +1,4 @@
-"""SVCB and HTTPS records: who has some, what they say, and that another library reads them."""
+"""SVCB and HTTPS records, parsed with dnspython."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ WEB = "web.default.svc.cluster.local"
 BOTH = {"https": 8443, "http": 8080}
 
 
-def catalogue() -> Registry:
+def sample_registry() -> Registry:
     return Registry().put(
         instance("web", "web-0", "10.0.0.1", "fd00::1", ports=BOTH, meta=(("alpn.https", "h2, http/1.1"),)),
         instance("web", "web-1", "10.0.0.2", ports={"https": 9443}, priority=5, dns_ttl=3),
@@ -31,29 +31,29 @@ def catalogue() -> Registry:
     )
 
 
-def ask(server: Responder, name: str, rtype: str) -> dns.message.Message:
+def query(server: Responder, name: str, rtype: str) -> dns.message.Message:
     reply = server.handle_message(query_packet(name, rtype))
     assert reply is not None
     return dns.message.from_wire(reply)
 
 
 def records(server: Responder, name: str, rtype: str) -> list[str]:
-    message = ask(server, name, rtype)
+    message = query(server, name, rtype)
     assert message.rcode() == 0
-    wanted = dns.rdatatype.from_text(rtype)
-    return sorted(rr.to_text() for rrset in message.answer if rrset.rdtype == wanted for rr in rrset)
+    expected = dns.rdatatype.from_text(rtype)
+    return sorted(rr.to_text() for rrset in message.answer if rrset.rdtype == expected for rr in rrset)
 
 
-def test_https_tells_port_protocols_and_addresses_of_every_instance_that_has_the_port() -> None:
+def test_https_has_port_alpn_and_hints_per_instance() -> None:
     expected = [
         f'1 web-0.{WEB}. alpn="h2,http/1.1" port="8443" ipv4hint="10.0.0.1" ipv6hint="fd00::1"',
         f'6 web-1.{WEB}. port="9443" ipv4hint="10.0.0.2"',
     ]
-    assert records(responder(catalogue()), WEB, "HTTPS") == expected
+    assert records(responder(sample_registry()), WEB, "HTTPS") == expected
 
 
-def test_the_addresses_of_targets_come_along_and_the_least_ttl_is_the_sets() -> None:
-    message = ask(responder(catalogue()), WEB, "HTTPS")
+def test_target_addresses_are_additional_and_ttl_is_minimum() -> None:
+    message = query(responder(sample_registry()), WEB, "HTTPS")
     assert message.answer[0].ttl == 3
     assert {(str(rrset.name), rrset.rdtype) for rrset in message.additional} == {
         (f"web-0.{WEB}.", dns.rdatatype.A),
@@ -63,15 +63,15 @@ def test_the_addresses_of_targets_come_along_and_the_least_ttl_is_the_sets() -> 
 
 
 @pytest.mark.parametrize("name", ["plain", "bare"])
-def test_a_service_without_a_port_named_https_has_no_https_record(name: str) -> None:
+def test_https_requires_port_named_https(name: str) -> None:
     """RFC 9460 section 9.5: such a record turns http:// into https://."""
-    message = ask(responder(catalogue()), WEB.replace("web", name), "HTTPS")
+    message = query(responder(sample_registry()), WEB.replace("web", name), "HTTPS")
     assert (message.rcode(), message.answer) == (0, [])
     assert [rrset.rdtype for rrset in message.authority] == [dns.rdatatype.SOA]
 
 
-def test_svcb_of_a_service_tells_all_named_ports_and_of_a_port_that_one() -> None:
-    server = responder(catalogue())
+def test_svcb_lists_all_named_ports_or_one() -> None:
+    server = responder(sample_registry())
     assert records(server, WEB.replace("web", "quic"), "SVCB") == [
         '1 q.quic.default.svc.cluster.local. alpn="h3,h2" port="443" ipv4hint="10.0.3.1"',
         '1 q.quic.default.svc.cluster.local. alpn="h3,h2" port="853" ipv4hint="10.0.3.1"',
@@ -80,28 +80,28 @@ def test_svcb_of_a_service_tells_all_named_ports_and_of_a_port_that_one() -> Non
         f'1 web-0.{WEB}. port="8080" ipv4hint="10.0.0.1" ipv6hint="fd00::1"'
     ]
     assert records(server, WEB.replace("web", "bare"), "SVCB") == []
-    assert ask(server, f"_gone._tcp.{WEB}", "SVCB").rcode() == codes.NXDOMAIN
+    assert query(server, f"_gone._tcp.{WEB}", "SVCB").rcode() == codes.NXDOMAIN
 
 
-def test_a_virtual_service_is_its_own_target() -> None:
-    server, vip = responder(catalogue()), WEB.replace("web", "vip")
+def test_virtual_service_is_its_own_target() -> None:
+    server, vip = responder(sample_registry()), WEB.replace("web", "vip")
     assert records(server, vip, "HTTPS") == ['1 . port="443" ipv4hint="10.9.0.1" ipv6hint="fd00::9"']
     assert len(records(server, vip, "SVCB")) == 2
     assert records(server, f"_dns._udp.{vip}", "SVCB") == ['1 . port="53" ipv4hint="10.9.0.1" ipv6hint="fd00::9"']
 
 
-def test_an_external_name_inside_the_zone_is_chased() -> None:
-    assert len(records(responder(catalogue()), WEB.replace("web", "ext"), "HTTPS")) == 2
+def test_cname_inside_zone_is_followed() -> None:
+    assert len(records(responder(sample_registry()), WEB.replace("web", "ext"), "HTTPS")) == 2
 
 
-def test_no_more_records_than_answers_hold() -> None:
+def test_records_are_limited_by_max_answers() -> None:
     registry = Registry().put(*(instance("web", f"w{n}", f"10.0.0.{n}", ports=BOTH) for n in range(40)))
     for rtype in ("HTTPS", "SVCB"):
         assert len(records(responder(registry, Settings(max_answers=7)), WEB, rtype)) == 7
 
 
-def test_a_change_is_seen_in_the_next_answer() -> None:
-    server = responder(catalogue())
+def test_change_invalidates_cached_response() -> None:
+    server = responder(sample_registry())
     for _ in range(12):
         assert server.handle_datagram(query_packet(WEB, "HTTPS")) is not None
     server.catalog.put_instance(instance("web", "web-1", "10.0.0.2", ports={"https": 1}))  # type: ignore[union-attr]
@@ -113,7 +113,7 @@ def test_a_change_is_seen_in_the_next_answer() -> None:
 
 @settings(max_examples=200, deadline=None)
 @given(st.text(max_size=60), st.integers(0, 65535), st.integers(1, 65535))
-def test_whatever_meta_says_the_record_is_well_formed(alpn: str, priority: int, port: int) -> None:
+def test_any_alpn_meta_gives_valid_record(alpn: str, priority: int, port: int) -> None:
     registry = Registry().put(
         instance("web", "w", "10.0.0.1", ports={"https": port}, priority=priority, meta=(("alpn", alpn),))
     )
@@ -122,6 +122,6 @@ def test_whatever_meta_says_the_record_is_well_formed(alpn: str, priority: int, 
     assert f'port="{port}"' in record
 
 
-def test_text_is_that_of_the_rfc() -> None:
-    made = svcb.encode(2, b"\1a\0", [b"h2", b"h3"], 443, [b"\0\4\x0a\0\0\1", b"\0\x10" + bytes(15) + b"\1"])
-    assert presentation.rdata(codes.HTTPS, made[2:]) == "2 a. alpn=h2,h3 port=443 ipv4hint=10.0.0.1 ipv6hint=::1"
+def test_presentation_format() -> None:
+    data = svcb.encode(2, b"\1a\0", [b"h2", b"h3"], 443, [b"\0\4\x0a\0\0\1", b"\0\x10" + bytes(15) + b"\1"])
+    assert presentation.rdata(codes.HTTPS, data[2:]) == "2 a. alpn=h2,h3 port=443 ipv4hint=10.0.0.1 ipv6hint=::1"

@@ -1,4 +1,4 @@
-"""Whatever comes to a worker that has keys: it is answered or left, and only who may write is heard."""
+"""The TSIG handler: robustness against any packet, and authorization of updates."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from discovery.dns.zone.settings import Settings
 from discovery.security.tsig_keyfile import Key
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 from harness.fakes.dns_worker import framed
-from tests.unit.dns.test_fuzz import Breeder
+from tests.unit.dns.test_fuzz import Mutator
 
 ZONE = "cluster.local"
 SETTINGS = Settings(ns_addresses=("10.0.0.1",))
@@ -30,8 +30,8 @@ CLIENT = ("192.0.2.1", 53)
 HEADER_BYTES = 12
 
 
-class Bench:
-    """A worker's way from bytes to bytes; updates are taken down instead of applied."""
+class Rig:
+    """A worker's UDP and TCP paths in this process. Updates are recorded instead of applied."""
 
     def __init__(self) -> None:
         self.zone = JournaledZone(Origin(ZONE, SETTINGS))
@@ -42,35 +42,35 @@ class Bench:
         self.responder = responder(Registry(), SETTINGS)
         self.responder.install(self.zone)
         self.updates: list[str] = []
-        self.signed = TsigHandler(
+        self.handler = TsigHandler(
             self.responder, KEYS, ZONE, lambda: self.zone, time.monotonic, time.time, None, self.update, ["writer"]
         )
-        self.front = DeferringServer(self.signed)
+        self.udp_server = DeferringServer(self.handler)
         self.loop = Loop()
         self.tcp = TcpServer(self.loop, self.responder.handle_message, time.monotonic)
-        self.tcp.defer = self.signed.handle_stream
+        self.tcp.defer = self.handler.handle_stream
         listener = socket.create_server(("127.0.0.1", 0))
-        self.place = listener.getsockname()
+        self.address = listener.getsockname()
         self.tcp.listen(listener.detach())
 
-    def update(self, message: bytes, mac: bytes, key: str, told: Callable[[int], None]) -> None:
+    def update(self, message: bytes, mac: bytes, key: str, callback: Callable[[int], None]) -> None:
         self.updates.append(key)
-        told(codes.NOERROR)
+        callback(codes.NOERROR)
 
     def udp(self, packet: bytes) -> bytes | None:
-        replies = self.front.serve([(packet, CLIENT)])
+        replies = self.udp_server.serve([(packet, CLIENT)])
         return replies[0][0] if replies else None
 
     def over_tcp(self, packet: bytes) -> bytes:
-        """All that comes until the worker has nothing left to say."""
-        with socket.create_connection(self.place) as sock:
+        """Send a message over TCP and return all bytes received until the server closes."""
+        with socket.create_connection(self.address) as sock:
             sock.sendall(framed(packet))
             sock.shutdown(socket.SHUT_WR)
             sock.setblocking(False)
             data = b""
             while True:
                 self.loop.poll(0.001)
-                self.signed.work()
+                self.handler.work()
                 try:
                     part = sock.recv(65536)
                 except BlockingIOError:
@@ -82,75 +82,77 @@ class Bench:
                 data += part
 
 
-@pytest.fixture(name="bench")
-def _bench() -> Iterator[Bench]:
-    bench = Bench()
-    yield bench
-    bench.tcp.close()
+@pytest.fixture(name="rig")
+def _rig() -> Iterator[Rig]:
+    rig = Rig()
+    yield rig
+    rig.tcp.close()
 
 
 def signed(packet: bytes, key: str) -> bytes:
     return tsig.sign_request(packet, KEYS[key], int(time.time()))
 
 
-def added() -> bytes:
-    asked = dns.update.UpdateMessage(ZONE)
-    asked.add("web-0.web.default.svc", 5, "A", "10.0.0.7")
-    return asked.to_wire()
+def update_packet() -> bytes:
+    packet = dns.update.UpdateMessage(ZONE)
+    packet.add("web-0.web.default.svc", 5, "A", "10.0.0.7")
+    return packet.to_wire()
 
 
-def since(serial: int) -> bytes:
-    """An IXFR (RFC 1995 section 3)."""
+def ixfr_packet(serial: int) -> bytes:
+    """Return an IXFR query (RFC 1995 section 3)."""
     packet = query_packet(ZONE, "IXFR")
     numbers = struct.pack("!IIIII", serial, 0, 0, 0, 0)
     return packet[:8] + b"\0\1" + packet[10:] + b"\xc0\x0c\0\6\0\1\0\0\0\0\0\x16\0\0" + numbers
 
 
 @pytest.mark.parametrize("packet", [b"", b"a", b"ab", b"ab\x28", b"ab\x28" + b"\0" * 8, b"ab\xa8" + b"\0" * 9])
-def test_less_than_a_header_and_answers_to_nobody_get_none(packet: bytes, bench: Bench) -> None:
-    assert bench.udp(packet) is None
-    assert bench.over_tcp(packet) == b""
+def test_short_packets_and_responses_are_dropped(packet: bytes, rig: Rig) -> None:
+    """Reading the opcode of an incomplete header must not crash the worker."""
+    assert rig.udp(packet) is None
+    assert rig.over_tcp(packet) == b""
 
 
-def test_only_who_may_write_is_heard_however_he_dresses_it(bench: Bench) -> None:
+def test_only_write_key_can_submit_updates_with_any_flags(rig: Rig) -> None:
     for flags in range(0, 256, 8):  # QR and every opcode
-        packet = added()
+        packet = update_packet()
         packet = packet[:2] + bytes((flags,)) + packet[3:]
         for message in (packet, signed(packet, "reader")):
-            bench.udp(message)
-            bench.over_tcp(message)
-    assert bench.updates == []
-    assert (bench.udp(signed(added(), "writer")) or b"")[3] == codes.NOERROR
-    assert bench.over_tcp(signed(added(), "writer"))[2 + 3] == codes.NOERROR
-    assert bench.updates == ["writer", "writer"]
+            rig.udp(message)
+            rig.over_tcp(message)
+    assert rig.updates == []
+    assert (rig.udp(signed(update_packet(), "writer")) or b"")[3] == codes.NOERROR
+    assert rig.over_tcp(signed(update_packet(), "writer"))[2 + 3] == codes.NOERROR
+    assert rig.updates == ["writer", "writer"]
 
 
-def test_no_packet_with_a_good_signature_is_too_much(bench: Bench) -> None:
-    """Whoever has a key may still send anything: bred packets, updates and transfers among them."""
-    breeder = Breeder(7)
-    breeder.kept += [added(), query_packet(ZONE, "AXFR"), since(2)]
+def test_fuzzed_signed_packets_cause_no_errors(rig: Rig) -> None:
+    """A client with a valid key can still send anything, including malformed updates and transfer requests."""
+    mutator = Mutator(7)
+    mutator.corpus += [update_packet(), query_packet(ZONE, "AXFR"), ixfr_packet(2)]
     for number in range(4000):
-        plain = breeder.packet()
-        can_be_signed = len(plain) >= HEADER_BYTES and plain[10:12] != b"\xff\xff"  # one record more is to be counted
+        plain = mutator.packet()
+        # TSIG must be able to increment ARCOUNT
+        can_be_signed = len(plain) >= HEADER_BYTES and plain[10:12] != b"\xff\xff"
         packet = signed(plain, "reader" if number % 2 else "writer") if can_be_signed else plain
-        reply = bench.udp(packet)
-        breeder.learn(plain, (reply is None, *(reply or b"")[2:HEADER_BYTES]))
+        reply = rig.udp(packet)
+        mutator.record_result(plain, (reply is None, *(reply or b"")[2:HEADER_BYTES]))
         if number % 20 == 0:
-            bench.over_tcp(packet)
-    assert bench.responder.errors == 0
+            rig.over_tcp(packet)
+    assert rig.responder.errors == 0
 
 
 class Broken(JournaledZone):
-    """A zone with a defect."""
+    """A zone that raises an exception during a transfer."""
 
     def keys(self) -> list[tuple[str, str]]:
         raise KeyError("web")
 
 
-def test_a_defect_in_a_transfer_costs_that_transfer_only(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_internal_error_aborts_only_that_transfer(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     transfer = signed(query_packet(ZONE, "AXFR"), "reader")
-    whole, bench.zone = bench.zone, Broken(Origin(ZONE, SETTINGS))
-    assert bench.over_tcp(transfer) == b""
-    assert "a zone transfer failed" in caplog.text
-    bench.zone = whole
-    assert len(bench.over_tcp(transfer)) > 500
+    healthy, rig.zone = rig.zone, Broken(Origin(ZONE, SETTINGS))
+    assert rig.over_tcp(transfer) == b""
+    assert "internal error during a zone transfer" in caplog.text
+    rig.zone = healthy
+    assert len(rig.over_tcp(transfer)) > 500

@@ -1,4 +1,4 @@
-"""Keys are exchanged while a worker runs."""
+"""Reloading of TSIG key files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def text(fill: int) -> str:
     return base64.b64encode(bytes([fill]) * 32).decode()
 
 
-def test_a_file_that_changes_is_read_again_and_one_that_does_not_fit_changes_nothing(tmp_path: Path) -> None:
+def test_changed_file_is_reloaded_and_invalid_file_keeps_key(tmp_path: Path) -> None:
     file = tmp_path / "key"
     file.write_text(text(1))
     files = KeyFiles({"Transfer.Example.": str(file), "lost": str(tmp_path / "lost")})

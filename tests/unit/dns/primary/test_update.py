@@ -1,4 +1,4 @@
-"""What dynamic updates come to: messages by dnspython, judged against a small registry."""
+"""Planning of dynamic updates, with messages built by dnspython and a fake registry."""
 
 from __future__ import annotations
 
@@ -22,78 +22,85 @@ ORIGIN = records.transfer_origin("cluster.local", Settings())
 HOST, WEB, HTTP = "web-0.web.default.svc", "web.default.svc", "_http._tcp.web.default.svc"
 
 
-class Held(Registry):
-    """A registry whose instance ``leased`` has a lease."""
+class LeasingRegistry(Registry):
+    """A registry in which the instance ``leased`` has a lease."""
 
     def instances(self, namespace: str, service: str) -> dict[str, InstanceRecord]:
-        found = super().instances(namespace, service)
-        return {id: replace(record, lease=int(id == "leased")) for id, record in found.items()}
+        result = super().instances(namespace, service)
+        return {id: replace(record, lease=int(id == "leased")) for id, record in result.items()}
 
 
 def message() -> dns.update.UpdateMessage:
     return dns.update.UpdateMessage("cluster.local")
 
 
-def planned(asked: dns.update.UpdateMessage, *there: Instance | Service) -> update.Command:
-    registry = Held()
-    registry.put(*there)
-    return update.plan(update.read(asked.to_wire(), ORIGIN.labels), ORIGIN, registry)
+def plan(request: dns.update.UpdateMessage, *existing: Instance | Service) -> update.Command:
+    registry = LeasingRegistry()
+    registry.put(*existing)
+    return update.plan(update.read(request.to_wire(), ORIGIN.labels), ORIGIN, registry)
 
 
-def registered(asked: dns.update.UpdateMessage, *there: Instance | Service) -> Instance:
-    command = planned(asked, *there)
+def planned_instance(request: dns.update.UpdateMessage, *existing: Instance | Service) -> Instance:
+    command = plan(request, *existing)
     assert isinstance(command, Register)
     assert (command.ttl_ms, command.ttl_given, command.join) == (None, True, 0), "permanent"
-    assert command.if_revision == int(any(isinstance(one, Instance) and one.id == command.instance.id for one in there))
+    assert command.if_revision == int(
+        any(isinstance(item, Instance) and item.id == command.instance.id for item in existing)
+    )
     return command.instance
 
 
-def refused(asked: dns.update.UpdateMessage, *there: Instance | Service) -> int:
-    with pytest.raises(update.UpdateRejected) as refusal:
-        planned(asked, *there)
-    return refusal.value.rcode
+def rejection(request: dns.update.UpdateMessage, *existing: Instance | Service) -> int:
+    with pytest.raises(update.UpdateRejected) as error:
+        plan(request, *existing)
+    return error.value.rcode
 
 
-def test_an_address_makes_an_instance_and_a_port_is_added_by_srv() -> None:
-    asked = message()
-    asked.add(HOST, 60, "A", "10.0.0.7")
-    asked.add(HOST, 60, "AAAA", "fd00::7")
-    asked.add(HTTP, 60, "SRV", "1 5 8080 web-0.web.default.svc.cluster.local.")
-    assert registered(asked) == Instance(
+def test_address_registers_instance_and_srv_adds_port() -> None:
+    request = message()
+    request.add(HOST, 60, "A", "10.0.0.7")
+    request.add(HOST, 60, "AAAA", "fd00::7")
+    request.add(HTTP, 60, "SRV", "1 5 8080 web-0.web.default.svc.cluster.local.")
+    assert planned_instance(request) == Instance(
         "default", "web", "web-0", ("10.0.0.7", "fd00::7"), (Port("http", 8080),), weight=5, priority=1, dns_ttl=60
     )
 
 
-def test_at_the_services_name_dns_clients_have_one_instance() -> None:
-    asked = message()
-    asked.add(WEB, 5, "A", "10.0.0.8")
-    mine = instance("web", "dns", "10.0.0.7")
-    assert registered(asked, mine, instance("web", "leased", "10.0.0.9")).addresses == ("10.0.0.7", "10.0.0.8")
+def test_address_at_service_name_goes_to_instance_dns() -> None:
+    request = message()
+    request.add(WEB, 5, "A", "10.0.0.8")
+    existing = instance("web", "dns", "10.0.0.7")
+    assert planned_instance(request, existing, instance("web", "leased", "10.0.0.9")).addresses == (
+        "10.0.0.7",
+        "10.0.0.8",
+    )
 
 
-def test_with_its_last_address_an_instance_is_gone() -> None:
-    there = instance("web", "web-0", "10.0.0.7", "10.0.0.8")
-    asked = message()
-    asked.delete(HOST, "A", "10.0.0.7")
-    assert registered(asked, there).addresses == ("10.0.0.8",)
-    for rest in (("A",), (), ("A", "10.0.0.8")):
-        asked.delete(HOST, *rest)
-        assert planned(asked, there) == Deregister("default", "web", "web-0", if_revision=1)
-    assert planned(asked) == Deregister("default", "web", "web-0", if_revision=0), "what is gone stays gone"
+def test_deleting_last_address_deregisters() -> None:
+    spec = instance("web", "web-0", "10.0.0.7", "10.0.0.8")
+    request = message()
+    request.delete(HOST, "A", "10.0.0.7")
+    assert planned_instance(request, spec).addresses == ("10.0.0.8",)
+    for arguments in (("A",), (), ("A", "10.0.0.8")):
+        request.delete(HOST, *arguments)
+        assert plan(request, spec) == Deregister("default", "web", "web-0", if_revision=1)
+    assert plan(request) == Deregister("default", "web", "web-0", if_revision=0), (
+        "the deletion must require that the instance is still absent"
+    )
 
 
-def test_a_replacement_is_one_change() -> None:
-    there = instance("web", "web-0", "10.0.0.7", ports={"http": 80, "admin": 81})
-    asked = message()
-    asked.replace(HOST, 9, "A", "10.0.0.9")
-    asked.delete("_admin._tcp.web.default.svc", "SRV")
-    asked.replace(HTTP, 9, "SRV", "0 1 8080 web-0.web.default.svc.cluster.local.")
-    spec = registered(asked, there)
+def test_replace_is_one_command() -> None:
+    existing = instance("web", "web-0", "10.0.0.7", ports={"http": 80, "admin": 81})
+    request = message()
+    request.replace(HOST, 9, "A", "10.0.0.9")
+    request.delete("_admin._tcp.web.default.svc", "SRV")
+    request.replace(HTTP, 9, "SRV", "0 1 8080 web-0.web.default.svc.cluster.local.")
+    spec = planned_instance(request, existing)
     assert (spec.addresses, spec.ports, spec.dns_ttl) == (("10.0.0.9",), (Port("http", 8080),), 9)
 
 
 @pytest.mark.parametrize(
-    ("condition", "there", "rcode"),
+    ("prerequisite", "exists", "rcode"),
     [
         (("present", HOST), False, codes.NXDOMAIN),
         (("present", HOST, "A"), False, codes.NXRRSET),
@@ -108,19 +115,19 @@ def test_a_replacement_is_one_change() -> None:
         (("absent", HOST, "AAAA"), True, 0),
     ],
 )
-def test_prerequisites_of_every_form(condition: tuple[str, ...], there: bool, rcode: int) -> None:
-    asked = message()
-    getattr(asked, condition[0])(*condition[1:])
-    asked.add(HOST, 5, "A", "10.0.0.7")
-    state = [instance("web", "web-0", "10.0.0.7", ports={"http": 80})] if there else []
+def test_prerequisites(prerequisite: tuple[str, ...], exists: bool, rcode: int) -> None:
+    request = message()
+    getattr(request, prerequisite[0])(*prerequisite[1:])
+    request.add(HOST, 5, "A", "10.0.0.7")
+    state = [instance("web", "web-0", "10.0.0.7", ports={"http": 80})] if exists else []
     if rcode:
-        assert refused(asked, *state) == rcode
+        assert rejection(request, *state) == rcode
     else:
-        assert registered(asked, *state).addresses == ("10.0.0.7",)
+        assert planned_instance(request, *state).addresses == ("10.0.0.7",)
 
 
 @pytest.mark.parametrize(
-    ("conditions", "places"),
+    ("prerequisites", "expected"),
     [
         ([HOST], []),
         (["web-1.web.default.svc", "web-1.web.default.svc"], [("default", "web", "web-1")]),
@@ -130,18 +137,16 @@ def test_prerequisites_of_every_form(condition: tuple[str, ...], there: bool, rc
         (["default.svc", "ns.dns", "dns-version", "nowhere", ""], []),
     ],
 )
-def test_what_conditions_are_about_besides_the_instance_itself(
-    conditions: list[str], places: list[tuple[str, ...]]
-) -> None:
-    asked = message()
-    for name in conditions:
-        asked.absent(name or "cluster.local.", "AAAA")
-    asked.add(HOST, 5, "A", "10.0.0.7")
-    assert list(looked_at(asked)) == places
+def test_dependencies_of_prerequisites(prerequisites: list[str], expected: list[tuple[str, ...]]) -> None:
+    request = message()
+    for name in prerequisites:
+        request.absent(name or "cluster.local.", "AAAA")
+    request.add(HOST, 5, "A", "10.0.0.7")
+    assert list(dependencies(request)) == expected
 
 
-def looked_at(asked: dns.update.UpdateMessage, *there: Instance | Service) -> tuple[tuple[str, str, str], ...]:
-    return update.dependencies(update.read(asked.to_wire(), ORIGIN.labels), ORIGIN, Held().put(*there))
+def dependencies(request: dns.update.UpdateMessage, *existing: Instance | Service) -> tuple[tuple[str, str, str], ...]:
+    return update.dependencies(update.read(request.to_wire(), ORIGIN.labels), ORIGIN, LeasingRegistry().put(*existing))
 
 
 INSTANCES = st.builds(
@@ -160,35 +165,41 @@ SETTINGS = st.sampled_from(
 
 
 @given(
-    st.lists(INSTANCES, min_size=1, unique_by=lambda one: one.id),
+    st.lists(INSTANCES, min_size=1, unique_by=lambda item: item.id),
     st.lists(SETTINGS, max_size=1),
     st.sampled_from([(WEB,), (WEB, "A"), (WEB, "AAAA"), (WEB, "SRV"), (HTTP,), (HTTP, "SRV")]),
 )
-def test_that_something_exists_rests_on_one_instance_if_that_alone_gives_it(
-    there: list[Instance], settings: list[Service], condition: tuple[str, ...]
+def test_exists_prerequisite_depends_on_one_sufficient_instance(
+    existing: list[Instance], settings: list[Service], prerequisite: tuple[str, ...]
 ) -> None:
-    asked = message()
-    asked.present(*condition)
-    asked.add(HOST, 5, "A", "10.0.0.7")
+    request = message()
+    request.present(*prerequisite)
+    request.add(HOST, 5, "A", "10.0.0.7")
     with contextlib.suppress(update.UpdateRejected):
-        planned(asked, *there, *settings)
-        ((*_, id),) = looked_at(asked, *there, *settings)
-        planned(asked, *(one for one in there if id in ("", one.id)), *settings)
+        plan(request, *existing, *settings)
+        ((*_, id),) = dependencies(request, *existing, *settings)
+        plan(request, *(item for item in existing if id in ("", item.id)), *settings)
         return
-    assert refused(asked, *there, *settings), "it did not hold at all"
+    assert rejection(request, *existing, *settings), "only a failed prerequisite may reach this line"
 
 
-def test_that_something_exists_rests_on_who_was_left_alone_for_longest() -> None:
-    class Aged(Held):
+def test_exists_prerequisite_depends_on_least_recently_changed_instance() -> None:
+    class Aged(LeasingRegistry):
+        """A registry in which instances with higher IDs were changed earlier."""
+
         def instances(self, namespace: str, service: str) -> dict[str, InstanceRecord]:
-            found = super().instances(namespace, service)
-            return {id: replace(record, mod_revision=10 - int(id)) for id, record in found.items()}
+            result = super().instances(namespace, service)
+            return {id: replace(record, mod_revision=10 - int(id)) for id, record in result.items()}
 
-    asked = message()
-    asked.present(WEB, "A")
-    asked.add(HOST, 5, "A", "10.0.0.7")
-    there = Aged().put(*(instance("web", f"{one}", "fd00::1" if one == 9 else f"10.0.0.{one}") for one in range(1, 10)))
-    assert update.dependencies(update.read(asked.to_wire(), ORIGIN.labels), ORIGIN, there) == (("default", "web", "8"),)
+    request = message()
+    request.present(WEB, "A")
+    request.add(HOST, 5, "A", "10.0.0.7")
+    registry = Aged().put(
+        *(instance("web", f"{number}", "fd00::1" if number == 9 else f"10.0.0.{number}") for number in range(1, 10))
+    )
+    assert update.dependencies(update.read(request.to_wire(), ORIGIN.labels), ORIGIN, registry) == (
+        ("default", "web", "8"),
+    )
 
 
 @pytest.mark.parametrize(
@@ -204,116 +215,118 @@ def test_that_something_exists_rests_on_who_was_left_alone_for_longest() -> None
         ("n1.discovery.system.svc", 5, "A", "10.0.0.1"),
     ],
 )
-def test_what_is_no_instance_or_anothers_is_refused(change: tuple[object, ...]) -> None:
-    asked = message()
-    asked.add(*change)
-    assert refused(asked, instance("web", "leased", "10.0.0.9")) == codes.REFUSED
+def test_unsupported_or_protected_record_is_refused(change: tuple[object, ...]) -> None:
+    request = message()
+    request.add(*change)
+    assert rejection(request, instance("web", "leased", "10.0.0.9")) == codes.REFUSED
 
 
-def test_an_instance_with_checks_is_left_to_who_wants_them() -> None:
+def test_instance_with_checks_cannot_be_updated() -> None:
     checks = Checks("n1", (Check("tcp", 80),))
-    asked = message()
-    asked.add(HOST, 5, "A", "10.0.0.8")
-    assert refused(asked, instance("web", "web-0", "10.0.0.7", checks=checks)) == codes.REFUSED
+    request = message()
+    request.add(HOST, 5, "A", "10.0.0.8")
+    assert rejection(request, instance("web", "web-0", "10.0.0.7", checks=checks)) == codes.REFUSED
 
 
-def test_what_would_not_come_true_is_refused() -> None:
+def test_update_that_cannot_take_effect_is_refused() -> None:
     other = instance("web", "other", "10.0.0.9", hostname="web-0")
-    asked = message()
-    asked.delete(HOST)
-    assert refused(asked, other) == codes.REFUSED
-    asked = message()
-    asked.delete(WEB, "A", "10.0.0.9")
-    assert refused(asked, other) == codes.REFUSED
-    asked = message()
-    asked.add(WEB, 5, "A", "10.0.0.1")
-    assert refused(asked, Service("default", "web", "virtual", virtual_ips=("10.9.9.9",))) == codes.REFUSED
+    request = message()
+    request.delete(HOST)
+    assert rejection(request, other) == codes.REFUSED
+    request = message()
+    request.delete(WEB, "A", "10.0.0.9")
+    assert rejection(request, other) == codes.REFUSED
+    request = message()
+    request.add(WEB, 5, "A", "10.0.0.1")
+    assert rejection(request, Service("default", "web", "virtual", virtual_ips=("10.9.9.9",))) == codes.REFUSED
 
 
-def test_an_instance_with_another_hostname_is_not_the_one_that_a_name_means() -> None:
-    """DNS knows ``primary.db`` only, so ``db-0.db`` has no records: nothing to remove, and no place for new ones."""
-    there = instance("db", "db-0", "10.0.0.9", hostname="primary")
+def test_instance_with_other_hostname_is_not_addressed_by_id() -> None:
+    """DNS serves only ``primary.db``. ``db-0.db`` has no records to delete and cannot receive new ones."""
+    existing = instance("db", "db-0", "10.0.0.9", hostname="primary")
     removals: list[tuple[str, ...]] = [("db-0.db.default.svc",), ("db-0.db.default.svc", "A", "10.0.0.9")]
     for removal in removals:
-        asked = message()
-        asked.delete(*removal)
-        assert registered(asked, there) == there
-    asked.add("db-0.db.default.svc", 5, "A", "10.0.0.8")
-    assert refused(asked, there) == codes.REFUSED
-    asked = message()
-    asked.delete("db.default.svc", "A")
-    assert refused(asked, instance("db", "dns", "10.0.0.9", hostname="primary")) == codes.REFUSED
+        request = message()
+        request.delete(*removal)
+        assert planned_instance(request, existing) == existing
+    request.add("db-0.db.default.svc", 5, "A", "10.0.0.8")
+    assert rejection(request, existing) == codes.REFUSED
+    request = message()
+    request.delete("db.default.svc", "A")
+    assert rejection(request, instance("db", "dns", "10.0.0.9", hostname="primary")) == codes.REFUSED
 
 
-def test_a_port_needs_an_address_beside_it_or_before_it() -> None:
-    """Acknowledged it would be forgotten: without an address there is no instance that could have it."""
-    there = instance("web", "web-0", "10.0.0.7", ports={"http": 80})
+def test_port_requires_an_address() -> None:
+    """An instance cannot exist without an address, so an acknowledged port would be lost."""
+    existing = instance("web", "web-0", "10.0.0.7", ports={"http": 80})
     port = (HTTP, 5, "SRV", "0 1 80 web-0.web.default.svc.cluster.local.")
-    asked = message()
-    asked.add(*port)
-    assert refused(asked) == codes.REFUSED
-    assert registered(asked, there) == there
-    asked.delete(HOST, "A")
-    assert refused(asked, there) == codes.REFUSED
-    asked.delete(HTTP, "SRV")
-    assert isinstance(planned(asked, there), Deregister), "what the message itself takes back is not lost"
+    request = message()
+    request.add(*port)
+    assert rejection(request) == codes.REFUSED
+    assert planned_instance(request, existing) == existing
+    request.delete(HOST, "A")
+    assert rejection(request, existing) == codes.REFUSED
+    request.delete(HTTP, "SRV")
+    assert isinstance(plan(request, existing), Deregister), "a port that the same message deletes is not lost"
 
 
 def test_deleting_srv_records_of_another_service_is_refused() -> None:
-    asked = message()
-    asked.add(HOST, 5, "A", "10.0.0.8")
-    asked.delete("_http._tcp.db.default.svc", "SRV")
-    assert refused(asked, instance("web", "web-0", "10.0.0.7", ports={"http": 80})) == codes.REFUSED
+    request = message()
+    request.add(HOST, 5, "A", "10.0.0.8")
+    request.delete("_http._tcp.db.default.svc", "SRV")
+    assert rejection(request, instance("web", "web-0", "10.0.0.7", ports={"http": 80})) == codes.REFUSED
 
 
-def test_two_instances_are_two_messages() -> None:
-    asked = message()
-    asked.add(HOST, 5, "A", "10.0.0.7")
-    asked.add("web-1.web.default.svc", 5, "A", "10.0.0.8")
-    assert refused(asked) == codes.REFUSED
+def test_update_of_two_instances_is_refused() -> None:
+    request = message()
+    request.add(HOST, 5, "A", "10.0.0.7")
+    request.add("web-1.web.default.svc", 5, "A", "10.0.0.8")
+    assert rejection(request) == codes.REFUSED
 
 
-def test_another_zone_and_names_outside_it() -> None:
+def test_other_zone_gets_notauth_and_outside_name_notzone() -> None:
     other = dns.update.UpdateMessage("example.org")
     other.add("a", 5, "A", "10.0.0.1")
-    assert refused(other) == codes.NOTAUTH
+    assert rejection(other) == codes.NOTAUTH
     outside = message()
     outside.add("a.example.org.", 5, "A", "10.0.0.1")
-    assert refused(outside) == codes.NOTZONE
+    assert rejection(outside) == codes.NOTZONE
 
 
-class Counted(Held):
-    """How often anybody looks through the instances of a service, which may be very many."""
+class CountingRegistry(LeasingRegistry):
+    """A registry that counts scans of a service's instances, which can be expensive."""
 
-    looks = 0
+    scans = 0
 
     def instances(self, namespace: str, service: str) -> dict[str, InstanceRecord]:
-        self.looks += 1
+        self.scans += 1
         return super().instances(namespace, service)
 
 
-def test_a_service_is_looked_through_once_however_many_conditions_a_message_has() -> None:
-    asked = message()
+def test_service_is_scanned_once_for_many_prerequisites() -> None:
+    request = message()
     for number in range(limits.DNS_UPDATE_RECORDS_MAX - 1):
-        asked.absent(f"web-{number}.{WEB}", "AAAA")
-    asked.add(HOST, 5, "A", "10.0.0.7")
-    registry = Counted()
+        request.absent(f"web-{number}.{WEB}", "AAAA")
+    request.add(HOST, 5, "A", "10.0.0.7")
+    registry = CountingRegistry()
     registry.put(*(instance("web", f"web-{number}", "10.0.0.1") for number in range(3)))
-    update.plan(update.read(asked.to_wire(), ORIGIN.labels), ORIGIN, registry)
-    assert registry.looks <= 4
-    asked.add(HOST, 5, "A", "10.0.0.8")
-    assert refused(asked) == codes.REFUSED
+    update.plan(update.read(request.to_wire(), ORIGIN.labels), ORIGIN, registry)
+    assert registry.scans <= 4
+    request.add(HOST, 5, "A", "10.0.0.8")
+    assert rejection(request) == codes.REFUSED
 
 
 @given(st.data())
-def test_any_bytes_are_understood_or_refused(data: st.DataObject) -> None:
-    asked = message()
-    asked.present(HOST, "A")
-    asked.add(HOST, 5, "A", "10.0.0.7")
-    asked.add(HTTP, 5, "SRV", "0 1 80 web-0.web.default.svc.cluster.local.")
-    packet = bytearray(asked.to_wire())
+def test_any_bytes_are_planned_or_rejected(data: st.DataObject) -> None:
+    request = message()
+    request.present(HOST, "A")
+    request.add(HOST, 5, "A", "10.0.0.7")
+    request.add(HTTP, 5, "SRV", "0 1 80 web-0.web.default.svc.cluster.local.")
+    packet = bytearray(request.to_wire())
     for _ in range(data.draw(st.integers(1, 4))):
         packet[data.draw(st.integers(0, len(packet) - 1))] = data.draw(st.integers(0, 255))
     cut = bytes(packet[: data.draw(st.integers(12, len(packet)))])
     with contextlib.suppress(update.UpdateRejected):
-        update.plan(update.read(cut, ORIGIN.labels), ORIGIN, Held().put(instance("web", "web-0", "10.0.0.7")))
+        update.plan(
+            update.read(cut, ORIGIN.labels), ORIGIN, LeasingRegistry().put(instance("web", "web-0", "10.0.0.7"))
+        )

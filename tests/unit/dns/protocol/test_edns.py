@@ -1,4 +1,4 @@
-"""EDNS options, and what each kind of client with EDNS is owed (RFC 6891, and the tests at ednscomp.isc.org)."""
+"""EDNS options and compliance (RFC 6891, and the tests at ednscomp.isc.org)."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ WEB = "web.default.svc.cluster.local"
 QUESTION = b"\3web\7default\3svc\7cluster\5local\0\0\1\0\1"
 NOW = 1_700_000_000
 CLIENT = ("192.0.2.7", 5353)
-OWN = b"abcdefgh"
-COOKIE = b"\0\x0a\0\x08" + OWN
+CLIENT_COOKIE = b"abcdefgh"
+COOKIE = b"\0\x0a\0\x08" + CLIENT_COOKIE
 
 
-def server(**fields: object) -> Responder:
-    made = Responder(Settings(node="n1", **fields), "1", Cookies(b"secret"), lambda: NOW)  # type: ignore[arg-type]
+def make_server(**fields: object) -> Responder:
+    server = Responder(Settings(node="n1", **fields), "1", Cookies(b"secret"), lambda: NOW)  # type: ignore[arg-type]
     registry = Registry().put(*(instance("web", f"web-{n}", f"10.0.0.{n}") for n in range(60)))
-    made.install(registry.zone())
-    return made
+    server.install(registry.zone())
+    return server
 
 
 def packet(options: bytes = b"", *, flags: int = 0, ttl: int = 0, size: int = 1232, body: bytes = QUESTION) -> bytes:
@@ -38,77 +38,79 @@ def packet(options: bytes = b"", *, flags: int = 0, ttl: int = 0, size: int = 12
     return struct.pack("!HHHHHH", 99, flags, 1 if body else 0, 0, 0, 1) + body + opt
 
 
-def ask(host: Responder, asked: bytes, client: object = CLIENT) -> dns.message.Message:
-    ((reply, _),) = host.serve([(asked, client)])
+def query(server: Responder, packet: bytes, client: object = CLIENT) -> dns.message.Message:
+    ((reply, _),) = server.serve([(packet, client)])
     return dns.message.from_wire(reply)
 
 
-def told(message: dns.message.Message) -> dict[int, bytes]:
+def options_of(message: dns.message.Message) -> dict[int, bytes]:
     return {int(option.otype): option.to_wire() or b"" for option in message.options}
 
 
-def test_who_asks_for_our_name_gets_it() -> None:
-    assert told(ask(server(), packet(b"\0\3\0\0"))) == {3: b"n1"}
-    assert told(ask(server(), packet())) == {}
+def test_nsid_is_returned_on_request() -> None:
+    assert options_of(query(make_server(), packet(b"\0\3\0\0"))) == {3: b"n1"}
+    assert options_of(query(make_server(), packet())) == {}
 
 
-def test_a_client_gets_a_cookie_and_keeps_it_while_it_is_young() -> None:
-    host = server()
-    whole = told(ask(host, packet(COOKIE)))[10]
-    assert whole[:8] == OWN
-    assert len(whole) == 24
-    again = packet(b"\0\x0a\0\x18" + whole)
-    assert told(ask(host, again))[10] == whole
-    assert told(ask(host, again, ("192.0.2.8", 1)))[10] != whole, "another address, another cookie"
-    assert ask(host, again).rcode() == 0
+def test_cookie_is_issued_and_reused_while_recent() -> None:
+    server = make_server()
+    full_cookie = options_of(query(server, packet(COOKIE)))[10]
+    assert full_cookie[:8] == CLIENT_COOKIE
+    assert len(full_cookie) == 24
+    again = packet(b"\0\x0a\0\x18" + full_cookie)
+    assert options_of(query(server, again))[10] == full_cookie
+    assert options_of(query(server, again, ("192.0.2.8", 1)))[10] != full_cookie, (
+        "another address must get another cookie"
+    )
+    assert query(server, again).rcode() == 0
 
 
-def test_a_cookie_of_another_server_is_no_reason_to_refuse() -> None:
-    message = ask(server(), packet(b"\0\x0a\0\x10" + OWN + b"whatever"))
+def test_foreign_server_cookie_is_replaced() -> None:
+    message = query(make_server(), packet(b"\0\x0a\0\x10" + CLIENT_COOKIE + b"whatever"))
     assert (message.rcode(), len(message.answer[0])) == (0, 60)
-    assert told(message)[10][:8] == OWN
+    assert options_of(message)[10][:8] == CLIENT_COOKIE
 
 
 @pytest.mark.parametrize("length", [0, 1, 7, 9, 15, 41, 60])
-def test_a_cookie_of_an_impossible_length_is_malformed(length: int) -> None:
-    assert ask(server(), packet(struct.pack("!HH", 10, length) + bytes(length))).rcode() == codes.FORMERR
+def test_invalid_cookie_length_gets_formerr(length: int) -> None:
+    assert query(make_server(), packet(struct.pack("!HH", 10, length) + bytes(length))).rcode() == codes.FORMERR
 
 
-def test_a_cookie_without_a_question_is_a_question_for_a_cookie() -> None:
-    message = ask(server(), packet(COOKIE, body=b""))
+def test_cookie_request_without_question() -> None:
+    message = query(make_server(), packet(COOKIE, body=b""))
     assert (message.rcode(), message.question, message.answer) == (0, [], [])
-    assert len(told(message)[10]) == 24
-    assert ask(server(), packet(body=b"")).rcode() == codes.FORMERR, "no cookie, no question"
+    assert len(options_of(message)[10]) == 24
+    assert query(make_server(), packet(body=b"")).rcode() == codes.FORMERR, "a query needs a question or a cookie"
 
 
 @pytest.mark.parametrize("client", [("192.0.2.7", 1), ("2001:db8::7", 1, 0, 0), ("fe80::1%eth0", 1, 0, 2)])
-def test_a_cookie_is_the_same_by_every_way_of_moving_datagrams(client: tuple[object, ...]) -> None:
-    host = server()
-    plain, behind_control = (ask(host, packet(COOKIE), one) for one in (client, ([], client)))
-    assert told(plain) == told(behind_control)
-    stream = host.handle_message(packet(COOKIE), str(client[0]))
-    assert stream is not None
-    assert told(dns.message.from_wire(stream)) == told(plain)
+def test_cookie_is_same_on_every_transport(client: tuple[object, ...]) -> None:
+    server = make_server()
+    plain, with_control = (query(server, packet(COOKIE), sender) for sender in (client, ([], client)))
+    assert options_of(plain) == options_of(with_control)
+    tcp = server.handle_message(packet(COOKIE), str(client[0]))
+    assert tcp is not None
+    assert options_of(dns.message.from_wire(tcp)) == options_of(plain)
 
 
-def test_how_long_a_connection_may_be_idle_is_told_over_tcp_alone() -> None:
-    asked = packet(b"\0\x0b\0\0")
-    reply = server().handle_message(asked, "192.0.2.7", 10.0)
+def test_keepalive_is_returned_only_over_tcp() -> None:
+    request = packet(b"\0\x0b\0\0")
+    reply = make_server().handle_message(request, "192.0.2.7", 10.0)
     assert reply is not None
-    assert told(dns.message.from_wire(reply)) == {11: (100).to_bytes(2, "big")}
-    assert told(ask(server(), asked)) == {}
+    assert options_of(dns.message.from_wire(reply)) == {11: (100).to_bytes(2, "big")}
+    assert options_of(query(make_server(), request)) == {}
 
 
-def test_an_answer_with_options_fits_all_the_same() -> None:
+def test_response_with_options_respects_size_limit() -> None:
     for size in (512, 700, 1232):
-        ((reply, _),) = server().serve([(packet(COOKIE + b"\0\3\0\0", size=size), CLIENT)])
+        ((reply, _),) = make_server().serve([(packet(COOKIE + b"\0\3\0\0", size=size), CLIENT)])
         assert len(reply) <= size
         message = dns.message.from_wire(reply)
-        assert set(told(message)) == {3, 10}
+        assert set(options_of(message)) == {3, 10}
         assert bool(message.flags & dns.flags.TC) == (size < 1232)
 
 
-# What ednscomp.isc.org asks: name, question, response code, flags of the OPT, records in the answer
+# The ednscomp.isc.org tests: (query, RCODE, OPT flags, whether the response has answer records)
 COMPLIANCE = {
     "plain": (packet(), 0, 0, True),
     "unknown version": (packet(ttl=1 << 16), codes.BADVERS, 0, False),
@@ -123,25 +125,25 @@ COMPLIANCE = {
 }
 
 
-@pytest.mark.parametrize(("asked", "rcode", "flags", "answered"), COMPLIANCE.values(), ids=COMPLIANCE)
-def test_compliance(asked: bytes, rcode: int, flags: int, answered: bool) -> None:
-    host = server()
-    for reply in (host.serve([(asked, CLIENT)])[0][0], host.handle_message(asked, CLIENT[0], 10.0)):
+@pytest.mark.parametrize(("packet", "rcode", "flags", "answered"), COMPLIANCE.values(), ids=COMPLIANCE)
+def test_compliance(packet: bytes, rcode: int, flags: int, answered: bool) -> None:
+    server = make_server()
+    for reply in (server.serve([(packet, CLIENT)])[0][0], server.handle_message(packet, CLIENT[0], 10.0)):
         assert reply is not None
         message = dns.message.from_wire(reply)
         assert (message.rcode(), message.edns, message.ednsflags & 0xFFFF) == (rcode, 0, flags)
         assert message.payload == 1232
         assert bool(message.answer) == answered
-        assert not {100, 8} & set(told(message)), "no option is sent back that we do not know"
+        assert not {100, 8} & set(options_of(message)), "unknown options must not be echoed"
 
 
-def test_who_is_refused_gets_an_opt_for_his_opt() -> None:
+def test_error_response_has_opt_if_query_did() -> None:
     tsig = b"\0" + struct.pack("!HHIH", codes.TSIG, 255, 0, 0)
     signed = struct.pack("!HHHHHH", 1, 0, 1, 0, 0, 2) + QUESTION + packet()[12 + len(QUESTION) :] + tsig
-    message = dns.message.from_wire(server().handle_datagram(signed) or b"")
+    message = dns.message.from_wire(make_server().handle_datagram(signed) or b"")
     assert (message.rcode(), message.edns) == (codes.NOTAUTH, 0)
     broken = packet(b"\0\3\0\xff")
-    assert dns.message.from_wire(server().handle_datagram(broken) or b"").edns == -1, "illegible: none"
+    assert dns.message.from_wire(make_server().handle_datagram(broken) or b"").edns == -1, "a malformed OPT gets none"
 
 
 options = st.lists(
@@ -151,15 +153,15 @@ options = st.lists(
 
 @settings(max_examples=300, deadline=None)
 @given(options, st.sampled_from([0, 0x8000, 1 << 16, 0x4000]), st.integers(0, 65535), st.booleans())
-def test_whatever_options_come_the_answer_is_well_formed_and_fits(
+def test_any_options_give_valid_response_within_size(
     given_options: list[tuple[int, bytes]], ttl: int, size: int, question: bool
 ) -> None:
     wire = b"".join(struct.pack("!HH", code, len(data)) + data for code, data in given_options)
-    host = server()
-    asked = packet(wire, ttl=ttl, size=size, body=QUESTION if question else b"")
-    ((reply, _),) = host.serve([(asked, CLIENT)])
+    server = make_server()
+    request = packet(wire, ttl=ttl, size=size, body=QUESTION if question else b"")
+    ((reply, _),) = server.serve([(request, CLIENT)])
     message = dns.message.from_wire(reply)
-    assert host.errors == 0
+    assert server.errors == 0
     assert len(reply) <= max(512, min(size, 1232))
     assert message.rcode() in (0, codes.FORMERR, codes.BADVERS)
-    assert set(told(message)) <= {3, 10}
+    assert set(options_of(message)) <= {3, 10}

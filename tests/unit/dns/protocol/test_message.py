@@ -1,4 +1,4 @@
-"""Messages as bytes: what is refused, what fits, and that two foreign libraries read what we write."""
+"""The wire codec: rejection of invalid queries, size limits, and parsing by dnslib and dnspython."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def packet(*, flags: int = 0, counts: tuple[int, int, int, int] = (1, 0, 0, 0), 
     return struct.pack("!HHHHHH", 4711, flags, *counts) + body
 
 
-REFUSED = [
+INVALID = [
     ("an opcode that is not QUERY", packet(flags=0x2800), codes.NOTIMP),
     ("NOTIFY", packet(flags=4 << 11), codes.NOTIMP),
     ("no question", packet(counts=(0, 0, 0, 0), body=b""), codes.FORMERR),
@@ -38,18 +38,18 @@ REFUSED = [
     ("an authority record", packet(counts=(1, 0, 1, 0), body=WEB + A_IN + OPT), codes.FORMERR),
     ("five additional records", packet(counts=(1, 0, 0, 5), body=WEB + A_IN + OPT * 5), codes.FORMERR),
     ("65535 additional records", packet(counts=(1, 0, 0, 65535)), codes.FORMERR),
-    ("a record promised but missing", packet(counts=(1, 0, 0, 1)), codes.FORMERR),
-    ("junk behind the question", packet(body=WEB + A_IN + b"x"), codes.FORMERR),
-    ("junk behind OPT", packet(counts=(1, 0, 0, 1), body=WEB + A_IN + OPT + b"x"), codes.FORMERR),
+    ("missing record", packet(counts=(1, 0, 0, 1)), codes.FORMERR),
+    ("junk after the question", packet(body=WEB + A_IN + b"x"), codes.FORMERR),
+    ("junk after OPT", packet(counts=(1, 0, 0, 1), body=WEB + A_IN + OPT + b"x"), codes.FORMERR),
     ("two OPT", packet(counts=(1, 0, 0, 2), body=WEB + A_IN + OPT * 2), codes.FORMERR),
-    ("OPT that is not the root's", packet(counts=(1, 0, 0, 1), body=WEB + A_IN + b"\1a" + OPT), codes.FORMERR),
-    ("OPT cut off", packet(counts=(1, 0, 0, 1), body=WEB + A_IN + OPT[:-1]), codes.FORMERR),
+    ("OPT not owned by the root", packet(counts=(1, 0, 0, 1), body=WEB + A_IN + b"\1a" + OPT), codes.FORMERR),
+    ("truncated OPT", packet(counts=(1, 0, 0, 1), body=WEB + A_IN + OPT[:-1]), codes.FORMERR),
     ("OPT longer than the packet", packet(counts=(1, 0, 0, 1), body=WEB + A_IN + OPT[:-1] + b"\4"), codes.FORMERR),
     ("an option longer than OPT",
      packet(counts=(1, 0, 0, 1), body=WEB + A_IN + OPT[:-1] + b"\4\0\x0a\0\x08"), codes.FORMERR),
     ("half an option", packet(counts=(1, 0, 0, 1), body=WEB + A_IN + OPT[:-1] + b"\3\0\x0a\0"), codes.FORMERR),
-    ("a question cut off", packet(body=WEB + b"\0\1\0"), codes.FORMERR),
-    ("a name cut off", packet(body=WEB[:9]), codes.FORMERR),
+    ("truncated question", packet(body=WEB + b"\0\1\0"), codes.FORMERR),
+    ("truncated name", packet(body=WEB[:9]), codes.FORMERR),
     ("a pointer to itself", packet(body=b"\xc0\x0c" + A_IN), codes.FORMERR),
     ("a label of 64", packet(body=b"\x40" + b"a" * 64 + b"\0" + A_IN), codes.FORMERR),
     ("a name of 256 octets", packet(body=(b"\x3f" + b"a" * 63) * 4 + b"\0" + A_IN), codes.FORMERR),
@@ -57,24 +57,24 @@ REFUSED = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("data", "rcode"), [row[1:] for row in REFUSED], ids=[row[0] for row in REFUSED])
-def test_what_is_no_question_of_ours_gets_a_bare_code(data: bytes, rcode: int) -> None:
-    with pytest.raises(message.QueryRejected) as refused:
+@pytest.mark.parametrize(("data", "rcode"), [row[1:] for row in INVALID], ids=[row[0] for row in INVALID])
+def test_invalid_query_gets_header_only_error(data: bytes, rcode: int) -> None:
+    with pytest.raises(message.QueryRejected) as error:
         message.parse_query(data)
-    assert refused.value.rcode == rcode
+    assert error.value.rcode == rcode
     reply = message.error_response(data, rcode)
     assert len(reply) == 12
     header = dnslib.DNSRecord.parse(reply).header
     assert (header.id, header.qr, header.rcode) == (4711, 1, rcode)
-    assert header.opcode == (data[2] >> 3) & 15, "the opcode is kept"
+    assert header.opcode == (data[2] >> 3) & 15, "the opcode must be copied"
 
 
 @pytest.mark.parametrize("data", [b"", b"\0", packet()[:11], packet(flags=0x8000), packet(flags=0x8580), b"\xff" * 600])
-def test_a_response_or_less_than_a_header_is_dropped(data: bytes) -> None:
+def test_responses_and_short_packets_are_dropped(data: bytes) -> None:
     assert message.parse_query(data) is None
 
 
-def test_ixfr_may_bring_its_soa() -> None:
+def test_ixfr_query_may_carry_soa() -> None:
     record = dnslib.DNSRecord.question("cluster.local", "IXFR")
     record.add_auth(dnslib.RR("cluster.local", dnslib.QTYPE.SOA, rdata=dnslib.SOA("a.", "b.", (1, 2, 3, 4, 5))))
     query = message.parse_query(bytes(record.pack()))
@@ -82,25 +82,25 @@ def test_ixfr_may_bring_its_soa() -> None:
     assert query.rtype == codes.IXFR
 
 
-def test_lowering_a_name_leaves_type_and_size_alone() -> None:
-    """Type 65 is HTTPS, its byte the letter A; lowered it would be 97. An OPT size of 0x4141 must stay too."""
+def test_lower_casing_affects_only_the_name() -> None:
+    """Type 65 (HTTPS) is the byte "A", and must not become 97. An OPT size of 0x4141 must not change either."""
     body = WEB.upper() + b"\0\x41\0\1" + b"\0\0\x29\x41\x41\0\0\0\0\0\0"
     query = message.parse_query(packet(counts=(1, 0, 0, 1), body=body))
     assert query is not None
     assert query.edns is not None
     assert (query.rtype, query.edns.size) == (65, 0x4141)
     assert query.labels == (b"web", b"default", b"svc", b"cluster", b"local")
-    assert query.question == WEB.upper() + b"\0\x41\0\1", "as asked"
+    assert query.question == WEB.upper() + b"\0\x41\0\1", "the original case must be preserved"
 
 
 @settings(max_examples=500)
 @given(st.binary(max_size=600))
-def test_any_bytes_are_read_refused_or_dropped(data: bytes) -> None:
+def test_any_bytes_are_parsed_rejected_or_dropped(data: bytes) -> None:
     with contextlib.suppress(message.QueryRejected):
         message.parse_query(data)
 
 
-def test_a_hundred_thousand_random_and_mutated_packets_never_raise() -> None:
+def test_random_and_mutated_packets_never_raise() -> None:
     registry = Registry().put(*(instance("web", f"w-{n}", f"10.0.0.{n}", ports={"http": 80}) for n in range(60)))
     server = responder(registry)
     rng = random.Random(20_261_124)
@@ -125,7 +125,7 @@ def test_a_hundred_thousand_random_and_mutated_packets_never_raise() -> None:
     assert answered > 50_000
 
 
-# Composition
+# Encoding
 
 OWNERS = st.sampled_from(
     [
@@ -154,7 +154,7 @@ SECTION = st.lists(SETS, max_size=4).map(distinct)
 
 @settings(max_examples=150, deadline=None)
 @given(SECTION, SECTION, SECTION, st.integers(512, 4096), st.booleans())
-def test_an_answer_fits_is_whole_and_two_libraries_read_it(
+def test_response_fits_and_parses_with_dnslib_and_dnspython(
     answer: list[RRSet], authority: list[RRSet], additional: list[RRSet], size: int, with_opt: bool
 ) -> None:
     query = message.parse_query(packet(flags=0x0100))
@@ -164,34 +164,38 @@ def test_an_answer_fits_is_whole_and_two_libraries_read_it(
         query, Response(answer=answer, authority=authority, additional=additional), size, opt
     )
     assert len(reply) <= size
-    ours = dnslib.DNSRecord.parse(reply)
-    theirs = dns.message.from_wire(reply, raise_on_truncation=False)
-    sections = ((ours.rr, theirs.answer), (ours.auth, theirs.authority))
+    by_dnslib = dnslib.DNSRecord.parse(reply)
+    by_dnspython = dns.message.from_wire(reply, raise_on_truncation=False)
+    sections = ((by_dnslib.rr, by_dnspython.answer), (by_dnslib.auth, by_dnspython.authority))
     for parsed, foreign in sections:
         assert len(parsed) == sum(map(len, foreign))
-    wanted = [(rrset.owner, data) for rrset in answer for data in rrset.data]
-    assert ours.header.tc == (len(ours.rr) < len(wanted)), "TC says exactly that ANSWER records are missing"
-    found = [record.rdata.data for record in ours.rr]
-    assert [bytes(data) for data in found] == [data[2:] for _, data in wanted][: len(found)], "whole records, in order"
-    if ours.header.tc:
-        assert found, "never none"
-        assert not ours.auth
-        assert [record.rtype for record in ours.ar] == [codes.OPT] * with_opt
-    labels = [str(record.rname) for record in ours.rr]
-    owners = [dnslib.DNSBuffer(owner or WEB).decode_name() for owner, _ in wanted]
+    expected = [(rrset.owner, data) for rrset in answer for data in rrset.data]
+    assert by_dnslib.header.tc == (len(by_dnslib.rr) < len(expected)), (
+        "TC must be set exactly if answer records are missing"
+    )
+    addresses = [record.rdata.data for record in by_dnslib.rr]
+    assert [bytes(data) for data in addresses] == [data[2:] for _, data in expected][: len(addresses)], (
+        "complete records, in order"
+    )
+    if by_dnslib.header.tc:
+        assert addresses, "a truncated response must have at least one record"
+        assert not by_dnslib.auth
+        assert [record.rtype for record in by_dnslib.ar] == [codes.OPT] * with_opt
+    labels = [str(record.rname) for record in by_dnslib.rr]
+    owners = [dnslib.DNSBuffer(owner or WEB).decode_name() for owner, _ in expected]
     assert labels == [str(owner) for owner in owners][: len(labels)]
 
 
 @pytest.mark.parametrize("records", [1, 150, 200, 1500])
 @pytest.mark.parametrize("complete", [True, False], ids=["in ADDITIONAL", "in ANSWER"])
-def test_an_answer_fits_where_no_pointer_reaches_its_names(records: int, complete: bool) -> None:
-    """A pointer has 14 bits: behind 16 KiB every record of a set repeats the whole name."""
+def test_response_fits_beyond_pointer_range(records: int, complete: bool) -> None:
+    """A pointer has 14 bits, so beyond 16 KiB every record of an RRset repeats the full owner name."""
     query = message.parse_query(packet())
     assert query is not None
-    before = RRSet(codes.A, 5, [b"\0\4" + number.to_bytes(4, "big") for number in range(1100)])
+    filler = RRSet(codes.A, 5, [b"\0\4" + number.to_bytes(4, "big") for number in range(1100)])
     owner = (b"\x3c" + b"h" * 60) * 4 + b"\0"
-    behind = RRSet(codes.AAAA, 5, [b"\0\x10" + number.to_bytes(16, "big") for number in range(records)], owner)
-    answer = Response(answer=[before], additional=[behind]) if complete else Response(answer=[before, behind])
+    beyond = RRSet(codes.AAAA, 5, [b"\0\x10" + number.to_bytes(16, "big") for number in range(records)], owner)
+    answer = Response(answer=[filler], additional=[beyond]) if complete else Response(answer=[filler, beyond])
     reply = message.encode_response(query, answer, message.TCP_BYTES_MAX)
     assert len(reply) <= message.TCP_BYTES_MAX
     parsed = dnslib.DNSRecord.parse(reply)
@@ -201,16 +205,16 @@ def test_an_answer_fits_where_no_pointer_reaches_its_names(records: int, complet
 
 
 class Server:
-    """Asks for all addresses or ports of ``web`` and tells what came."""
+    """Queries the A or SRV records of ``web`` and summarizes the response."""
 
     def __init__(self, server: Responder) -> None:
         self.server = server
 
-    def ask(self, rtype: str = "A", edns: int | None = None, stream: bool = False) -> tuple[int, bool, int, int]:
-        """Records in ANSWER, TC, records in ADDITIONAL without OPT, bytes."""
+    def query(self, rtype: str = "A", edns: int | None = None, tcp: bool = False) -> tuple[int, bool, int, int]:
+        """Return the answer count, the TC bit, the additional count without OPT, and the size in bytes."""
         name = "web.default.svc.cluster.local" if rtype == "A" else "_http._tcp.web.default.svc.cluster.local"
         data = query_packet(name, rtype, edns=edns)
-        reply = self.server.handle_message(data) if stream else self.server.handle_datagram(data)
+        reply = self.server.handle_message(data) if tcp else self.server.handle_datagram(data)
         assert reply is not None
         parsed = dnslib.DNSRecord.parse(reply)
         extra = [record for record in parsed.ar if record.rtype != codes.OPT]
@@ -235,35 +239,35 @@ def server_of(count: int, settings: Settings | None = None) -> Server:
         (60, 1232, 60, False),
         (73, 1232, 73, False),
         (74, 1232, 73, True),
-        (74, 65535, 73, True),  # ours is 1232
+        (74, 65535, 73, True),  # udp_max is 1232
     ],
 )
-def test_the_limit_of_a_datagram(instances: int, edns: int | None, records: int, tc: bool) -> None:
+def test_udp_size_limit(instances: int, edns: int | None, records: int, tc: bool) -> None:
     server = server_of(instances)
-    for _ in range(2 * instances):  # in every rotation, from the cache too
-        count, truncated, _, size = server.ask(edns=edns)
+    for _ in range(2 * instances):  # covers every rotation, including cached ones
+        count, truncated, _, size = server.query(edns=edns)
         assert (count, truncated) == (records, tc)
         assert size <= (1232 if edns and edns > 512 else 512)
 
 
-def test_a_client_that_takes_more_gets_more_when_we_are_told_to() -> None:
+def test_larger_udp_max_allows_larger_responses() -> None:
     server = server_of(100, Settings(udp_max=4096))
-    assert server.ask(edns=4096)[:2] == (100, False)
-    assert server.ask(edns=1232)[:2] == (73, True)
-    assert server.ask(edns=None)[:2] == (29, True)
+    assert server.query(edns=4096)[:2] == (100, False)
+    assert server.query(edns=1232)[:2] == (73, True)
+    assert server.query(edns=None)[:2] == (29, True)
 
 
 def test_additional_is_dropped_before_anything_is_truncated() -> None:
     server = server_of(8)
-    count, tc, extra, size = server.ask("SRV")
+    count, tc, extra, size = server.query("SRV")
     assert (count, tc) == (8, False)
     assert 0 <= extra < 8
     assert size <= 512
-    assert server.ask("SRV", edns=1232)[:3] == (8, False, 8)
+    assert server.query("SRV", edns=1232)[:3] == (8, False, 8)
 
 
-def test_srv_too_large_is_truncated_to_whole_records() -> None:
-    count, tc, extra, size = server_of(40).ask("SRV")
+def test_large_srv_response_is_truncated_at_record_boundary() -> None:
+    count, tc, extra, size = server_of(40).query("SRV")
     assert 5 < count < 12
     assert tc
     assert extra == 0
@@ -271,26 +275,27 @@ def test_srv_too_large_is_truncated_to_whole_records() -> None:
 
 
 @pytest.mark.parametrize(("instances", "records"), [(99, 99), (100, 100), (101, 100), (300, 100)])
-def test_no_more_than_a_hundred_records_of_a_type(instances: int, records: int) -> None:
+def test_rrset_is_limited_to_100_records(instances: int, records: int) -> None:
     server = server_of(instances)
-    assert server.ask(stream=True)[:2] == (records, False)
-    assert server.ask("SRV", stream=True)[:2] == (records, False)
+    assert server.query(tcp=True)[:2] == (records, False)
+    assert server.query("SRV", tcp=True)[:2] == (records, False)
 
 
-def test_all_of_many_instances_get_their_turn_at_the_head_of_an_answer() -> None:
-    """Cached rotations must not leave the load to the few that they begin with."""
+def test_every_instance_of_large_service_comes_first() -> None:
+    """The cache must not leave all load on the few instances that its rotations start with."""
     server = server_of(300).server
     firsts = set()
     for _ in range(9000):
         reply = server.handle_datagram(query_packet("web.default.svc.cluster.local"))
         assert reply is not None
-        firsts.add(reply[12 + len(WEB + A_IN) + 12 :][:4])  # behind header, question, and the first record's head
+        # the first address, after the header, question and record header
+        firsts.add(reply[12 + len(WEB + A_IN) + 12 :][:4])
     assert len(firsts) == 300
 
 
 @pytest.mark.parametrize(("qtype", "questions"), [("A", 8), ("SRV", 80)])
-def test_who_has_no_tcp_finds_all_instances_within_a_few_cut_answers(qtype: str, questions: int) -> None:
-    """29 addresses, or 8 ports with names, fit 512 bytes: musl before 1.2.4 and HAProxy take them as the answer."""
+def test_truncated_responses_cover_all_instances_quickly(qtype: str, questions: int) -> None:
+    """512 bytes hold 29 addresses or 8 SRV records. musl before 1.2.4 and HAProxy use such truncated responses."""
     server = server_of(60).server
     name = "web.default.svc.cluster.local"
     seen = set()
@@ -301,7 +306,7 @@ def test_who_has_no_tcp_finds_all_instances_within_a_few_cut_answers(qtype: str,
     assert len(seen) == 60
 
 
-def test_the_longest_names_of_all_still_get_a_record_within_512_bytes() -> None:
+def test_longest_names_fit_one_record_in_512_bytes() -> None:
     zone = "z" * 28 + "." + "y" * 28
     service, namespace, host = "s" * 63, "n" * 63, "h" * 63
     registry = Registry().put(

@@ -1,3 +1,5 @@
+"""Domain names: the wire and text formats, the zone's grammar, and instance labels."""
+
 from __future__ import annotations
 
 import contextlib
@@ -18,14 +20,14 @@ LABELS = st.lists(LABEL, max_size=20).map(tuple).filter(lambda labels: sum(map(l
 
 
 @given(LABELS, st.binary(max_size=5))
-def test_a_name_survives_the_wire_with_anything_around_it(labels: tuple[bytes, ...], around: bytes) -> None:
+def test_wire_name_round_trips(labels: tuple[bytes, ...], around: bytes) -> None:
     packet = around + name.to_wire(labels) + around
     assert name.read(packet, len(around)) == (labels, len(packet) - len(around))
     assert name.skip(packet, len(around)) == len(packet) - len(around)
 
 
 @given(st.binary(max_size=300))
-def test_any_bytes_are_a_name_or_a_bad_name(packet: bytes) -> None:
+def test_any_bytes_parse_or_raise_bad_name(packet: bytes) -> None:
     for read in (name.read, name.skip):
         with contextlib.suppress(BadName):
             read(packet, 0)
@@ -34,9 +36,9 @@ def test_any_bytes_are_a_name_or_a_bad_name(packet: bytes) -> None:
 @pytest.mark.parametrize(
     ("packet", "why"),
     [
-        (b"", "cut off"),
-        (b"\3we", "cut off"),
-        (b"\3web", "cut off"),
+        (b"", "truncated"),
+        (b"\3we", "truncated"),
+        (b"\3web", "truncated"),
         (b"\xc0\x0c", "pointer"),
         (b"\3web\xc0\x0c", "pointer"),
         (b"\x40" + b"a" * 64 + b"\0", "label type"),
@@ -44,20 +46,20 @@ def test_any_bytes_are_a_name_or_a_bad_name(packet: bytes) -> None:
         ((b"\x3f" + b"a" * 63) * 4 + b"\0", "255"),
     ],
 )
-def test_a_question_cannot_carry(packet: bytes, why: str) -> None:
+def test_invalid_wire_name_is_rejected(packet: bytes, why: str) -> None:
     with pytest.raises(BadName, match=why):
         name.read(packet, 0)
 
 
-def test_a_name_of_255_octets_is_the_longest() -> None:
+def test_name_is_limited_to_255_octets() -> None:
     labels = (b"a" * 63, b"b" * 63, b"c" * 63, b"d" * 61)
     assert name.read(name.to_wire(labels), 0) == (labels, 255)
     with pytest.raises(BadName, match="255"):
         name.read(name.to_wire((*labels[:3], b"d" * 62)), 0)
 
 
-def test_only_letters_of_the_name_are_lowered_never_a_length() -> None:
-    label = b"A" * 57  # its length is the digit "9"; 65 and more, letters, cannot be lengths
+def test_lower_casing_never_changes_length_octets() -> None:
+    label = b"A" * 57  # this length is the digit "9"; letters start at 65, above any valid length
     assert name.read(name.to_wire((label,)), 0)[0] == (label.lower(),)
 
 
@@ -74,7 +76,7 @@ def test_only_letters_of_the_name_are_lowered_never_a_length() -> None:
         ((), False),
     ],
 )
-def test_the_zone_ends_a_name_only_on_label_boundaries(labels: tuple[bytes, ...], inside: bool) -> None:
+def test_zone_suffix_matches_only_on_label_boundaries(labels: tuple[bytes, ...], inside: bool) -> None:
     assert is_in_zone(Origin("cluster.local", Settings()), labels) is inside
 
 
@@ -92,17 +94,17 @@ def test_text_becomes_labels(text: str, labels: tuple[bytes, ...]) -> None:
 
 
 @pytest.mark.parametrize("text", ["a..b", "..", ".a", "a" * 64, "ä.b", ".".join(["a" * 63] * 4)])
-def test_text_that_is_no_name(text: str) -> None:
+def test_invalid_text_name_is_rejected(text: str) -> None:
     with pytest.raises(BadName):
         name.from_text(text)
 
 
-def test_text_escapes_what_is_not_plain() -> None:
+def test_text_escapes_special_bytes() -> None:
     assert name.to_text((b"a.b", b"c d", b'"')) == "a\\046b.c\\032d.\\034."
     assert name.to_text(()) == "."
 
 
-PLACES = {
+PARSED_NAMES = {
     "": ParsedName(Kind.APEX),
     "dns-version": ParsedName(Kind.VERSION),
     "ns.dns": ParsedName(Kind.NAME_SERVER),
@@ -130,9 +132,9 @@ PLACES = {
 }
 
 
-@pytest.mark.parametrize(("below", "place"), PLACES.items())
-def test_places_in_the_grammar(below: str, place: ParsedName) -> None:
-    assert name.parse(name.from_text(below)) == place
+@pytest.mark.parametrize(("relative", "expected"), PARSED_NAMES.items())
+def test_parse_classifies_names(relative: str, expected: ParsedName) -> None:
+    assert name.parse(name.from_text(relative)) == expected
 
 
 HOSTNAMES = [
@@ -149,7 +151,7 @@ HOSTNAMES = [
 
 
 @pytest.mark.parametrize(("fields", "expected"), HOSTNAMES)
-def test_the_hostname_of_an_instance(fields: dict[str, object], expected: str) -> None:
+def test_instance_hostname(fields: dict[str, object], expected: str) -> None:
     spec = Instance(**{"namespace": "default", "service": "web", "addresses": ("10.0.0.7",), **fields})  # type: ignore[arg-type]
     assert name.hostname(spec) == expected
     assert is_label(expected)

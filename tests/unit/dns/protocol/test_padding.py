@@ -1,4 +1,4 @@
-"""Padding, and how long a reply may be kept."""
+"""EDNS padding, the HTTP cache lifetime of a response, and transfer detection."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ def soa(ttl: int, minimum: int) -> RRSet:
     return RRSet(codes.SOA, ttl, [b"\0\x16\0\0" + bytes(16) + minimum.to_bytes(4, "big")])
 
 
-def reply(answer: Response, *, with_opt: bool = True, options: bytes = b"") -> bytes:
+def reply(response: Response, *, with_opt: bool = True, options: bytes = b"") -> bytes:
     query = parse_query(QUESTION)
     assert isinstance(query, Query)
-    opt = edns.write(1232, answer.rcode, False, None, options) if with_opt else b""
-    return encode_response(query, answer, TCP_BYTES_MAX, opt)
+    opt = edns.write(1232, response.rcode, False, None, options) if with_opt else b""
+    return encode_response(query, response, TCP_BYTES_MAX, opt)
 
 
 @given(st.integers(1, 250), st.binary(max_size=600))
-def test_a_padded_reply_says_the_same_in_whole_blocks(count: int, nsid: bytes) -> None:
+def test_padding_preserves_content_and_fills_blocks(count: int, nsid: bytes) -> None:
     plain = reply(Response(answer=[address(5, count)]), options=edns.option(edns.NSID, nsid))
     padded = padding.pad(plain)
     assert len(padded) % padding.BLOCK_BYTES == 0
@@ -45,7 +45,7 @@ def test_a_padded_reply_says_the_same_in_whole_blocks(count: int, nsid: bytes) -
 
 
 @given(st.integers(65535 - 2 * padding.BLOCK_BYTES, 65535))
-def test_no_reply_is_padded_beyond_what_a_frame_holds(size: int) -> None:
+def test_padding_never_exceeds_tcp_message_size(size: int) -> None:
     bare = len(reply(Response()))
     plain = reply(Response(), options=edns.option(edns.NSID, bytes(size - bare - 4)))
     assert len(plain) == size
@@ -54,7 +54,7 @@ def test_no_reply_is_padded_beyond_what_a_frame_holds(size: int) -> None:
     dnslib.DNSRecord.parse(padded)
 
 
-def test_a_reply_without_opt_or_with_a_signature_behind_it_stays() -> None:
+def test_response_without_final_opt_is_not_padded() -> None:
     for plain in (reply(Response(answer=[address(5)]), with_opt=False), reply(Response(), with_opt=False)):
         assert padding.pad(plain) == plain
     signed = dnslib.DNSRecord.parse(reply(Response()))
@@ -64,7 +64,7 @@ def test_a_reply_without_opt_or_with_a_signature_behind_it_stays() -> None:
 
 
 @pytest.mark.parametrize(
-    ("answer", "fresh_s"),
+    ("response", "max_age_s"),
     [
         (Response(answer=[address(5)]), 5),
         (Response(answer=[RRSet(codes.CNAME, 3, [b"\0\1\0"]), address(5)]), 3),
@@ -77,16 +77,16 @@ def test_a_reply_without_opt_or_with_a_signature_behind_it_stays() -> None:
         (Response(answer=[address(5)], truncated=True), 0),
     ],
 )
-def test_a_reply_is_fresh_as_long_as_its_records(answer: Response, fresh_s: int) -> None:
-    assert padding.max_age_s(reply(answer)) == fresh_s
+def test_max_age_follows_record_ttls(response: Response, max_age_s: int) -> None:
+    assert padding.max_age_s(reply(response)) == max_age_s
 
 
-def test_transfers_are_told_from_questions() -> None:
+def test_is_transfer_detects_axfr_and_ixfr() -> None:
     assert padding.is_transfer(query_packet("cluster.local", "AXFR"))
     assert padding.is_transfer(query_packet("cluster.local", "IXFR"))
     assert not padding.is_transfer(QUESTION)
 
 
 @given(st.binary(min_size=12))
-def test_any_bytes_are_a_transfer_or_none(message: bytes) -> None:
+def test_is_transfer_accepts_any_bytes(message: bytes) -> None:
     padding.is_transfer(message)

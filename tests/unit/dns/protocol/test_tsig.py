@@ -1,4 +1,4 @@
-"""Signatures, held against those of dnspython in both directions."""
+"""TSIG, checked against dnspython in both directions."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def ring(secret: bytes = SECRET, name: str = "transfer.example") -> dict[dns.nam
     return dns.tsigkeyring.from_text({name: base64.b64encode(secret).decode()})
 
 
-def asked(
+def signed_query(
     algorithm: str = "hmac-sha256", *, secret: bytes = SECRET, name: str = "transfer.example"
 ) -> dns.message.Message:
     query = dns.message.make_query("Web.default.svc.cluster.local", "A")
@@ -43,35 +43,35 @@ def asked(
     return query
 
 
-def opened(packet: bytes, keys: tsig.Keys = KEYS, shift_s: int = 0) -> tsig.Signer:
+def verify(packet: bytes, keys: tsig.Keys = KEYS, shift_s: int = 0) -> tsig.Signer:
     record = tsig.split(packet)
     assert record is not None
     return keys.verify(record, now() + shift_s)
 
 
-def answer_to(query: dns.message.Message, rcode: dns.rcode.Rcode = dns.rcode.NOERROR) -> bytes:
-    """A reply that nobody has signed."""
+def response_to(query: dns.message.Message, rcode: dns.rcode.Rcode = dns.rcode.NOERROR) -> bytes:
+    """Return an unsigned response."""
     reply = dns.message.make_response(dns.message.from_wire(tsig.split(query.wire).message))  # type: ignore[union-attr]
     reply.set_rcode(rcode)
     return reply.to_wire()
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-def test_what_a_foreign_client_signs_holds_and_he_accepts_what_we_sign(algorithm: str) -> None:
+def test_signatures_interoperate_with_dnspython(algorithm: str) -> None:
     key = Key("transfer.example", algorithm, SECRET)
-    query = asked(algorithm)
-    signer = opened(query.wire, tsig.Keys({key.name: key}))
-    reply = answer_to(query)
+    query = signed_query(algorithm)
+    signer = verify(query.wire, tsig.Keys({key.name: key}))
+    reply = response_to(query)
     signed = signer.sign(reply, now())
     assert len(signed) - len(reply) <= signer.size
     parsed = dns.message.from_wire(signed, keyring=ring(), request_mac=query.mac)
     assert parsed.had_tsig
 
 
-def test_many_messages_are_chained_so_that_none_can_be_left_out_or_moved() -> None:
-    query = asked()
-    signer = opened(query.wire)
-    signed = [signer.sign(answer_to(query), now()) for _ in range(3)]
+def test_chained_messages_cannot_be_omitted() -> None:
+    query = signed_query()
+    signer = verify(query.wire)
+    signed = [signer.sign(response_to(query), now()) for _ in range(3)]
 
     def read(parts: list[bytes]) -> None:
         context = None
@@ -87,23 +87,23 @@ def test_many_messages_are_chained_so_that_none_can_be_left_out_or_moved() -> No
 
 
 @pytest.mark.parametrize(
-    ("ask", "shift_s", "error"),
+    ("make_query", "shift_s", "error"),
     [
-        (lambda: asked(name="other.example"), 0, tsig.BADKEY),
-        (lambda: asked("hmac-sha512"), 0, tsig.BADKEY),
-        (lambda: asked(secret=b"x" * 32), 0, tsig.BADSIG),
-        (asked, 301, tsig.BADTIME),
-        (asked, -302, tsig.BADTIME),
+        (lambda: signed_query(name="other.example"), 0, tsig.BADKEY),
+        (lambda: signed_query("hmac-sha512"), 0, tsig.BADKEY),
+        (lambda: signed_query(secret=b"x" * 32), 0, tsig.BADSIG),
+        (signed_query, 301, tsig.BADTIME),
+        (signed_query, -302, tsig.BADTIME),
     ],
 )
-def test_what_does_not_hold_is_refused_in_the_words_of_the_protocol(
-    ask: Callable[[], dns.message.Message], shift_s: int, error: int
+def test_verification_failure_gives_tsig_error(
+    make_query: Callable[[], dns.message.Message], shift_s: int, error: int
 ) -> None:
-    query = ask()
+    query = make_query()
     with pytest.raises(tsig.VerificationFailed) as refused:
-        opened(query.wire, shift_s=shift_s)
+        verify(query.wire, shift_s=shift_s)
     assert refused.value.error == error
-    signed = refused.value.signer.sign(answer_to(query, dns.rcode.NOTAUTH), now() + shift_s, error)
+    signed = refused.value.signer.sign(response_to(query, dns.rcode.NOTAUTH), now() + shift_s, error)
     expected = {
         tsig.BADKEY: dns.tsig.PeerBadKey,
         tsig.BADSIG: dns.tsig.PeerBadSignature,
@@ -111,18 +111,20 @@ def test_what_does_not_hold_is_refused_in_the_words_of_the_protocol(
     }[error]
     with pytest.raises(expected):
         dns.message.from_wire(signed, keyring=query.keyring, request_mac=query.mac)
-    told = tsig.split(signed)
-    assert told is not None
-    assert (told.error, bool(told.mac)) == (error, error == tsig.BADTIME), "who has shown no key gets no signature"
+    record = tsig.split(signed)
+    assert record is not None
+    assert (record.error, bool(record.mac)) == (error, error == tsig.BADTIME), (
+        "only an authenticated client may get a MAC"
+    )
 
 
-def test_a_shortened_mac_is_no_forgery_but_too_little_for_us() -> None:
-    record = tsig.split(asked().wire)
+def test_truncated_mac_is_rejected() -> None:
+    record = tsig.split(signed_query().wire)
     assert record is not None
     for size, expected in ((16, tsig.VerificationFailed), (15, tsig.MalformedTsig), (0, tsig.MalformedTsig)):
         short = tsig.append(record.message, tsig.Record(*_with(record, record.mac[:size])))
         with pytest.raises(expected):
-            opened(short)
+            verify(short)
 
 
 def _with(record: tsig.Record, mac: bytes) -> list[object]:
@@ -131,7 +133,7 @@ def _with(record: tsig.Record, mac: bytes) -> list[object]:
     return values
 
 
-def holds(packet: bytes) -> bool:
+def verifies(packet: bytes) -> bool:
     with contextlib.suppress(tsig.MalformedTsig, tsig.VerificationFailed):
         if (record := tsig.split(packet)) is not None:
             KEYS.verify(record, now())
@@ -139,26 +141,30 @@ def holds(packet: bytes) -> bool:
     return False
 
 
-def test_no_byte_can_be_changed_but_the_case_of_names_in_the_record() -> None:
-    wire = asked().wire
-    names = {wire.index(word) + at for word in (b"transfer", b"example", b"hmac", b"sha") for at in range(len(word))}
-    for at in range(2, len(wire)):  # the id itself is replaced by the one that was signed
-        taken = [bits for bits in range(256) if holds(wire[:at] + bytes([wire[at] ^ bits]) + wire[at + 1 :])]
-        assert taken == ([0, 0x20] if at in names else [0]), at
+def test_any_changed_byte_fails_except_case_of_tsig_names() -> None:
+    wire = signed_query().wire
+    names = {
+        wire.index(word) + index for word in (b"transfer", b"example", b"hmac", b"sha") for index in range(len(word))
+    }
+    for index in range(2, len(wire)):  # skip the ID, which is replaced by the original ID from the TSIG record
+        accepted = [
+            bits for bits in range(256) if verifies(wire[:index] + bytes([wire[index] ^ bits]) + wire[index + 1 :])
+        ]
+        assert accepted == ([0, 0x20] if index in names else [0]), index
 
 
-PACKET = asked().wire
+PACKET = signed_query().wire
 TSIG_AT = PACKET.index(b"\x08transfer")
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_read_or_refused(noise: bytes) -> None:
+def test_any_bytes_are_parsed_or_rejected(noise: bytes) -> None:
     for packet in (PACKET[:12] + noise, PACKET[:TSIG_AT] + noise, noise.rjust(12, b"\1")):
         with contextlib.suppress(tsig.MalformedTsig):
             tsig.split(packet)
 
 
-def test_a_message_without_a_signature_has_none() -> None:
+def test_unsigned_message_has_no_tsig() -> None:
     plain = dns.message.make_query("web.default.svc.cluster.local", "A").to_wire()
     assert tsig.split(plain) is None
     assert not tsig.may_be_signed(plain[2:])
@@ -172,7 +178,7 @@ def test_a_signature_that_is_not_last_is_malformed() -> None:
         tsig.split(packet)
 
 
-def test_our_own_requests_hold_elsewhere() -> None:
+def test_signed_request_verifies_with_dnspython() -> None:
     query = dns.message.make_query("cluster.local", "SOA")
     signed = tsig.sign_request(query.to_wire(), KEY, now())
     assert dns.message.from_wire(signed, keyring=ring()).had_tsig

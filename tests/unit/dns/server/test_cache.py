@@ -1,4 +1,4 @@
-"""The answer cache: bounded, filled only by names that exist, and never a word behind the catalogue."""
+"""The response cache: invalidation, rotation and size limits."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def external(name: str, target: str) -> Service:
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(STEP, max_size=15))
-def test_a_cached_answer_is_the_one_that_would_be_made_now(steps: list[tuple[object, ...]]) -> None:
+def test_cached_response_equals_new_response(steps: list[tuple[object, ...]]) -> None:
     registry = Registry().put()
     zone = Zone(ORIGIN)
     cached, fresh = Responder(Settings()), Responder(Settings())
@@ -62,8 +62,10 @@ def test_a_cached_answer_is_the_one_that_would_be_made_now(steps: list[tuple[obj
     fresh.install(zone)
     for step in steps:
         match step:
-            case ("put", int(number), status, ttl, tuple(where), host, dict(ports)):
-                spec = instance("web", f"w{number}", *where, ports=ports, status=status, dns_ttl=ttl, hostname=host)
+            case ("put", int(number), status, ttl, tuple(addresses), hostname, dict(ports)):
+                spec = instance(
+                    "web", f"w{number}", *addresses, ports=ports, status=status, dns_ttl=ttl, hostname=hostname
+                )
                 zone.put_instance(spec)
                 registry.put(spec)
             case ("settings", "none", _):
@@ -88,13 +90,13 @@ def test_a_cached_answer_is_the_one_that_would_be_made_now(steps: list[tuple[obj
                 fresh.install(zone)
         for name in NAMES:
             for rtype in ("A", "AAAA", "SRV"):
-                asked = query_packet(name, rtype, edns=1232)
-                expected = content(fresh.handle_message(asked))
-                assert content(cached.handle_datagram(asked)) == expected
-                assert content(cached.handle_datagram(asked)) == expected
+                packet = query_packet(name, rtype, edns=1232)
+                expected = content(fresh.handle_message(packet))
+                assert content(cached.handle_datagram(packet)) == expected
+                assert content(cached.handle_datagram(packet)) == expected
 
 
-def test_a_hit_is_taken_from_the_cache() -> None:
+def test_repeated_query_hits_cache() -> None:
     server = responder(Registry().put(instance("web", "w0", "10.0.0.1")))
     for ident in range(10):
         reply = server.handle_datagram(query_packet(WEB, ident=ident))
@@ -103,7 +105,7 @@ def test_a_hit_is_taken_from_the_cache() -> None:
     assert server.cache_hits == 9
 
 
-def test_a_flood_of_names_types_sizes_and_flags_stores_next_to_nothing() -> None:
+def test_flood_of_unusual_queries_is_not_cached() -> None:
     registry = Registry().put(*(instance("web", f"w{n}", f"10.0.0.{n}") for n in range(3)))
     server = responder(registry)
     for number in range(2000):
@@ -129,51 +131,51 @@ def view() -> ServiceView:
 
 
 def change(source: ServiceView) -> None:
-    """An instance comes, or one that is there moves: what all of the service and its A records said is no more."""
+    """Add or move an instance, which invalidates the entries for the entire service and for its A records."""
     source.put(instance("web", "w0", f"10.0.0.{len(source.published) + 1}"))
 
 
-def ready(held: ResponseCache, key: bytes) -> bytes | None:
-    """The next ready reply, as the server takes it."""
-    turn = held.ready.get(key)
-    if turn is None:
+def ready(response_cache: ResponseCache, key: bytes) -> bytes | None:
+    """Return the next cached response, as the responder does."""
+    next_reply = response_cache.ready.get(key)
+    if next_reply is None:
         return None
     try:
-        return turn()
+        return next_reply()
     except StopIteration:
-        held.remove(key)
+        response_cache.remove(key)
         return None
 
 
-def test_it_begins_anew_when_it_is_full() -> None:
-    held = ResponseCache(bytes_max=10_000)
+def test_cache_is_cleared_when_full() -> None:
+    response_cache = ResponseCache(bytes_max=10_000)
     for number in range(1000):
-        held.put(b"%d" % number, view(), 1, b"x" * 100)
-        assert held._bytes <= 10_000 + 800
-    assert 0 < len(held) < 30
-    assert len(held.ready) == len(held)
+        response_cache.put(b"%d" % number, view(), 1, b"x" * 100)
+        assert response_cache._bytes <= 10_000 + 800
+    assert 0 < len(response_cache) < 30
+    assert len(response_cache.ready) == len(response_cache)
 
 
-def test_a_small_set_is_kept_in_every_rotation_and_a_large_one_is_dealt_anew() -> None:
-    held, small = ResponseCache(), view()
+def test_small_rrset_cycles_and_large_rrset_expires() -> None:
+    response_cache, small = ResponseCache(), view()
     for number in range(3):
-        assert ready(held, b"k") is None
-        held.put(b"k", small, 3, b"%d" % number)
-    assert [ready(held, b"k") for _ in range(4)] == [b"0", b"1", b"2", b"0"]
+        assert ready(response_cache, b"k") is None
+        response_cache.put(b"k", small, 3, b"%d" % number)
+    assert [ready(response_cache, b"k") for _ in range(4)] == [b"0", b"1", b"2", b"0"]
     big = view()
     for _ in range(3):
         for number in range(cache.ROTATIONS_MAX):
-            assert ready(held, b"big") is None
-            held.put(b"big", big, 50, b"%d" % number)
+            assert ready(response_cache, b"big") is None
+            response_cache.put(b"big", big, 50, b"%d" % number)
         hits = 0
-        while ready(held, b"big") is not None:
+        while ready(response_cache, b"big") is not None:
             hits += 1
         assert hits == cache.LARGE_SET_USES
-    assert held._keys_by_view[big] == {ENTIRE_SERVICE: {b"big"}}, "dealt anew, remembered once"
+    assert response_cache._keys_by_view[big] == {ENTIRE_SERVICE: {b"big"}}, "a rebuilt entry must be indexed only once"
 
 
-def test_what_depends_on_more_than_one_service_is_not_kept() -> None:
-    """An alias chased, a reverse name, the zone's own names."""
+def test_responses_not_tied_to_one_service_are_not_cached() -> None:
+    """These are followed CNAMEs, reverse names, and the zone's own names."""
     server = responder(Registry().put(instance("web", "w0", "10.0.0.1"), external("alias", WEB)))
     for name in ("alias.default.svc.cluster.local", "cluster.local", "ns.dns.cluster.local", "1.0.0.10.in-addr.arpa"):
         for rtype in ("A", "PTR", "SOA"):
@@ -181,51 +183,51 @@ def test_what_depends_on_more_than_one_service_is_not_kept() -> None:
     assert len(server._cache) == 0
 
 
-def test_a_change_of_the_service_drops_what_was_made_from_it_and_nothing_else() -> None:
-    held, source, other = ResponseCache(), view(), view()
-    held.put(b"k", source, 1, b"x")
-    held.put(b"half", source, 2, b"one rotation of two")
-    held.put(b"o", other, 1, b"z")
-    assert ready(held, b"k") == b"x"
+def test_change_invalidates_only_its_service() -> None:
+    response_cache, source, other = ResponseCache(), view(), view()
+    response_cache.put(b"k", source, 1, b"x")
+    response_cache.put(b"half", source, 2, b"one rotation of two")
+    response_cache.put(b"o", other, 1, b"z")
+    assert ready(response_cache, b"k") == b"x"
     change(source)
-    assert (ready(held, b"k"), ready(held, b"o")) == (None, b"z")
-    held.put(b"k", source, 1, b"y")
-    assert ready(held, b"k") == b"y"
+    assert (ready(response_cache, b"k"), ready(response_cache, b"o")) == (None, b"z")
+    response_cache.put(b"k", source, 1, b"y")
+    assert ready(response_cache, b"k") == b"y"
     change(source)
     change(other)
-    assert len(held) == 0
-    assert held._bytes == 0
-    assert held._keys_by_view == {}
+    assert len(response_cache) == 0
+    assert response_cache._bytes == 0
+    assert response_cache._keys_by_view == {}
 
 
-def test_a_change_leaves_alone_what_was_made_from_other_parts_of_the_service() -> None:
-    """One instance of three moves: its name, the service's addresses and SRV are composed again, nothing else."""
+def test_change_invalidates_only_dependent_entries() -> None:
+    """When one of three instances moves, only its own name and the service's A and SRV records are rebuilt."""
     registry = Registry().put(*(instance("web", f"w{n}", f"10.0.0.{n}", ports={"http": 80}) for n in range(3)))
     zone = registry.zone()
     server = Responder(Settings())
     server.install(zone)
-    touched = [
+    affected = [
         query_packet(WEB),
         query_packet(f"w0.{WEB}"),
         query_packet(f"w0.{WEB}", "AAAA"),
         query_packet(f"_http._tcp.{WEB}", "SRV"),
     ]
-    alone = [
+    unaffected = [
         query_packet(WEB, "AAAA"),
         *(query_packet(f"w{n}.{WEB}", rtype) for n in (1, 2) for rtype in ("A", "AAAA")),
     ]
-    for packet in (touched + alone) * 2:
+    for packet in (affected + unaffected) * 2:
         server.handle_datagram(packet)
-    assert len(server._cache) == len(touched + alone)
+    assert len(server._cache) == len(affected + unaffected)
     zone.put_instance(instance("web", "w0", "10.0.0.9", ports={"http": 80}))
-    assert len(server._cache) == len(alone)
+    assert len(server._cache) == len(unaffected)
     hits = server.cache_hits
-    for packet in alone:
+    for packet in unaffected:
         server.handle_datagram(packet)
-    assert server.cache_hits == hits + len(alone)
+    assert server.cache_hits == hits + len(unaffected)
 
 
-def test_names_that_come_and_go_leave_nothing_behind() -> None:
+def test_removed_names_leave_no_entries() -> None:
     server = responder(Registry().put(instance("web", "stays", "10.0.0.1")))
     zone = server.catalog
     assert isinstance(zone, Zone)
@@ -235,35 +237,35 @@ def test_names_that_come_and_go_leave_nothing_behind() -> None:
             for rtype in ("A", "AAAA"):
                 server.handle_datagram(query_packet(name, rtype))
         zone.drop_instance("default", "web", f"w{number}")
-    (held,) = server._cache._keys_by_view.values()
-    assert sum(map(len, held.values())) == len(server._cache) <= 6
+    (by_dependency,) = server._cache._keys_by_view.values()
+    assert sum(map(len, by_dependency.values())) == len(server._cache) <= 6
     zone.drop_instance("default", "web", "stays")
     assert (server._cache._keys_by_view, server._cache._bytes, len(server._cache)) == ({}, 0, 0)
 
 
-def test_a_cache_that_was_cleared_is_told_nothing_any_more() -> None:
-    held, source = ResponseCache(), view()
-    held.put(b"k", source, 1, b"x")
-    held.clear()
+def test_clear_unsubscribes_from_views() -> None:
+    response_cache, source = ResponseCache(), view()
+    response_cache.put(b"k", source, 1, b"x")
+    response_cache.clear()
     assert source.on_change is None
-    held.put(b"k", view(), 1, b"y")
+    response_cache.put(b"k", view(), 1, b"y")
     change(source)
-    assert ready(held, b"k") == b"y"
+    assert ready(response_cache, b"k") == b"y"
 
 
-def test_a_negative_answer_carries_the_serial_of_the_moment() -> None:
-    held, source = ResponseCache(), view()
+def test_negative_response_has_current_serial() -> None:
+    response_cache, source = ResponseCache(), view()
     for opt in (b"", b"O" * 11):
-        held.serial = b"old!"
-        held.put_negative(b"k" + opt, source, b"before" + b"old!" + bytes(16) + opt, len(opt))
-        assert ready(held, b"k" + opt) == b"before" + b"old!" + bytes(16) + opt
-        held.serial = b"new!"
-        assert ready(held, b"k" + opt) == b"before" + b"new!" + bytes(16) + opt
+        response_cache.serial = b"old!"
+        response_cache.put_negative(b"k" + opt, source, b"before" + b"old!" + bytes(16) + opt, len(opt))
+        assert ready(response_cache, b"k" + opt) == b"before" + b"old!" + bytes(16) + opt
+        response_cache.serial = b"new!"
+        assert ready(response_cache, b"k" + opt) == b"before" + b"new!" + bytes(16) + opt
     change(source)
-    assert len(held) == 0
+    assert len(response_cache) == 0
 
 
-def test_bits_of_the_opt_record_without_meaning_make_no_entry_each() -> None:
+def test_unused_opt_bits_create_no_entries() -> None:
     server = responder(Registry().put(instance("web", "w0", "10.0.0.1")))
     packet = bytearray(query_packet(WEB, edns=1232))
     for number in range(1, 300):
@@ -273,7 +275,7 @@ def test_bits_of_the_opt_record_without_meaning_make_no_entry_each() -> None:
     assert len(server._fast_path._templates) <= 1
 
 
-def test_questions_that_many_ask() -> None:
+def test_is_cacheable() -> None:
     common = message.parse_query(query_packet(WEB, rd=True))
     assert common is not None
     assert cache.is_cacheable(common)

@@ -1,4 +1,4 @@
-"""The fast ways to an answer say, byte for byte, what the general way says."""
+"""The fast path and the caches must return the same bytes as the general path."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from harness.fakes.dns_case import Registry, instance, query_packet, responder
 
 WEB = "web.default.svc.cluster.local"
 ZONE = b"\7cluster\5local\0"
-SEEDS = Path(__file__).with_name("packets.txt")
+SEEDS = Path(__file__).parents[1] / "packets.txt"
 LABELS = [
     b"web", b"db", b"ext", b"vip", b"default", b"other", b"svc", b"pod", b"dns", b"ns", b"dns-version", b"_http",
     b"_dns", b"_tcp", b"_udp", b"_", b"w0", b"w1", b"same", b"gone", b"cluster", b"local", b"i-2bd5c1f2", b"10-0-0-1",
@@ -36,49 +36,49 @@ TYPES = [1, 28, 33, 16, 65, 64, 255, 5, 6, 12, 2, 257, 41, 65000]
 
 
 class Slots:
-    """A batch in memory, as the sockets hand it over."""
+    """A fake of the batch buffers in :mod:`discovery.dns.transport.mmsg`."""
 
     def __init__(self, packets: Sequence[bytes]) -> None:
         self.memory = mmap.mmap(-1, limits.DNS_UDP_BYTES_MAX * max(1, len(packets)))
         self.starts = [limits.DNS_UDP_BYTES_MAX * slot + 2 for slot in range(len(packets))]
         self.sizes = [len(packet) for packet in packets]
         self.lengths = [99] * len(packets)
-        self.cut: set[int] = set()
+        self.truncated: set[int] = set()
         for start, packet in zip(self.starts, packets, strict=True):
             self.memory[start - 2 : start - 2 + len(packet)] = packet
 
     def is_truncated(self, slot: int) -> bool:
-        return slot in self.cut
+        return slot in self.truncated
 
     def client(self, slot: int) -> bytes:
         return bytes((192, 0, 2, slot & 255))
 
     def replies(self) -> list[bytes | None]:
-        found = zip(self.starts, self.lengths, strict=True)
-        return [self.memory[start - 2 : start - 2 + length] or None for start, length in found]
+        spans = zip(self.starts, self.lengths, strict=True)
+        return [self.memory[start - 2 : start - 2 + length] or None for start, length in spans]
 
 
-def served(server: Responder, packets: Sequence[bytes]) -> list[bytes | None]:
+def serve_batch(server: Responder, packets: Sequence[bytes]) -> list[bytes | None]:
     slots = Slots(packets)
-    silent = server.serve_slots(slots, len(packets))
-    assert silent == slots.lengths.count(0)
+    dropped = server.serve_slots(slots, len(packets))
+    assert dropped == slots.lengths.count(0)
     return slots.replies()
 
 
 def general(server: Responder, packet: bytes) -> bytes | None:
-    """What reading, resolving and composing makes of it."""
+    """Return the response from the general path."""
     return server._general_path_guarded(packet)
 
 
-def forgetful(server: Responder) -> Responder:
-    """Composes every answer anew, so that two servers deal rotations in step."""
+def without_cache(server: Responder) -> Responder:
+    """Disable the response cache, so that two responders rotate in step."""
     server._cache.put = lambda *rest: None  # type: ignore[method-assign]
     server._cache.put_all = lambda *rest: None  # type: ignore[method-assign]
     server._cache.put_negative = lambda *rest: None  # type: ignore[method-assign]
     return server
 
 
-# Catalogues and questions
+# Catalogs and queries
 
 instances = st.builds(
     lambda service, number, addresses, ports, hostname, status, ttl, weight: Instance(
@@ -108,8 +108,8 @@ services = st.one_of(
         lambda target: Service("default", "ext", type="external", external_name=target)
     ),
 )
-catalogues = st.builds(
-    lambda one, two: Registry().put(*one, *two),
+registries = st.builds(
+    lambda item, two: Registry().put(*item, *two),
     st.lists(services, max_size=3, unique_by=lambda s: s.name),
     st.lists(instances, max_size=24, unique_by=lambda i: (i.service, i.id)),
 )
@@ -121,7 +121,7 @@ def wire_name(labels: Sequence[bytes]) -> bytes:
 
 @st.composite
 def packets(draw: st.DrawFn) -> bytes:
-    """Mostly what resolvers send, of names that mostly exist, in any letter case; sometimes anything."""
+    """Generate mostly realistic queries for existing names, in any case, and sometimes corrupt ones."""
     likely = st.sampled_from(
         [
             b"\3web\7default\3svc", b"\2db\7default\3svc", b"\3vip\7default\3svc", b"\3ext\7default\3svc",
@@ -146,21 +146,19 @@ def packets(draw: st.DrawFn) -> bytes:
     packet = struct.pack("!HHHHHH", 7, flags, 1, 0, 0, int(opt is not None)) + name + struct.pack("!HH", rtype, rclass)
     packet += tail
     if draw(st.integers(0, 9)) == 0:
-        at = draw(st.integers(0, len(packet) - 1))
-        packet = packet[:at] + draw(st.binary(max_size=2)) + packet[at + draw(st.integers(0, 2)) :]
+        index = draw(st.integers(0, len(packet) - 1))
+        packet = packet[:index] + draw(st.binary(max_size=2)) + packet[index + draw(st.integers(0, 2)) :]
     return packet
 
 
 @settings(max_examples=200, deadline=None)
-@given(catalogues, st.lists(packets(), min_size=1, max_size=12), st.booleans())
-def test_composed_in_slices_or_in_general_an_answer_has_the_same_bytes(
-    registry: Registry, asked: list[bytes], stale: bool
-) -> None:
-    fast, slow = forgetful(responder(registry)), responder(registry)
+@given(registries, st.lists(packets(), min_size=1, max_size=12), st.booleans())
+def test_fast_path_and_general_path_return_same_bytes(registry: Registry, queries: list[bytes], stale: bool) -> None:
+    fast, slow = without_cache(responder(registry)), responder(registry)
     fast.stale = slow.stale = stale
-    for packet in [*asked, *asked]:  # the second time every shape is known
+    for packet in [*queries, *queries]:  # the second pass has all templates
         expected = general(slow, packet)
-        assert served(fast, [packet]) == [expected]
+        assert serve_batch(fast, [packet]) == [expected]
     assert fast.errors == slow.errors == 0
 
 
@@ -176,16 +174,16 @@ usual = st.sampled_from(USUAL)
 
 
 def content(reply: bytes, *, additional: bool) -> object:
-    """All of a reply but the order of its records; what is said beyond the answer only where it is asked for."""
+    """Return a response's content regardless of record order, optionally with its additional section."""
     parsed = dns.message.from_wire(reply, one_rr_per_rrset=True)
     sections = [sorted(rrset.to_text() for rrset in section) for section in parsed.sections]
     head = (reply[:10], reply[10:12]) if additional else (reply[:10],)
-    told = sections if additional else sections[:3]
-    return (*head, told, parsed.edns, parsed.ednsflags, parsed.payload, parsed.options)
+    compared = sections if additional else sections[:3]
+    return (*head, compared, parsed.edns, parsed.ednsflags, parsed.payload, parsed.options)
 
 
-def has_room(packet: bytes, reply: bytes) -> bool:
-    """Whether all that goes into ADDITIONAL did: near the limit it depends on whose turn it is to be first."""
+def additional_fits(packet: bytes, reply: bytes) -> bool:
+    """Return whether the additional section is certainly complete. Near the limit it depends on the rotation."""
     try:
         limit = max(512, dns.message.from_wire(packet, ignore_trailing=True).payload)
     except dns.exception.DNSException:
@@ -193,59 +191,59 @@ def has_room(packet: bytes, reply: bytes) -> bool:
     return len(reply) + ADDITIONAL_SET_MAX <= min(limit, 4096)
 
 
-ADDITIONAL_SET_MAX = 160  # octets of the addresses of one target here
+ADDITIONAL_SET_MAX = 160  # the size of one target's address records in these tests
 
 
 @settings(max_examples=60, deadline=None)
 @given(
-    catalogues,
+    registries,
     st.lists(st.one_of(usual, usual, packets(), instances, services), min_size=8, max_size=25),
 )
-def test_what_is_ready_is_what_would_be_composed_now(registry: Registry, steps: list[object]) -> None:
-    """Questions and changes in any order; every question three times, so that the last comes from the cache."""
+def test_cached_responses_follow_changes(registry: Registry, steps: list[object]) -> None:
+    """Interleave queries and changes. Each query is sent three times, so that the last one hits the cache."""
     zone = registry.zone()
     fast, slow = Responder(Settings(udp_max=4096)), Responder(Settings(udp_max=4096))
     fast.install(zone)
     slow.install(registry.zone())
-    asked: dict[bytes, None] = {}
+    queries: dict[bytes, None] = {}
     for number, step in enumerate(steps):
         for server in (fast, slow):
-            known = server.catalog
-            assert known is not None
+            server_zone = server.catalog
+            assert server_zone is not None
             if isinstance(step, Instance):
-                known.put_instance(step)  # type: ignore[attr-defined]
+                server_zone.put_instance(step)  # type: ignore[attr-defined]
             elif isinstance(step, Service):
-                known.put_service(step)  # type: ignore[attr-defined]
-            known.serial = number  # type: ignore[misc]
+                server_zone.put_service(step)  # type: ignore[attr-defined]
+            server_zone.serial = number  # type: ignore[misc]
         if isinstance(step, bytes):
-            asked[step] = None
-        for packet in asked:
+            queries[step] = None
+        for packet in queries:
             expected = general(slow, packet)
-            for reply in served(fast, [packet] * 3):
+            for reply in serve_batch(fast, [packet] * 3):
                 if expected is None or reply is None or len(expected) == 12 or expected[2] & 2:
                     assert (reply or b"")[:12] == (expected or b"")[:12]
                 else:
-                    whole = has_room(packet, expected) and has_room(packet, reply)
-                    assert content(reply, additional=whole) == content(expected, additional=whole)
+                    complete = additional_fits(packet, expected) and additional_fits(packet, reply)
+                    assert content(reply, additional=complete) == content(expected, additional=complete)
 
 
-@given(st.lists(st.sampled_from(LABELS), max_size=6), catalogues)
+@given(st.lists(st.sampled_from(LABELS), max_size=6), registries)
 @settings(max_examples=60, deadline=None)
-def test_a_name_called_absent_does_not_exist(labels: list[bytes], registry: Registry) -> None:
+def test_is_nxdomain_implies_nxdomain(labels: list[bytes], registry: Registry) -> None:
     zone = registry.zone()
     if fast_path.is_nxdomain(zone, labels):
-        host = responder(registry)
+        server = responder(registry)
         packet = b"\0\1\0\0\0\1\0\0\0\0\0\0" + wire_name(labels) + ZONE + b"\0\1\0\1"
-        reply = general(host, packet)
+        reply = general(server, packet)
         assert reply is not None
         assert reply[3] & 15 == codes.NXDOMAIN or len(wire_name(labels)) > 240
         assert parse(tuple(labels)).kind not in (Kind.APEX, Kind.VERSION, Kind.NAME_SERVER, Kind.EMPTY_NON_TERMINAL)
 
 
-# Dangers, one by one
+# Specific hazards
 
 
-def crowd(count: int) -> Registry:
+def web_registry(count: int) -> Registry:
     return Registry().put(*(instance("web", f"w{n}", f"10.0.{n >> 8}.{n & 255}") for n in range(count)))
 
 
@@ -261,137 +259,135 @@ def answers(reply: bytes | None) -> list[str]:
         b"\x40" + b"a" * 64, b"\xc0" + b"a" * 192, b"", b"\3web\3web",
     ],
 )  # fmt: skip
-def test_behind_a_label_the_end_of_a_name_that_was_seen_before_says_no_more_than_it_says(first: bytes) -> None:
-    """Once ``.default.svc.cluster.local`` is known, a name that ends so is not walked again."""
+def test_known_suffix_does_not_change_responses(first: bytes) -> None:
+    """Once the suffix ``.default.svc.cluster.local`` is known, names that end with it are not split again."""
     registry = Registry().put(instance("web", "w0", "10.0.0.1", ports={"http": 80}))
-    fast, slow = forgetful(responder(registry)), responder(registry)
+    fast, slow = without_cache(responder(registry)), responder(registry)
     for label in (b"\3web", b"\3web", first, first):
         for namespace in (b"\7default", b"\5other"):
             packet = query_packet(".")[:12] + label + namespace + b"\3svc" + ZONE + b"\0\1\0\1"
-            assert served(fast, [packet]) == [general(slow, packet)]
-    assert list(fast._fast_path._namespaces.values()) == [b"default"], "only those that exist"
+            assert serve_batch(fast, [packet]) == [general(slow, packet)]
+    assert list(fast._fast_path._namespaces.values()) == [b"default"], "only existing namespaces may be stored"
 
 
 @pytest.mark.parametrize(
     "label", [b"web", b"WEB", b"wEb", b"nOp", b"_dn", b"a\0b", b"\0\0\0", b"\1a\1", b"\xffaa", b"sip", b"_"], ids=repr
 )
 @pytest.mark.parametrize("edns", [None, 1232])
-def test_what_was_said_of_a_name_holds_for_its_like_but_not_for_those_that_exist(
-    label: bytes, edns: int | None
-) -> None:
-    """Once a name as long was denied, only the letters of the next are looked at."""
+def test_nxdomain_cache_never_denies_existing_names(label: bytes, edns: int | None) -> None:
+    """After an NXDOMAIN is cached, a query with a label of equal length is checked only by that label."""
     registry = Registry().put(instance("web", "w0", "10.0.0.1"), instance("sip", "s0", "10.0.0.2"))
-    fast, slow = forgetful(responder(registry)), responder(registry)
+    fast, slow = without_cache(responder(registry)), responder(registry)
     other = bytearray(query_packet("zzz.default.svc.cluster.local", edns=edns))
     for serial in (5, 6):
         for server in (fast, slow):
             server.catalog.serial = serial  # type: ignore[union-attr, misc]
-        for _ in range(3):  # its shape is learned, its namespace, and what is said
-            assert served(fast, [bytes(other)]) == [general(slow, bytes(other))]
+        for _ in range(3):  # stores the template, then the namespace, then the response
+            assert serve_batch(fast, [bytes(other)]) == [general(slow, bytes(other))]
         assert len(fast._fast_path.nxdomain_cache) == 1
         packet = other[:12] + bytes((len(label),)) + label + other[16:]
-        assert served(fast, [bytes(packet)]) == [general(slow, bytes(packet))]
+        assert serve_batch(fast, [bytes(packet)]) == [general(slow, bytes(packet))]
     assert fast.responses_by_rcode() == slow.responses_by_rcode()
 
 
-def test_denials_are_bounded_whatever_is_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nxdomain_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nxdomain_cache, "ENTRIES_MAX", 8)
-    server = responder(crowd(1))
+    server = responder(web_registry(1))
     for size in range(1, 60):
         for namespace in ("default", f"n{size}"):
             for _ in range(3):
-                assert served(server, [query_packet(f"{'x' * size}.{namespace}.svc.cluster.local")])[0] is not None
+                assert serve_batch(server, [query_packet(f"{'x' * size}.{namespace}.svc.cluster.local")])[0] is not None
     assert 0 < len(server._fast_path.nxdomain_cache) <= 8
 
 
-def test_random_case_lowers_the_name_alone() -> None:
-    """Type 65 has the letter A in it, and so has an EDNS size of 0x4141: neither may become another."""
-    host = responder(crowd(3))
+def test_lower_casing_affects_only_the_name() -> None:
+    """Type 65 and an EDNS size of 0x4141 contain the byte "A", and must not be converted."""
+    server = responder(web_registry(3))
     body = b"\3WeB\7DEFAULT\3svc\7cLuster\5local\0\0\x41\0\1\0\0\x29\x41\x41\0\0\0\0\0\0"
     packet = b"\0\7\1\0\0\1\0\0\0\0\0\1" + body
-    for reply in served(host, [packet] * 4):
+    for reply in serve_batch(server, [packet] * 4):
         assert reply is not None
         assert reply[12 : 12 + 35] == body[:35]
         assert dnslib.DNSRecord.parse(reply).q.qtype == 65
 
 
-def test_a_set_is_dealt_in_every_order_from_the_first_answer_on() -> None:
-    """Also SRV, whose additional records stay as they are: no offset in them depends on the order."""
+def test_all_rotations_are_cached_at_once() -> None:
+    """This includes SRV, whose additional records do not change, because their offsets do not depend on the order."""
     registry = Registry().put(
         *(instance("web", f"w{n}", f"10.0.0.{n}", f"fd00::{n}", ports={"http": 80 + n}) for n in range(1, 5))
     )
-    host = responder(registry)
+    server = responder(registry)
     for rtype, name in (("A", WEB), ("AAAA", WEB), ("SRV", f"_http._tcp.{WEB}")):
-        replies = served(host, [query_packet(name, rtype, edns=1232)] * 9)[1:]  # the first one makes the shape known
+        replies = serve_batch(server, [query_packet(name, rtype, edns=1232)] * 9)[
+            1:
+        ]  # the first query creates the template
         firsts = [answers(reply)[0] for reply in replies]
         assert firsts[:4] == firsts[4:]
         assert len(set(firsts)) == 4
         assert len({repr(content(reply or b"", additional=True)) for reply in replies}) == 1
 
 
-def test_random_case_costs_no_entry_and_rotates() -> None:
-    host = responder(crowd(3))
+def test_random_case_shares_one_entry_and_rotates() -> None:
+    server = responder(web_registry(3))
     replies = []
     for number in range(64):
-        asked = bytearray(query_packet(WEB))
+        packet = bytearray(query_packet(WEB))
         for bit in range(6):
-            asked[13 + bit * 2] ^= 0x20 if number >> bit & 1 and 97 <= asked[13 + bit * 2] <= 122 else 0
-        replies += served(host, [bytes(asked)])
-        assert (replies[-1] or b"")[12 : len(asked)] == asked[12:]
-    assert len(host._cache) == 1
+            packet[13 + bit * 2] ^= 0x20 if number >> bit & 1 and 97 <= packet[13 + bit * 2] <= 122 else 0
+        replies += serve_batch(server, [bytes(packet)])
+        assert (replies[-1] or b"")[12 : len(packet)] == packet[12:]
+    assert len(server._cache) == 1
     assert {answers(reply)[0] for reply in replies} == {"10.0.0.0", "10.0.0.1", "10.0.0.2"}
-    assert host.lowercase_hits > 50
+    assert server.lowercase_hits > 50
 
 
 @pytest.mark.parametrize(
     "name",
     [
-        b"\x11web\3svc\7cluster" + b"\5local\0",  # a label that swallows the length of the next
+        b"\x11web\3svc\7cluster" + b"\5local\0",  # a label that includes the next length octet
         b"\x13x\3svc\7cluster\5local" + b"\0",
         b"\x0ea\7cluster\5local\7cluster\5local\0",
         b"\3a\0b\7default\3svc\7cluster\5local\0",
         b"\4\0web\7default\3svc\7cluster\5local\0",
         b"\x40" + b"w" * 64 + b"\3svc\7cluster\5local\0",
         b"\xc0\x0c\3svc\7cluster\5local\0",
-        b"\3web\7default\3svc\7cluster\5local",  # no end
+        b"\3web\7default\3svc\7cluster\5local",  # no root label
     ],
 )
-def test_the_zone_is_found_on_label_boundaries_and_names_end_where_they_end(name: bytes) -> None:
-    fast, slow = forgetful(responder(crowd(3))), responder(crowd(3))
-    served(fast, [query_packet(f"x.{WEB}")])  # the shape is known
+def test_zone_suffix_matches_only_on_label_boundaries(name: bytes) -> None:
+    fast, slow = without_cache(responder(web_registry(3))), responder(web_registry(3))
+    serve_batch(fast, [query_packet(f"x.{WEB}")])  # creates the template
     packet = b"\0\7\0\0\0\1\0\0\0\0\0\0" + name + b"\0\1\0\1"
-    assert served(fast, [packet] * 2) == [general(slow, packet)] * 2
+    assert serve_batch(fast, [packet] * 2) == [general(slow, packet)] * 2
 
 
 @pytest.mark.parametrize(
-    ("edns", "room", "records"), [(None, 512, 29), (100, 512, 28), (1232, 1232, 73), (4096, 1232, 73)]
+    ("edns", "size_max", "records"), [(None, 512, 29), (100, 512, 28), (1232, 1232, 73), (4096, 1232, 73)]
 )
-def test_each_shape_of_a_question_has_its_own_limit_in_every_rotation(
-    edns: int | None, room: int, records: int
-) -> None:
-    asked = query_packet(WEB, edns=edns)
+def test_size_limit_holds_for_every_template_and_rotation(edns: int | None, size_max: int, records: int) -> None:
+    packet = query_packet(WEB, edns=edns)
     for count in (records - 1, records, records + 1, 2 * records):
-        replies = served(responder(crowd(count), Settings(max_answers=1000)), [asked] * 100)
+        replies = serve_batch(responder(web_registry(count), Settings(max_answers=1000)), [packet] * 100)
         for reply in replies:
             assert reply is not None
-            assert len(reply) <= room
+            assert len(reply) <= size_max
             assert bool(reply[2] & 2) == (count > records)
             assert len(answers(reply)) == min(count, records)
         assert len({answers(reply)[0] for reply in replies}) >= min(count, 8)
 
 
-def test_a_message_cut_by_its_slot_gets_no_answer() -> None:
-    host = responder(crowd(1))
+def test_oversized_datagram_gets_no_response() -> None:
+    server = responder(web_registry(1))
     cut = query_packet(WEB, edns=1232)[:-2] + struct.pack("!H", 4065 - 11 + 4 - 4)
     slots = Slots([query_packet(WEB), cut + bytes(limits.DNS_UDP_BYTES_MAX - len(cut)), query_packet(WEB)])
-    slots.cut = {1}
-    assert host.serve_slots(slots, 3) == 1
+    slots.truncated = {1}
+    assert server.serve_slots(slots, 3) == 1
     assert [bool(reply) for reply in slots.replies()] == [True, False, True]
-    assert host.dropped == 1
+    assert server.dropped == 1
 
 
-def test_a_batch_is_counted_as_one_by_one() -> None:
-    asked = [
+def test_batch_and_single_queries_are_counted_alike() -> None:
+    queries = [
         query_packet(WEB),
         b"",
         query_packet(WEB)[:5],
@@ -399,29 +395,29 @@ def test_a_batch_is_counted_as_one_by_one() -> None:
         query_packet("x.example"),
         b"\0\1\x80" + bytes(9),
     ]
-    batch, single = responder(crowd(2)), responder(crowd(2))
+    batch, single = responder(web_registry(2)), responder(web_registry(2))
     for _ in range(5):
-        served(batch, asked)
-        for packet in asked:
+        serve_batch(batch, queries)
+        for packet in queries:
             single.handle_datagram(packet)
-    for host in (batch, single):
-        assert (host.queries, host.dropped) == (30, 15)
-        assert host.responses_by_rcode() == {codes.NOERROR: 5, codes.NXDOMAIN: 5, codes.REFUSED: 5}
+    for server in (batch, single):
+        assert (server.queries, server.dropped) == (30, 15)
+        assert server.responses_by_rcode() == {codes.NOERROR: 5, codes.NXDOMAIN: 5, codes.REFUSED: 5}
     assert batch.cache_hits == single.cache_hits > 0
 
 
-def test_a_flood_of_shapes_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_templates_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fast_path, "TEMPLATES_MAX", 20)
-    host = responder(crowd(2))
+    server = responder(web_registry(2))
     for rtype in codes.TYPES:
         for flags in (0, 0x100, 0x120, 0x130):
             packet = bytearray(query_packet(WEB, rtype))
             packet[2:4] = flags.to_bytes(2, "big")
-            host.handle_datagram(bytes(packet))
-            assert len(host._fast_path._templates) <= 20
+            server.handle_datagram(bytes(packet))
+            assert len(server._fast_path._templates) <= 20
 
 
-def test_namespaces_that_come_and_go_are_not_remembered_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_namespace_suffixes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fast_path, "NAMESPACES_MAX", 8)
     server = responder(Registry())
     zone = server.catalog
@@ -429,21 +425,21 @@ def test_namespaces_that_come_and_go_are_not_remembered_for_ever(monkeypatch: py
     for number in range(50):
         zone.put_instance(Instance(f"n{number}", "web", "w0", ("10.0.0.1",)))
         for _ in range(2):
-            assert served(server, [query_packet(f"nope.n{number}.svc.cluster.local")])[0] is not None
+            assert serve_batch(server, [query_packet(f"nope.n{number}.svc.cluster.local")])[0] is not None
         zone.drop_instance(f"n{number}", "web", "w0")
     assert 0 < len(server._fast_path._namespaces) <= 8
 
 
-def test_a_bug_in_the_fast_way_costs_one_servfail(caplog: pytest.LogCaptureFixture) -> None:
-    host = responder(crowd(2))
-    host._fast_path.respond = lambda *rest: 1 // 0  # type: ignore[method-assign, assignment, return-value]
-    for reply in served(host, [query_packet(WEB)] * 3):
+def test_internal_error_in_fast_path_gives_servfail(caplog: pytest.LogCaptureFixture) -> None:
+    server = responder(web_registry(2))
+    server._fast_path.respond = lambda *rest: 1 // 0  # type: ignore[method-assign, assignment, return-value]
+    for reply in serve_batch(server, [query_packet(WEB)] * 3):
         assert reply is not None
         assert (reply[:2], reply[3] & 15) == (query_packet(WEB)[:2], codes.SERVFAIL)
-    assert host.errors == 3
+    assert server.errors == 3
 
 
-# Packets from anywhere: what once went wrong is kept
+# The corpus
 
 
 def seeds() -> list[bytes]:
@@ -453,31 +449,31 @@ def seeds() -> list[bytes]:
     ]
 
 
-def mutated(packet: bytes, draw: random.Random) -> bytes:
+def mutated(packet: bytes, rng: random.Random) -> bytes:
     data = bytearray(packet)
-    for _ in range(draw.randrange(1, 4)):
-        at = draw.randrange(len(data) + 1)
-        match draw.randrange(4):
+    for _ in range(rng.randrange(1, 4)):
+        index = rng.randrange(len(data) + 1)
+        match rng.randrange(4):
             case 0 if data:
-                data[at % len(data)] = draw.randrange(256)
+                data[index % len(data)] = rng.randrange(256)
             case 1 if data:
-                del data[at : at + draw.randrange(1, 5)]
+                del data[index : index + rng.randrange(1, 5)]
             case 2:
-                data[at:at] = draw.randbytes(draw.randrange(1, 5))
+                data[index:index] = rng.randbytes(rng.randrange(1, 5))
             case _ if data:
-                data[at % len(data)] ^= 1 << draw.randrange(8)
+                data[index % len(data)] ^= 1 << rng.randrange(8)
     return bytes(data)
 
 
-def test_packets_of_the_corpus_and_their_mutants_get_what_the_general_way_gives() -> None:
-    registry = crowd(3).put(instance("db", "d0", "10.1.0.1", ports={"http": 80}))
-    fast, slow = forgetful(responder(registry)), responder(registry)
-    draw = random.Random(20261124)
-    kept = seeds()
-    assert len(kept) > 20
-    noise = [draw.randbytes(draw.randrange(64)) for _ in range(2000)]
-    mutants = [mutated(draw.choice(kept), draw) for _ in range(5000)]
-    for packet in [*kept, *kept, *noise, *mutants]:
-        assert served(fast, [packet]) == [general(slow, packet)], packet.hex()
+def test_corpus_and_mutations_match_general_path() -> None:
+    registry = web_registry(3).put(instance("db", "d0", "10.1.0.1", ports={"http": 80}))
+    fast, slow = without_cache(responder(registry)), responder(registry)
+    rng = random.Random(20261124)
+    corpus = seeds()
+    assert len(corpus) > 20
+    noise = [rng.randbytes(rng.randrange(64)) for _ in range(2000)]
+    mutants = [mutated(rng.choice(corpus), rng) for _ in range(5000)]
+    for packet in [*corpus, *corpus, *noise, *mutants]:
+        assert serve_batch(fast, [packet]) == [general(slow, packet)], packet.hex()
     assert fast.errors == slow.errors == 0
     assert len(fast._fast_path._templates) <= fast_path.TEMPLATES_MAX

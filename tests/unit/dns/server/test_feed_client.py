@@ -1,4 +1,4 @@
-"""The worker's side of the feed, against a node played by hand in the same thread, in a time of our own."""
+"""The worker's feed client, tested against a fake node in the same thread with a fake clock."""
 
 from __future__ import annotations
 
@@ -24,42 +24,42 @@ NAME = "web.default.svc.cluster.local"
 
 
 class Clock:
-    """Monotonic seconds that pass when told to, and a little with every look if wanted."""
+    """A manual monotonic clock, which can also advance a little on every reading."""
 
     def __init__(self) -> None:
         self.now = 1000.0
-        self.per_look = 0.0
-        self.looks = 0
+        self.per_reading = 0.0
+        self.readings = 0
 
     def __call__(self) -> float:
-        self.looks += 1
-        self.now += self.per_look
+        self.readings += 1
+        self.now += self.per_reading
         return self.now
 
 
-class Bench:
-    """A view, its node, its responder."""
+class Rig:
+    """A feed client with its fake node and its responder."""
 
     def __init__(self, path: Path) -> None:
         self.clock = Clock()
         self.loop = Loop()
         self.node = FeedNode(path)
         self.responder = Responder(Settings())
-        self.view = FeedClient(self.loop, str(path), 3, Origin("cluster.local", Settings()), self.responder, self.clock)
+        self.feed = FeedClient(self.loop, str(path), 3, Origin("cluster.local", Settings()), self.responder, self.clock)
 
     def pump(self, times: int = 3) -> None:
-        """Let the worker's loop turn."""
+        """Run a few iterations of the worker's loop."""
         for _ in range(times):
-            self.view.tick()
+            self.feed.tick()
             self.loop.poll(0)
-            self.view.work()
+            self.feed.work()
 
     def connect(self) -> frames.Hello:
         self.pump()
         return self.node.accept()
 
     def sync(self, *specs: InstanceRecord, history: str = "h", revision: int = 10) -> None:
-        self.say(
+        self.send(
             frames.State(leader=True, stale_ms=0),
             frames.Begin(history, revision, revision),
             frames.Items(specs),
@@ -67,7 +67,7 @@ class Bench:
         )
         assert self.node.receive(frames.Ack).revision == revision
 
-    def say(self, *items: frames.FromNode) -> None:
+    def send(self, *items: frames.FromNode) -> None:
         self.node.send(*items)
         self.pump()
 
@@ -77,106 +77,106 @@ class Bench:
         return {str(record.rdata) for record in dnslib.DNSRecord.parse(reply).rr}
 
 
-@pytest.fixture(name="bench")
-def _bench(tmp_path: Path) -> Iterator[Bench]:
-    bench = Bench(tmp_path / "feed")
-    yield bench
-    bench.view._disconnect("end of test")
-    bench.node.close()
+@pytest.fixture(name="rig")
+def _rig(tmp_path: Path) -> Iterator[Rig]:
+    rig = Rig(tmp_path / "feed")
+    yield rig
+    rig.feed._disconnect("end of test")
+    rig.node.close()
 
 
 WEB = instance_record(instance("web", "a", "10.0.0.1"))
 WEB_B = instance_record(instance("web", "b", "10.0.0.2"))
 
 
-def test_a_worker_says_who_it_is_and_serves_what_it_is_told(bench: Bench) -> None:
-    hello = bench.connect()
+def test_hello_full_sync_and_changes(rig: Rig) -> None:
+    hello = rig.connect()
     assert (hello.worker, hello.history, hello.revision, hello.bound) == (3, "", 0, False)
-    assert not bench.view.synced
-    bench.sync(WEB)
-    assert bench.view.synced
-    assert bench.addresses() == {"10.0.0.1"}
-    bench.say(frames.Changes(11, 12, (frames.PutInstance(WEB_B),)))
-    assert bench.node.take(frames.Ack).revision == 11
-    assert bench.addresses() == {"10.0.0.1", "10.0.0.2"}
-    bench.say(frames.Changes(12, 13, (frames.DropInstance("default", "web", "a"),)))
-    assert bench.node.take(frames.Ack).revision == 12
-    assert bench.addresses() == {"10.0.0.2"}
+    assert not rig.feed.synced
+    rig.sync(WEB)
+    assert rig.feed.synced
+    assert rig.addresses() == {"10.0.0.1"}
+    rig.send(frames.Changes(11, 12, (frames.PutInstance(WEB_B),)))
+    assert rig.node.receive(frames.Ack).revision == 11
+    assert rig.addresses() == {"10.0.0.1", "10.0.0.2"}
+    rig.send(frames.Changes(12, 13, (frames.DropInstance("default", "web", "a"),)))
+    assert rig.node.receive(frames.Ack).revision == 12
+    assert rig.addresses() == {"10.0.0.2"}
 
 
-def test_settings_of_services_come_and_go(bench: Bench) -> None:
-    bench.connect()
-    bench.sync()
-    bench.say(
+def test_service_settings_are_put_and_dropped(rig: Rig) -> None:
+    rig.connect()
+    rig.sync()
+    rig.send(
         frames.Changes(
             11, 11, (frames.PutService(service_record(Service("default", "vip", "virtual", ("10.9.0.1",)))),)
         )
     )
-    assert bench.addresses("vip") == {"10.9.0.1"}
-    bench.say(frames.Changes(12, 12, (frames.DropService("default", "vip"),)))
-    assert bench.addresses("vip") == set()
+    assert rig.addresses("vip") == {"10.9.0.1"}
+    rig.send(frames.Changes(12, 12, (frames.DropService("default", "vip"),)))
+    assert rig.addresses("vip") == set()
 
 
-def test_a_whole_view_takes_the_place_of_the_present_one_at_its_end_and_not_before(bench: Bench) -> None:
-    bench.connect()
-    bench.sync(WEB)
-    bench.say(frames.Begin("h", 20, 20), frames.Items((WEB_B,)))
-    assert bench.addresses() == {"10.0.0.1"}
-    bench.say(frames.End(20))
-    assert bench.node.receive(frames.Ack).revision == 20
-    assert bench.addresses() == {"10.0.0.2"}
+def test_full_sync_takes_effect_only_at_its_end(rig: Rig) -> None:
+    rig.connect()
+    rig.sync(WEB)
+    rig.send(frames.Begin("h", 20, 20), frames.Items((WEB_B,)))
+    assert rig.addresses() == {"10.0.0.1"}
+    rig.send(frames.End(20))
+    assert rig.node.receive(frames.Ack).revision == 20
+    assert rig.addresses() == {"10.0.0.2"}
 
 
-def test_a_worker_resumes_after_the_node_came_back(bench: Bench) -> None:
-    bench.connect()
-    bench.sync(WEB)
-    bench.view.mark_bound()
-    bench.node.hang_up()
-    bench.pump()
-    assert not bench.view.connected
-    assert bench.addresses() == {"10.0.0.1"}, "it answers on"
-    bench.clock.now += 0.06
-    hello = bench.connect()
+def test_worker_resumes_after_reconnect(rig: Rig) -> None:
+    rig.connect()
+    rig.sync(WEB)
+    rig.feed.mark_bound()
+    rig.node.hang_up()
+    rig.pump()
+    assert not rig.feed.connected
+    assert rig.addresses() == {"10.0.0.1"}, "the worker must keep serving"
+    rig.clock.now += 0.06
+    hello = rig.connect()
     assert (hello.history, hello.revision, hello.bound) == ("h", 10, True)
-    bench.say(frames.Resume("h", 10))
-    assert bench.node.receive(frames.Ack).revision == 10
-    bench.say(frames.Changes(11, 11, (frames.PutInstance(WEB_B),)))
-    assert bench.node.receive(frames.Ack).revision == 11
-    assert bench.addresses() == {"10.0.0.1", "10.0.0.2"}
+    rig.send(frames.Resume("h", 10))
+    assert rig.node.receive(frames.Ack).revision == 10
+    rig.send(frames.Changes(11, 11, (frames.PutInstance(WEB_B),)))
+    assert rig.node.receive(frames.Ack).revision == 11
+    assert rig.addresses() == {"10.0.0.1", "10.0.0.2"}
 
 
-def test_a_node_that_is_not_there_is_tried_again_every_50_ms(bench: Bench) -> None:
-    bench.node.close()
-    bench.pump()
-    assert not bench.view.connected
-    assert 0 < bench.view.tick() <= 0.05
-    again = FeedNode(bench.node.path)
-    bench.clock.now += 0.06
-    bench.pump()
-    assert again.accept().worker == 3
-    again.close()
+def test_reconnect_is_retried_every_50_ms(rig: Rig) -> None:
+    rig.node.close()
+    rig.pump()
+    assert not rig.feed.connected
+    assert 0 < rig.feed.tick() <= 0.05
+    restarted = FeedNode(rig.node.path)
+    rig.clock.now += 0.06
+    rig.pump()
+    assert restarted.accept().worker == 3
+    restarted.close()
 
 
-def refused(bench: Bench, *items: frames.FromNode) -> None:
-    """The frames end the connection and change nothing."""
-    before = bench.addresses(), bench.view.revision, bench.view.history
-    bench.say(*items)
-    assert not bench.view.connected
-    assert (bench.addresses(), bench.view.revision, bench.view.history) == before
+def assert_rejected(rig: Rig, *items: frames.FromNode) -> None:
+    """Assert that the frames close the connection and change nothing."""
+    before = rig.addresses(), rig.feed.revision, rig.feed.history
+    rig.send(*items)
+    assert not rig.feed.connected
+    assert (rig.addresses(), rig.feed.revision, rig.feed.history) == before
 
 
-def test_a_view_behind_ours_in_one_history_is_never_taken(bench: Bench) -> None:
-    bench.connect()
-    bench.sync(WEB, revision=10)
-    refused(bench, frames.Begin("h", 9, 9), frames.Items(()), frames.End(9))
+def test_older_revision_of_same_history_is_rejected(rig: Rig) -> None:
+    rig.connect()
+    rig.sync(WEB, revision=10)
+    assert_rejected(rig, frames.Begin("h", 9, 9), frames.Items(()), frames.End(9))
 
 
-def test_another_history_may_begin_lower(bench: Bench) -> None:
-    bench.connect()
-    bench.sync(WEB, revision=10)
-    bench.sync(WEB_B, history="restored", revision=3)
-    assert (bench.view.history, bench.view.revision) == ("restored", 3)
-    assert bench.addresses() == {"10.0.0.2"}
+def test_new_history_may_start_at_lower_revision(rig: Rig) -> None:
+    rig.connect()
+    rig.sync(WEB, revision=10)
+    rig.sync(WEB_B, history="restored", revision=3)
+    assert (rig.feed.history, rig.feed.revision) == ("restored", 3)
+    assert rig.addresses() == {"10.0.0.2"}
 
 
 @pytest.mark.parametrize(
@@ -190,243 +190,242 @@ def test_another_history_may_begin_lower(bench: Bench) -> None:
         [frames.Begin("h", 20, 20), frames.Changes(21, 21, (frames.PutInstance(WEB_B),))],
     ],
 )
-def test_frames_out_of_order_end_the_connection(bench: Bench, items: list[frames.FromNode]) -> None:
-    bench.connect()
-    bench.sync(WEB)
-    refused(bench, *items)
+def test_out_of_order_frames_disconnect(rig: Rig, items: list[frames.FromNode]) -> None:
+    rig.connect()
+    rig.sync(WEB)
+    assert_rejected(rig, *items)
 
 
-def test_changes_before_any_view_end_the_connection(bench: Bench) -> None:
-    bench.connect()
-    bench.say(frames.Changes(1, 1, (frames.PutInstance(WEB),)))
-    assert not bench.view.connected
-    assert not bench.view.synced
+def test_changes_before_full_sync_disconnect(rig: Rig) -> None:
+    rig.connect()
+    rig.send(frames.Changes(1, 1, (frames.PutInstance(WEB),)))
+    assert not rig.feed.connected
+    assert not rig.feed.synced
 
 
 @pytest.mark.parametrize("data", [b"\xff\xff\xff\xff", b"\0\0\0\1\xc1", b"\0\0\0\3abc"])
-def test_bytes_that_are_no_frame_end_the_connection(bench: Bench, data: bytes) -> None:
-    bench.connect()
-    bench.sync(WEB)
-    bench.node.send_bytes(data)
-    bench.pump()
-    assert not bench.view.connected
-    assert bench.addresses() == {"10.0.0.1"}
+def test_invalid_frame_disconnects(rig: Rig, data: bytes) -> None:
+    rig.connect()
+    rig.sync(WEB)
+    rig.node.send_bytes(data)
+    rig.pump()
+    assert not rig.feed.connected
+    assert rig.addresses() == {"10.0.0.1"}
 
 
-def test_changes_that_came_before_are_acknowledged_and_left_alone(bench: Bench) -> None:
-    bench.connect()
-    bench.sync(WEB)
-    bench.say(frames.Changes(10, 10, (frames.DropInstance("default", "web", "a"),)))
-    assert bench.node.receive(frames.Ack).revision == 10
-    assert bench.addresses() == {"10.0.0.1"}
+def test_repeated_changes_are_acknowledged_and_ignored(rig: Rig) -> None:
+    rig.connect()
+    rig.sync(WEB)
+    rig.send(frames.Changes(10, 10, (frames.DropInstance("default", "web", "a"),)))
+    assert rig.node.receive(frames.Ack).revision == 10
+    assert rig.addresses() == {"10.0.0.1"}
 
 
-def test_a_half_applied_revision_is_applied_again_after_a_cut(bench: Bench) -> None:
-    bench.connect()
-    bench.sync(WEB)
+def test_partly_applied_revision_is_reapplied_after_reconnect(rig: Rig) -> None:
+    rig.connect()
+    rig.sync(WEB)
     many = tuple(frames.PutInstance(instance_record(instance("big", f"i{n}", f"10.1.0.{n}"))) for n in range(200))
-    bench.node.send(frames.Changes(11, 11, many))
-    bench.clock.per_look = 0.0006
-    bench.view.tick()
-    bench.loop.poll(0)
-    assert bench.view.pending
-    bench.view._disconnect("cut in the middle")
-    bench.clock.per_look = 0.0
-    assert bench.view.revision == 10
-    bench.clock.now += 0.06
-    assert bench.connect().revision == 10
-    bench.say(frames.Resume("h", 10), frames.Changes(11, 11, many))
-    assert len(bench.addresses("big")) == 29, "as many as 512 bytes hold"
-    assert bench.view.revision == 11
+    rig.node.send(frames.Changes(11, 11, many))
+    rig.clock.per_reading = 0.0006
+    rig.feed.tick()
+    rig.loop.poll(0)
+    assert rig.feed.pending
+    rig.feed._disconnect("cut in the middle")
+    rig.clock.per_reading = 0.0
+    assert rig.feed.revision == 10
+    rig.clock.now += 0.06
+    assert rig.connect().revision == 10
+    rig.send(frames.Resume("h", 10), frames.Changes(11, 11, many))
+    assert len(rig.addresses("big")) == 29, "512 bytes hold 29 addresses"
+    assert rig.feed.revision == 11
 
 
-def test_no_answer_is_older_than_the_last_acknowledged_change(bench: Bench) -> None:
-    """After every acknowledgement each name answers as a server would that never kept an answer: asked twice, so that
-    what the change before left ready would show."""
-    draw = random.Random(20261124)
+def test_responses_are_never_older_than_acknowledged_changes(rig: Rig) -> None:
+    """After each acknowledgment, every name matches a new responder. Querying twice exposes stale cache entries."""
+    rng = random.Random(20261124)
     registry = Registry().put(*(instance("web", f"w{n}", f"10.0.0.{n}", ports={"http": 80}) for n in range(3)))
-    bench.connect()
-    bench.sync(*map(instance_record, registry.specs.values()))
+    rig.connect()
+    rig.sync(*map(instance_record, registry.specs.values()))
     names = [NAME, f"_http._tcp.{NAME}", *(f"w{n}.{NAME}" for n in range(4)), f"same.{NAME}", f"_tcp.{NAME}"]
-    asked = [query_packet(name, rtype, edns=1232) for name in names for rtype in ("A", "AAAA", "SRV")]
+    packets = [query_packet(name, rtype, edns=1232) for name in names for rtype in ("A", "AAAA", "SRV")]
     for revision in range(11, 160):
-        number = draw.randrange(4)
-        if draw.random() < 0.3:
+        number = rng.randrange(4)
+        if rng.random() < 0.3:
             registry.specs.pop(("default", "web", f"w{number}"), None)
             change: frames.ViewChange = frames.DropInstance("default", "web", f"w{number}")
         else:
-            where = draw.sample(["10.0.0.1", "10.0.0.2", "10.0.0.3", "fd00::1", "fd00::2"], draw.randint(1, 2))
-            host, ports = draw.choice([None, None, "same"]), draw.choice([{}, {"http": 80}, {"http": 81}])
-            status = draw.choice(["ready", "ready", "ready", "not_ready"])
-            spec = instance("web", f"w{number}", *where, ports=ports, hostname=host, status=status)
+            addresses = rng.sample(["10.0.0.1", "10.0.0.2", "10.0.0.3", "fd00::1", "fd00::2"], rng.randint(1, 2))
+            hostname, ports = rng.choice([None, None, "same"]), rng.choice([{}, {"http": 80}, {"http": 81}])
+            status = rng.choice(["ready", "ready", "ready", "not_ready"])
+            spec = instance("web", f"w{number}", *addresses, ports=ports, hostname=hostname, status=status)
             registry.put(spec)
             change = frames.PutInstance(instance_record(spec))
         registry.serial = revision
-        bench.say(frames.Changes(revision, revision, (change,)))
-        assert bench.node.has_acknowledged(revision)
+        rig.send(frames.Changes(revision, revision, (change,)))
+        assert rig.node.has_acknowledged(revision)
         fresh = responder(registry)
-        for packet in asked:
+        for packet in packets:
             expected = content(fresh.handle_message(packet))
             for _ in range(2):
-                assert content(bench.responder.handle_datagram(packet)) == expected, f"revision {revision}, {change}"
+                assert content(rig.responder.handle_datagram(packet)) == expected, f"revision {revision}, {change}"
 
 
-def test_a_big_change_is_applied_in_slices_and_shown_to_be_pending_between_them(bench: Bench) -> None:
-    """20,000 instances that die at once must not keep questions waiting: a slice ends after about a millisecond."""
-    bench.connect()
-    bench.sync()
+def test_large_change_is_applied_in_time_slices(rig: Rig) -> None:
+    """A mass expiry must not delay queries, so each time slice ends after about a millisecond."""
+    rig.connect()
+    rig.sync()
     many = tuple(frames.PutInstance(instance_record(instance("big", f"i{n}", "10.1.0.1"))) for n in range(2000))
-    bench.node.send(frames.Changes(11, 11, many))
-    bench.clock.per_look = 0.0002  # pretend that eight changes take this long
+    rig.node.send(frames.Changes(11, 11, many))
+    rig.clock.per_reading = 0.0002  # pretend that eight changes take this long
     slices = 0
-    bench.view.tick()
-    while not bench.view.pending:  # the frame comes in several reads
-        bench.loop.poll(0)
-    while bench.view.pending:
-        before = bench.clock.now
-        bench.view.work()
-        assert bench.clock.now - before < 0.002
+    rig.feed.tick()
+    while not rig.feed.pending:  # the frame comes in several reads
+        rig.loop.poll(0)
+    while rig.feed.pending:
+        before = rig.clock.now
+        rig.feed.work()
+        assert rig.clock.now - before < 0.002
         slices += 1
     assert slices > 40
-    bench.clock.per_look = 0.0
-    assert bench.node.take(frames.Ack).revision == 11
+    rig.clock.per_reading = 0.0
+    assert rig.node.receive(frames.Ack).revision == 11
 
 
-def test_a_worker_that_has_much_to_apply_lets_the_socket_wait(bench: Bench) -> None:
-    bench.connect()
-    bench.sync()
-    bench.clock.per_look = 10.0  # every slice ends at once
+def test_socket_is_not_read_while_backlog_is_full(rig: Rig) -> None:
+    rig.connect()
+    rig.sync()
+    rig.clock.per_reading = 10.0  # every slice ends at once
     many = tuple(frames.PutInstance(instance_record(instance("big", f"i{n}", "10.1.0.1"))) for n in range(80))
     revision = 10
-    while len(bench.view._bodies) < 64:
+    while len(rig.feed._bodies) < 64:
         revision += 1
-        bench.node.send(frames.Changes(revision, revision, many))
-        bench.loop.poll(0)
-    bench.node.send(frames.Changes(revision + 1, revision + 1, many))
-    bench.loop.poll(0)
-    assert len(bench.view._bodies) == 64
-    bench.clock.per_look = 0.0
-    bench.pump(60)
-    assert bench.view.revision == revision + 1
+        rig.node.send(frames.Changes(revision, revision, many))
+        rig.loop.poll(0)
+    rig.node.send(frames.Changes(revision + 1, revision + 1, many))
+    rig.loop.poll(0)
+    assert len(rig.feed._bodies) == 64
+    rig.clock.per_reading = 0.0
+    rig.pump(60)
+    assert rig.feed.revision == revision + 1
 
 
 # Staleness
 
 
-def test_stale_after_two_seconds_without_a_leader(bench: Bench) -> None:
-    bench.connect()
-    bench.sync(WEB)
-    bench.say(frames.State(leader=False, stale_ms=0))
-    bench.clock.now += 1.9
-    assert not bench.view.stale()
-    bench.clock.now += 0.2
-    bench.pump()
-    assert bench.responder.stale
-    bench.say(frames.State(leader=True, stale_ms=0))
-    assert not bench.responder.stale
+def test_stale_after_two_seconds_without_a_leader(rig: Rig) -> None:
+    rig.connect()
+    rig.sync(WEB)
+    rig.send(frames.State(leader=False, stale_ms=0))
+    rig.clock.now += 1.9
+    assert not rig.feed.stale()
+    rig.clock.now += 0.2
+    rig.pump()
+    assert rig.responder.stale
+    rig.send(frames.State(leader=True, stale_ms=0))
+    assert not rig.responder.stale
 
 
-def test_the_node_may_know_of_a_longer_time_than_we_saw(bench: Bench) -> None:
-    bench.connect()
-    bench.sync(WEB)
-    bench.say(frames.State(leader=False, stale_ms=60_000))
-    assert bench.responder.stale
+def test_stale_time_reported_by_node_is_used(rig: Rig) -> None:
+    rig.connect()
+    rig.sync(WEB)
+    rig.send(frames.State(leader=False, stale_ms=60_000))
+    assert rig.responder.stale
 
 
-def test_stale_after_two_seconds_without_the_node_process(bench: Bench) -> None:
-    bench.connect()
-    bench.sync(WEB)
-    bench.node.hang_up()
-    bench.pump()
-    bench.clock.now += 1.9
-    bench.view.tick()
-    assert not bench.responder.stale
-    bench.clock.now += 0.2
-    bench.view.tick()
-    assert bench.responder.stale
-    assert bench.addresses() == {"10.0.0.1"}
+def test_stale_after_two_seconds_without_the_node_process(rig: Rig) -> None:
+    rig.connect()
+    rig.sync(WEB)
+    rig.node.hang_up()
+    rig.pump()
+    rig.clock.now += 1.9
+    rig.feed.tick()
+    assert not rig.responder.stale
+    rig.clock.now += 0.2
+    rig.feed.tick()
+    assert rig.responder.stale
+    assert rig.addresses() == {"10.0.0.1"}
 
 
-def test_stale_when_a_connected_node_falls_silent(bench: Bench) -> None:
+def test_stale_when_a_connected_node_falls_silent(rig: Rig) -> None:
     """A node that is stopped (SIGSTOP) keeps its connections open."""
-    bench.connect()
-    bench.sync(WEB)
-    bench.clock.now += 2.1
-    bench.pump()
-    assert bench.view.connected
-    assert bench.responder.stale
+    rig.connect()
+    rig.sync(WEB)
+    rig.clock.now += 2.1
+    rig.pump()
+    assert rig.feed.connected
+    assert rig.responder.stale
 
 
-def test_changes_show_that_a_node_with_a_leader_lives(bench: Bench) -> None:
-    bench.connect()
-    bench.sync(WEB)
-    bench.clock.now += 1.5
-    bench.say(frames.Changes(11, 11, (frames.PutInstance(WEB_B),)))
-    bench.clock.now += 1.5
-    bench.pump()
-    assert not bench.responder.stale
+def test_changes_from_node_with_leader_keep_worker_fresh(rig: Rig) -> None:
+    rig.connect()
+    rig.sync(WEB)
+    rig.clock.now += 1.5
+    rig.send(frames.Changes(11, 11, (frames.PutInstance(WEB_B),)))
+    rig.clock.now += 1.5
+    rig.pump()
+    assert not rig.responder.stale
 
 
-def test_a_node_that_comes_back_without_a_leader_does_not_make_us_fresh(bench: Bench) -> None:
-    bench.connect()
-    bench.sync(WEB)
-    bench.node.hang_up()
-    bench.pump()
-    bench.clock.now += 30
-    bench.connect()
-    bench.say(frames.State(leader=False, stale_ms=100))
-    assert bench.responder.stale
+def test_reconnect_without_leader_stays_stale(rig: Rig) -> None:
+    rig.connect()
+    rig.sync(WEB)
+    rig.node.hang_up()
+    rig.pump()
+    rig.clock.now += 30
+    rig.connect()
+    rig.send(frames.State(leader=False, stale_ms=100))
+    assert rig.responder.stale
 
 
-def test_revisions_that_touch_no_service_move_ours_by_the_state(bench: Bench) -> None:
-    bench.connect()
-    bench.sync(WEB)
-    bench.say(frames.State(leader=True, stale_ms=0, revision=15))
-    assert bench.view.revision == 15
-    bench.say(frames.State(leader=True, stale_ms=0, revision=0))
-    assert bench.view.revision == 15
-    bench.say(frames.Changes(16, 16, (frames.PutInstance(WEB_B),)))
-    assert bench.node.receive(frames.Ack).revision == 16
+def test_state_frame_advances_revision(rig: Rig) -> None:
+    rig.connect()
+    rig.sync(WEB)
+    rig.send(frames.State(leader=True, stale_ms=0, revision=15))
+    assert rig.feed.revision == 15
+    rig.send(frames.State(leader=True, stale_ms=0, revision=0))
+    assert rig.feed.revision == 15
+    rig.send(frames.Changes(16, 16, (frames.PutInstance(WEB_B),)))
+    assert rig.node.receive(frames.Ack).revision == 16
 
 
-def test_joining_the_port_and_counters_are_told(bench: Bench) -> None:
-    bench.connect()
-    bench.sync(WEB)
-    bench.view.mark_bound()
-    bench.node.receive(frames.Bound)
-    bench.view.report((frames.Sample("dns_queries_total", (), 5),))
-    assert bench.node.receive(frames.Stats).samples[0].value == 5
+def test_bound_and_stats_are_sent(rig: Rig) -> None:
+    rig.connect()
+    rig.sync(WEB)
+    rig.feed.mark_bound()
+    rig.node.receive(frames.Bound)
+    rig.feed.report((frames.Sample("dns_queries_total", (), 5),))
+    assert rig.node.receive(frames.Stats).samples[0].value == 5
 
 
-def test_a_node_that_takes_nothing_is_left(bench: Bench) -> None:
-    bench.connect()
-    bench.sync(WEB)
+def test_node_that_does_not_read_is_disconnected(rig: Rig) -> None:
+    rig.connect()
+    rig.sync(WEB)
     samples = tuple(frames.Sample(f"dns_{'x' * 200}_{n}", (), n) for n in range(500))
     for _ in range(40):
-        bench.view.report(samples)
-        if not bench.view.connected:
+        rig.feed.report(samples)
+        if not rig.feed.connected:
             break
-    assert not bench.view.connected
+    assert not rig.feed.connected
 
 
-def test_who_cannot_be_told_what_became_of_his_update_ends_nothing(bench: Bench) -> None:
+def test_failing_update_callback_does_not_disconnect(rig: Rig) -> None:
     def fail(rcode: int) -> None:
-        raise RuntimeError("a defect")
+        raise RuntimeError("injected error")
 
-    bench.connect()
-    bench.sync(WEB)
-    bench.view.update(b"x", b"mac", "key", fail)
-    bench.say(frames.Updated(bench.node.receive(frames.Update).id, codes.NOERROR))
-    assert bench.view.connected
+    rig.connect()
+    rig.sync(WEB)
+    rig.feed.update(b"x", b"mac", "key", fail)
+    rig.send(frames.Updated(rig.node.receive(frames.Update).id, codes.NOERROR))
+    assert rig.feed.connected
 
 
-def test_updates_that_a_node_does_not_take_are_refused_and_cost_nobody_the_connection(bench: Bench) -> None:
-    """A node process that hangs for a moment, and clients with large messages."""
-    bench.connect()
-    bench.sync(WEB)
-    told: list[int] = []
+def test_updates_get_servfail_before_feed_buffer_overflows(rig: Rig) -> None:
+    """Large updates sent while the node process hangs must not cost the worker its feed connection."""
+    rig.connect()
+    rig.sync(WEB)
+    rcodes: list[int] = []
     for _ in range(100):
-        bench.view.update(b"x" * 60_000, b"mac", "key", told.append)
-    assert 0 < len(told) < 100
-    assert set(told) == {codes.SERVFAIL}
-    assert bench.view.connected
+        rig.feed.update(b"x" * 60_000, b"mac", "key", rcodes.append)
+    assert 0 < len(rcodes) < 100
+    assert set(rcodes) == {codes.SERVFAIL}
+    assert rig.feed.connected

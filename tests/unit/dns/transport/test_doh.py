@@ -1,4 +1,4 @@
-"""Requests of DNS over HTTPS: which hold a question, and what the others are told."""
+"""Extraction of DNS queries from DoH requests, and the errors for invalid requests."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def post(content_type: str = doh.MEDIA_TYPE, path: str = doh.PATH) -> dict[str, 
 
 
 @given(messages)
-def test_what_is_sent_either_way_is_what_is_read(message: bytes) -> None:
+def test_get_and_post_round_trip(message: bytes) -> None:
     assert doh.extract_query(get(f"/dns-query?dns={text(message)}"), b"") == message
     assert doh.extract_query(get(f"/dns-query?ct=x&dns={text(message)}"), b"") == message
     assert doh.extract_query(post(), message) == message
@@ -37,7 +37,7 @@ def test_what_is_sent_either_way_is_what_is_read(message: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    ("headers", "body", "status", "words"),
+    ("headers", "body", "status", "fragment"),
     [
         (get("/"), b"", 404, "/dns-query"),
         (get("/dns-query/?dns=AAAA"), b"", 404, "/dns-query"),
@@ -58,19 +58,21 @@ def test_what_is_sent_either_way_is_what_is_read(message: bytes) -> None:
         ({}, b"", 404, "/dns-query"),
     ],
 )
-def test_others_are_told_what_is_wrong(headers: dict[str, str], body: bytes, status: int, words: str) -> None:
-    with pytest.raises(doh.InvalidRequest) as unfit:
+def test_invalid_request_gets_explanatory_error(
+    headers: dict[str, str], body: bytes, status: int, fragment: str
+) -> None:
+    with pytest.raises(doh.InvalidRequest) as error:
         doh.extract_query(headers, body)
-    assert unfit.value.status == status
-    assert words in str(unfit.value)
-    refusal = doh.error_response(unfit.value)
-    assert dict(refusal.headers)[":status"] == str(status)
-    assert dict(refusal.headers)["content-length"] == str(len(refusal.body))
-    assert words.encode() in refusal.body
+    assert error.value.status == status
+    assert fragment in str(error.value)
+    response = doh.error_response(error.value)
+    assert dict(response.headers)[":status"] == str(status)
+    assert dict(response.headers)["content-length"] == str(len(response.body))
+    assert fragment.encode() in response.body
 
 
 @given(st.dictionaries(st.sampled_from([":method", ":path", "content-type"]), st.text()), st.text(), st.binary())
-def test_whatever_comes_is_a_question_or_refused(headers: dict[str, str], query: str, body: bytes) -> None:
-    for asked in (headers, get(f"/dns-query?dns={query}"), post(query)):
+def test_any_request_is_parsed_or_rejected(headers: dict[str, str], query: str, body: bytes) -> None:
+    for request in (headers, get(f"/dns-query?dns={query}"), post(query)):
         with contextlib.suppress(doh.InvalidRequest):
-            assert len(doh.extract_query(asked, body)) >= 12
+            assert len(doh.extract_query(request, body)) >= 12

@@ -1,4 +1,4 @@
-"""The HTTP/2 of DNS over HTTPS, against the client side of the same library."""
+"""The HTTP/2 layer of DoH, tested against h2's client side."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ POST = [(":method", "POST"), (":scheme", "https"), (":authority", "a"), (":path"
 
 
 class Pair:
-    """A client and a server; the server answers each request with what ``answer`` makes of its body."""
+    """An h2 client connected in memory to the server session."""
 
     def __init__(self, window: int = 65535) -> None:
         self.client = H2Connection(H2Configuration(client_side=True, header_encoding="utf-8"))
@@ -35,20 +35,20 @@ class Pair:
         self.ended: set[int] = set()
 
     def exchange(self, part: int = 1 << 20) -> None:
-        """Pass on what both have to say until both are silent."""
+        """Exchange bytes, in chunks of ``part``, until the client has nothing left to send."""
         while data := self.client.data_to_send():
-            for at in range(0, len(data), part):
-                self.requests += self.server.receive(data[at : at + part])
-            self.hear()
+            for index in range(0, len(data), part):
+                self.requests += self.server.receive(data[index : index + part])
+            self.receive()
 
-    def hear(self) -> None:
+    def receive(self) -> None:
         for event in self.client.receive_data(self.server.to_send()):
             if isinstance(event, h2.events.DataReceived):
                 self.bodies[event.stream_id] = self.bodies.get(event.stream_id, b"") + event.data
             elif isinstance(event, h2.events.StreamEnded | h2.events.StreamReset):
                 self.ended.add(event.stream_id)
 
-    def ask(self, body: bytes) -> int:
+    def post(self, body: bytes) -> int:
         stream = self.client.get_next_available_stream_id()
         self.client.send_headers(stream, POST)
         self.client.send_data(stream, body, end_stream=True)
@@ -56,27 +56,27 @@ class Pair:
 
 
 @given(st.lists(st.binary(max_size=300), min_size=1, max_size=20), st.integers(1, 100))
-def test_requests_come_whole_in_whatever_parts_their_bytes_do(bodies: list[bytes], part: int) -> None:
+def test_requests_are_reassembled_from_any_chunks(bodies: list[bytes], part: int) -> None:
     pair = Pair()
-    streams = [pair.ask(body) for body in bodies]
+    streams = [pair.post(body) for body in bodies]
     pair.exchange(part)
-    assert [(one.stream, bytes(one.body)) for one in pair.requests] == list(zip(streams, bodies, strict=True))
+    assert [(item.stream, bytes(item.body)) for item in pair.requests] == list(zip(streams, bodies, strict=True))
     assert not pair.server.has_partial_request
     for request in reversed(pair.requests):
         pair.server.respond(request.stream, HttpResponse([(":status", "200")], bytes(request.body)[::-1]))
-    pair.hear()
+    pair.receive()
     assert pair.ended == set(streams)
     assert [pair.bodies.get(stream, b"") for stream in streams] == [body[::-1] for body in bodies]
 
 
 @given(st.integers(1, 70000), st.integers(1, 70000))
-def test_an_answer_waits_until_the_client_has_room_for_it(window: int, size: int) -> None:
+def test_response_respects_flow_control(window: int, size: int) -> None:
     pair = Pair(window)
-    stream = pair.ask(b"?")
+    stream = pair.post(b"?")
     pair.exchange()
     body = bytes(size)
     pair.server.respond(stream, HttpResponse([(":status", "200")], body))
-    pair.hear()
+    pair.receive()
     assert len(pair.bodies[stream]) == min(window, size, 65535)
     if stream not in pair.ended:
         pair.client.increment_flow_control_window(70000)
@@ -86,7 +86,7 @@ def test_an_answer_waits_until_the_client_has_room_for_it(window: int, size: int
     assert pair.ended == {stream}
 
 
-def test_a_body_that_is_no_message_any_more_is_kept_no_longer() -> None:
+def test_oversized_body_is_not_buffered() -> None:
     pair = Pair()
     stream = pair.client.get_next_available_stream_id()
     pair.client.send_headers(stream, POST)
@@ -101,7 +101,7 @@ def test_a_body_that_is_no_message_any_more_is_kept_no_longer() -> None:
 
 def test_many_unfinished_bodies_end_the_connection() -> None:
     pair = Pair()
-    with pytest.raises(ConnectionEnded):  # noqa: PT012 -- whenever it is too much
+    with pytest.raises(ConnectionEnded):  # noqa: PT012 -- the exact point of failure does not matter
         for _ in range(limits.DNS_HTTPS_STREAMS_MAX):
             stream = pair.client.get_next_available_stream_id()
             pair.client.send_headers(stream, POST)
@@ -110,10 +110,10 @@ def test_many_unfinished_bodies_end_the_connection() -> None:
                 pair.exchange()
 
 
-def test_who_leaves_his_answers_unread_gets_no_more_of_them() -> None:
+def test_streams_are_refused_while_responses_are_unread() -> None:
     pair = Pair(window=0)
     for _ in range(10):
-        pair.ask(b"")
+        pair.post(b"")
         pair.exchange()
         for request in pair.requests:
             pair.server.respond(request.stream, HttpResponse([(":status", "200")], bytes(60000)))
@@ -121,42 +121,42 @@ def test_who_leaves_his_answers_unread_gets_no_more_of_them() -> None:
     assert len(pair.ended) == 10 - 1 - limits.DNS_TCP_OUTSTANDING_BYTES_MAX // 60000
 
 
-def test_a_request_that_was_given_up_is_left_alone() -> None:
+def test_response_to_reset_stream_is_discarded() -> None:
     pair = Pair()
-    stream = pair.ask(b"?")
+    stream = pair.post(b"?")
     pair.client.reset_stream(stream)
     pair.exchange()
     pair.server.respond(stream, HttpResponse([(":status", "200")], b"late"))
-    pair.hear()
+    pair.receive()
     assert pair.bodies == {}
 
 
-def test_too_many_questions_at_once_end_the_connection() -> None:
+def test_too_many_concurrent_streams_end_the_connection() -> None:
     pair = Pair()
     for _ in range(limits.DNS_HTTPS_STREAMS_MAX + 1):
-        pair.ask(b"?")
+        pair.post(b"?")
     with pytest.raises(ConnectionEnded):
         pair.exchange()
     assert pair.server.goaway()
 
 
-def test_who_speaks_http_1_is_told_so_in_his_manner() -> None:
+def test_http_1_client_gets_505() -> None:
     server = Http2Session()
     with pytest.raises(ConnectionEnded):
         server.receive(b"GET /dns-query HTTP/1.1\r\n\r\n")
     assert server.goaway().startswith(b"HTTP/1.1 505 ")
 
 
-def test_a_frame_without_end_is_not_waited_for() -> None:
+def test_oversized_frame_ends_the_connection() -> None:
     pair = Pair()
     pair.exchange()
     pair.server.receive(b"\xff\xff\xff\0\0\0\0\0\1")
-    with pytest.raises(ConnectionEnded):  # noqa: PT012 -- whenever it is too much
+    with pytest.raises(ConnectionEnded):  # noqa: PT012 -- the exact point of failure does not matter
         for _ in range(100):
             pair.server.receive(bytes(1000))
 
 
-def test_a_goodbye_ends_the_connection() -> None:
+def test_client_goaway_ends_the_connection() -> None:
     pair = Pair()
     pair.exchange()
     pair.client.close_connection()
@@ -164,24 +164,24 @@ def test_a_goodbye_ends_the_connection() -> None:
         pair.exchange()
 
 
-def test_a_connection_that_has_ended_leaves_nothing_to_the_collector() -> None:
+def test_closed_session_is_freed_without_gc() -> None:
     pair = Pair()
-    pair.ask(b"?")
+    pair.post(b"?")
     pair.exchange()
-    left = weakref.ref(pair.server._h2)
+    reference = weakref.ref(pair.server._h2)
     gc.disable()
     try:
         pair.server.goaway()
         del pair
-        assert left() is None
+        assert reference() is None
     finally:
         gc.enable()
 
 
 @given(st.binary(max_size=2000), st.booleans())
-def test_nonsense_is_taken_or_ends_the_connection(data: bytes, polite: bool) -> None:
+def test_random_bytes_are_accepted_or_end_the_connection(data: bytes, after_preface: bool) -> None:
     pair = Pair()
-    if polite:
+    if after_preface:
         pair.exchange()
     try:
         for request in pair.server.receive(data):

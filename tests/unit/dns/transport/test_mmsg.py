@@ -1,4 +1,4 @@
-"""Batches of datagrams on real loopback sockets, and the plain way beside them."""
+"""Batched and plain UDP I/O on real loopback sockets."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from harness.fakes.dns_case import Registry, instance, query_packet, responder
 
 WEB = "web.default.svc.cluster.local"
 COOKIE_QUESTION = query_packet(WEB, edns=1232)[:-2] + b"\0\x0c\0\x0a\0\x08abcdefgh"
-WAYS = pytest.mark.parametrize("batched", [True, False], ids=["batched", "plain"])
+BOTH_MODES = pytest.mark.parametrize("batched", [True, False], ids=["batched", "plain"])
 
 
 def server() -> Responder:
@@ -33,22 +33,22 @@ def server() -> Responder:
 
 
 class Client:
-    """A socket that asks one address."""
+    """A UDP socket that sends queries to one address."""
 
     def __init__(self, host: str, port: int) -> None:
         self.sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
         self.sock.settimeout(2)
         self.address = (host, port)
 
-    def ask(self, *packets: bytes) -> None:
+    def send(self, *packets: bytes) -> None:
         for packet in packets:
             self.sock.sendto(packet, self.address)
 
-    def take(self) -> tuple[bytes, Any]:
+    def receive(self) -> tuple[bytes, Any]:
         reply, address = self.sock.recvfrom(65535)
         return reply, address[:2]
 
-    def hears_nothing(self) -> bool:
+    def received_nothing(self) -> bool:
         self.sock.setblocking(False)
         try:
             self.sock.recv(65535)
@@ -63,177 +63,178 @@ class Client:
 def _opened() -> Iterator[list[Any]]:
     opened: list[Any] = []
     yield opened
-    for one in opened:
-        one.close()
+    for resource in opened:
+        resource.close()
 
 
-def listen(opened: list[Any], host: str, batched: bool, host_server: Responder | None = None) -> UdpSocket:
-    made = UdpSocket(Loop(), host, 0, host_server or server(), batched=batched)
-    opened.append(made)
-    assert isinstance(made.exchange, BatchedExchange if batched else PlainExchange)
-    return made
+def listen(opened: list[Any], host: str, batched: bool, custom: Responder | None = None) -> UdpSocket:
+    sock = UdpSocket(Loop(), host, 0, custom or server(), batched=batched)
+    opened.append(sock)
+    assert isinstance(sock.exchange, BatchedExchange if batched else PlainExchange)
+    return sock
 
 
 def client(opened: list[Any], sock: UdpSocket, host: str = "127.0.0.1") -> Client:
-    made = Client(host, sock.sock.getsockname()[1])
-    opened.append(made.sock)
-    return made
+    result = Client(host, sock.sock.getsockname()[1])
+    opened.append(result.sock)
+    return result
 
 
-def test_it_works_here() -> None:
-    assert mmsg.is_supported(), "every Linux with a 64-bit libc; else all tests below judge the plain way only"
+def test_batched_io_is_supported() -> None:
+    assert mmsg.is_supported(), "expected on every 64-bit Linux"
 
 
-@WAYS
+@BOTH_MODES
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
-def test_a_batch_goes_back_to_those_who_asked(opened: list[Any], host: str, batched: bool) -> None:
+def test_responses_go_to_their_senders(opened: list[Any], host: str, batched: bool) -> None:
     sock = listen(opened, host, batched)
     clients = [client(opened, sock, host) for _ in range(5)]
-    for number, one in enumerate(clients):
-        one.ask(*(query_packet(WEB, ident=100 * number + again) for again in range(4)))
+    for number, peer in enumerate(clients):
+        peer.send(*(query_packet(WEB, ident=100 * number + again) for again in range(4)))
     assert sock.exchange.run_batch() == 20
-    for number, one in enumerate(clients):
-        idents = [struct.unpack_from("!H", one.take()[0])[0] for _ in range(4)]
+    for number, peer in enumerate(clients):
+        idents = [struct.unpack_from("!H", peer.receive()[0])[0] for _ in range(4)]
         assert idents == [100 * number + again for again in range(4)]
 
 
-@WAYS
-def test_a_defect_costs_the_batch_it_is_met_in_and_not_the_worker(
-    opened: list[Any], batched: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@BOTH_MODES
+def test_internal_error_loses_only_its_batch(opened: list[Any], batched: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*arguments: object) -> None:
-        raise RuntimeError("a defect")
+        raise RuntimeError("injected error")
 
     sock = listen(opened, "127.0.0.1", batched)
-    one = client(opened, sock)
+    peer = client(opened, sock)
     with monkeypatch.context() as patch:
         patch.setattr(sock.exchange, "_serve", fail)
-        one.ask(query_packet(WEB, ident=1))
+        peer.send(query_packet(WEB, ident=1))
         sock._on_event(READ)
     assert sock.errors == 1
-    one.ask(query_packet(WEB, ident=2))
+    peer.send(query_packet(WEB, ident=2))
     sock._on_event(READ)
-    assert one.take()[0][:2] == b"\0\2"
+    assert peer.receive()[0][:2] == b"\0\2"
 
 
-@pytest.mark.parametrize(("host", "beginning"), [("127.0.0.1", b"\x7f\0\0\1"), ("::1", bytes(8))])
-def test_a_slot_knows_how_the_address_of_its_client_begins(opened: list[Any], host: str, beginning: bytes) -> None:
+@pytest.mark.parametrize(("host", "prefix"), [("127.0.0.1", b"\x7f\0\0\1"), ("::1", bytes(8))])
+def test_address_prefixes(opened: list[Any], host: str, prefix: bytes) -> None:
     sock = listen(opened, host, batched=True)
-    client(opened, sock, host).ask(*[query_packet(WEB)] * 3)
+    client(opened, sock, host).send(*[query_packet(WEB)] * 3)
     assert sock.exchange.run_batch() == 3
     assert isinstance(sock.exchange, BatchedExchange)
     slots = sock.exchange._slots
-    assert slots.address_prefixes(3) == [int.from_bytes(beginning, sys.byteorder)] * 3
-    assert slots.client(2).startswith(beginning)
+    assert slots.address_prefixes(3) == [int.from_bytes(prefix, sys.byteorder)] * 3
+    assert slots.client(2).startswith(prefix)
     assert len(slots.client(2)) == slots.address_bytes
 
 
-@WAYS
-@pytest.mark.parametrize(("wildcard", "asked"), [("0.0.0.0", "127.0.0.7"), ("::", "::1")])
-def test_a_wildcard_answers_from_the_address_that_was_asked(
-    opened: list[Any], wildcard: str, asked: str, batched: bool
-) -> None:
-    """In every batch: the kernel shortens the room for control messages and addresses as it fills them."""
+@BOTH_MODES
+@pytest.mark.parametrize(("wildcard", "address"), [("0.0.0.0", "127.0.0.7"), ("::", "::1")])
+def test_wildcard_responds_from_queried_address(opened: list[Any], wildcard: str, address: str, batched: bool) -> None:
+    """Test several batches, because the kernel overwrites the address and control lengths on each receive."""
     sock = listen(opened, wildcard, batched)
-    one = client(opened, sock, asked)
+    peer = client(opened, sock, address)
     for _ in range(3):
-        one.ask(query_packet(WEB), query_packet(WEB))
+        peer.send(query_packet(WEB), query_packet(WEB))
         assert sock.exchange.run_batch() == 2
-        assert [one.take()[1] for _ in range(2)] == [(asked, sock.sock.getsockname()[1])] * 2
+        assert [peer.receive()[1] for _ in range(2)] == [(address, sock.sock.getsockname()[1])] * 2
 
 
-@WAYS
-def test_what_gets_no_answer_leaves_no_trace_in_the_batch(opened: list[Any], batched: bool) -> None:
+@BOTH_MODES
+def test_dropped_datagrams_do_not_affect_batch(opened: list[Any], batched: bool) -> None:
     sock = listen(opened, "127.0.0.1", batched)
-    one = client(opened, sock)
-    silent = [b"", b"\0", query_packet(WEB)[:11], b"\0\1\x80\0" + query_packet(WEB)[4:], bytes(SLOT_BYTES + 1)]
+    peer = client(opened, sock)
+    dropped = [b"", b"\0", query_packet(WEB)[:11], b"\0\1\x80\0" + query_packet(WEB)[4:], bytes(SLOT_BYTES + 1)]
     for position in range(5):
-        asked = [*silent[:position], query_packet(WEB, ident=position), *silent[position:], query_packet(WEB, ident=99)]
-        one.ask(*asked)
+        packets = [
+            *dropped[:position],
+            query_packet(WEB, ident=position),
+            *dropped[position:],
+            query_packet(WEB, ident=99),
+        ]
+        peer.send(*packets)
         assert sock.exchange.run_batch() == 7
-        assert [one.take()[0][1] for _ in range(2)] == [position, 99]
-        assert one.hears_nothing()
+        assert [peer.receive()[0][1] for _ in range(2)] == [position, 99]
+        assert peer.received_nothing()
 
 
-@WAYS
-def test_a_message_longer_than_a_slot_is_dropped_and_one_as_long_is_read(opened: list[Any], batched: bool) -> None:
-    """Cut to its first 4,096 bytes it would be a valid question: padding as long as that is left behind."""
-    host = server()
-    sock = listen(opened, "127.0.0.1", batched, host)
-    one = client(opened, sock)
-    room = limits.DNS_UDP_BYTES_MAX - len(query_packet(WEB, edns=1232)) - 4
-    padded = query_packet(WEB, edns=1232)[:-2] + struct.pack("!HHH", room + 4, 12, room) + bytes(room)
-    one.ask(padded + b"x", padded)
+@BOTH_MODES
+def test_oversized_datagram_is_dropped_and_full_slot_is_read(opened: list[Any], batched: bool) -> None:
+    """The first 4,096 bytes of the oversized datagram form a valid query."""
+    dns_server = server()
+    sock = listen(opened, "127.0.0.1", batched, dns_server)
+    peer = client(opened, sock)
+    padding = limits.DNS_UDP_BYTES_MAX - len(query_packet(WEB, edns=1232)) - 4
+    padded = query_packet(WEB, edns=1232)[:-2] + struct.pack("!HHH", padding + 4, 12, padding) + bytes(padding)
+    peer.send(padded + b"x", padded)
     assert sock.exchange.run_batch() == 2
-    assert one.take()[0][3] & 15 == 0
-    assert one.hears_nothing()
+    assert peer.receive()[0][3] & 15 == 0
+    assert peer.received_nothing()
 
 
-@WAYS
-def test_more_than_a_batch_is_read_in_batches(opened: list[Any], batched: bool) -> None:
+@BOTH_MODES
+def test_backlog_is_read_in_batches(opened: list[Any], batched: bool) -> None:
     sock = listen(opened, "127.0.0.1", batched)
-    one = client(opened, sock)
-    one.ask(*[query_packet(WEB)] * 150)
+    peer = client(opened, sock)
+    peer.send(*[query_packet(WEB)] * 150)
     assert [sock.exchange.run_batch() for _ in range(4)] == [64, 64, 22, 0]
-    assert len([one.take() for _ in range(150)]) == 150
+    assert len([peer.receive() for _ in range(150)]) == 150
 
 
-@WAYS
-def test_who_is_told_to_leave_answers_what_has_arrived(opened: list[Any], batched: bool) -> None:
+@BOTH_MODES
+def test_close_responds_to_queued_queries(opened: list[Any], batched: bool) -> None:
     sock = listen(opened, "127.0.0.1", batched)
-    one = client(opened, sock)
-    one.ask(*[query_packet(WEB)] * 200)
+    peer = client(opened, sock)
+    peer.send(*[query_packet(WEB)] * 200)
     sock.close()
-    assert len([one.take() for _ in range(200)]) == 200
+    assert len([peer.receive() for _ in range(200)]) == 200
 
 
-@WAYS
+@BOTH_MODES
 @pytest.mark.parametrize(
-    ("bound", "asked"), [("127.0.0.1",) * 2, ("0.0.0.0", "127.0.0.5"), ("::1",) * 2, ("::", "::1")]
+    ("bound", "address"), [("127.0.0.1",) * 2, ("0.0.0.0", "127.0.0.5"), ("::1",) * 2, ("::", "::1")]
 )
-def test_what_is_asked_after_the_last_look_of_who_leaves_goes_to_who_stays(
-    opened: list[Any], bound: str, asked: str, batched: bool, monkeypatch: pytest.MonkeyPatch
+def test_queries_during_close_go_to_remaining_socket(
+    opened: list[Any], bound: str, address: str, batched: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    leaves = listen(opened, bound, batched)
-    stays = UdpSocket(Loop(), bound, leaves.sock.getsockname()[1], server(), batched=batched)
-    opened.append(stays)
-    clients, turn = [client(opened, leaves, asked) for _ in range(30)], leaves.exchange.run_batch
+    closing = listen(opened, bound, batched)
+    remaining = UdpSocket(Loop(), bound, closing.sock.getsockname()[1], server(), batched=batched)
+    opened.append(remaining)
+    clients, run_batch = [client(opened, closing, address) for _ in range(30)], closing.exchange.run_batch
 
-    def ask() -> int:
-        for one in clients:
-            one.ask(query_packet(WEB))
+    def send_all() -> int:
+        for peer in clients:
+            peer.send(query_packet(WEB))
         return 0
 
-    ask()
-    monkeypatch.setattr(leaves.exchange, "run_batch", lambda: turn() or ask())
-    leaves.close()
-    while stays.exchange.run_batch():
+    send_all()
+    monkeypatch.setattr(closing.exchange, "run_batch", lambda: run_batch() or send_all())
+    closing.close()
+    while remaining.exchange.run_batch():
         pass
-    assert {one.take()[1][0] for one in clients * 2} == {asked}
+    assert {peer.receive()[1][0] for peer in clients * 2} == {address}
 
 
-def test_a_reply_that_cannot_be_sent_costs_that_one_only(opened: list[Any]) -> None:
-    """Port 0 stands for whatever the kernel refuses: sendmmsg stops there, and goes on behind it."""
+def test_send_failure_loses_only_that_response(opened: list[Any]) -> None:
+    """Port 0 represents any send error. ``sendmmsg`` stops there, and sending must continue after it."""
     sock = listen(opened, "127.0.0.1", True)
     slots: Slots = sock.exchange._slots  # type: ignore[attr-defined]
-    one = client(opened, sock)
+    peer = client(opened, sock)
     for bad in ({0}, {3}, {7}, {2, 3, 5}, set(range(8))):
-        one.ask(*[query_packet(WEB, ident=number) for number in range(8)])
+        peer.send(*[query_packet(WEB, ident=number) for number in range(8)])
         assert slots.receive() == 8
         for slot in bad:
             slots._names[slot * 32 + 2 : slot * 32 + 4] = b"\0\0"  # type: ignore[assignment]
         lost = slots.lost
         slots.send(8, gaps=server().serve_slots(slots, 8) > 0)
-        assert [one.take()[0][1] for _ in range(8 - len(bad))] == [n for n in range(8) if n not in bad]
+        assert [peer.receive()[0][1] for _ in range(8 - len(bad))] == [n for n in range(8) if n not in bad]
         assert slots.lost == lost + len(bad)
-        assert one.hears_nothing()
+        assert peer.received_nothing()
 
 
 @pytest.mark.parametrize("error", [errno.EAGAIN, errno.ENOBUFS, errno.EPERM])
-def test_a_full_queue_is_loss_and_no_endless_loop(opened: list[Any], error: int) -> None:
+def test_full_send_queue_loses_responses_without_looping(opened: list[Any], error: int) -> None:
     sock = listen(opened, "127.0.0.1", True)
     slots: Slots = sock.exchange._slots  # type: ignore[attr-defined]
-    one = client(opened, sock)
+    peer = client(opened, sock)
     calls = []
 
     def full(*rest: Any) -> int:
@@ -242,33 +243,33 @@ def test_a_full_queue_is_loss_and_no_endless_loop(opened: list[Any], error: int)
         return -1
 
     slots._sendmmsg = full
-    one.ask(*[query_packet(WEB)] * 8)
+    peer.send(*[query_packet(WEB)] * 8)
     assert sock.exchange.run_batch() == 8
     assert (len(calls), sock.lost) == (8, 8)
 
 
-def test_nothing_there_is_an_empty_batch(opened: list[Any]) -> None:
+def test_empty_socket_gives_empty_batch(opened: list[Any]) -> None:
     sock = listen(opened, "127.0.0.1", True)
     assert [sock.exchange.run_batch() for _ in range(3)] == [0, 0, 0]
 
 
-def test_room_for_addresses_and_control_messages_is_given_anew_each_time(opened: list[Any]) -> None:
+def test_address_and_control_lengths_are_reset_on_receive(opened: list[Any]) -> None:
     sock = listen(opened, "0.0.0.0", True)
     slots: Slots = sock.exchange._slots  # type: ignore[attr-defined]
-    one = client(opened, sock)
+    peer = client(opened, sock)
     for _ in range(2):
         slots._namelens[0], slots._controllens[0] = 0, 0
-        one.ask(query_packet(WEB))
+        peer.send(query_packet(WEB))
         assert slots.receive() == 1
         assert (slots._namelens[0], slots._controllens[0]) == (16, 32)
 
 
-@pytest.mark.parametrize("what", list(mmsg._LAYOUT))
-def test_another_layout_of_the_structures_is_noticed(
-    opened: list[Any], what: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("field", list(mmsg._LAYOUT))
+def test_unexpected_struct_layout_falls_back_to_plain(
+    opened: list[Any], field: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As on a 32-bit machine."""
-    monkeypatch.setitem(mmsg._LAYOUT, what, (mmsg._LAYOUT[what][0] - 4, mmsg._LAYOUT[what][1]))
+    """This simulates a 32-bit machine."""
+    monkeypatch.setitem(mmsg._LAYOUT, field, (mmsg._LAYOUT[field][0] - 4, mmsg._LAYOUT[field][1]))
     with pytest.raises(mmsg.Unsupported):
         mmsg.check_layout()
     mmsg.is_supported.cache_clear()
@@ -280,7 +281,7 @@ def test_another_layout_of_the_structures_is_noticed(
         mmsg.is_supported.cache_clear()
 
 
-def test_a_libc_without_the_calls_is_no_error(opened: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_libc_without_mmsg_falls_back_to_plain(opened: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
     mmsg._libc.cache_clear()
     mmsg.is_supported.cache_clear()
     try:
@@ -294,7 +295,7 @@ def test_a_libc_without_the_calls_is_no_error(opened: list[Any], monkeypatch: py
         mmsg.is_supported.cache_clear()
 
 
-def test_calls_that_do_something_else_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_self_test_detects_wrong_behavior(monkeypatch: pytest.MonkeyPatch) -> None:
     mmsg.is_supported.cache_clear()
     try:
         with monkeypatch.context() as patch:
@@ -305,7 +306,7 @@ def test_calls_that_do_something_else_are_noticed(monkeypatch: pytest.MonkeyPatc
 
 
 def test_the_buffers_live_as_long_as_the_slots(opened: list[Any]) -> None:
-    """Their addresses are known to the kernel's side only: Python must neither free nor move them."""
+    """The kernel gets raw pointers to the buffers, so Python must not free or move them."""
     sock = listen(opened, "127.0.0.1", True)
     slots: Slots = sock.exchange._slots  # type: ignore[attr-defined]
     with pytest.raises(BufferError):
@@ -316,28 +317,28 @@ def test_the_buffers_live_as_long_as_the_slots(opened: list[Any]) -> None:
     assert isinstance(slots.memory, mmap.mmap)
 
 
-def test_many_turns_take_no_memory(opened: list[Any]) -> None:
+def test_many_batches_do_not_grow_memory(opened: list[Any]) -> None:
     sock = listen(opened, "127.0.0.1", True)
-    one = client(opened, sock)
+    peer = client(opened, sock)
     for _ in range(udp.DRAIN_BATCHES_MAX):
-        one.ask(*[query_packet(WEB)] * 4)
+        peer.send(*[query_packet(WEB)] * 4)
         assert sock.exchange.run_batch() == 4
-        assert len([one.take() for _ in range(4)]) == 4
+        assert len([peer.receive() for _ in range(4)]) == 4
     assert len(sock.exchange._slots.sizes) == 4  # type: ignore[attr-defined]
 
 
-@WAYS
+@BOTH_MODES
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0", "::1", "::"])
-def test_a_cookie_is_made_for_the_address_that_asks(opened: list[Any], host: str, batched: bool) -> None:
+def test_cookie_is_bound_to_source_address(opened: list[Any], host: str, batched: bool) -> None:
     cookies = Cookies(b"secret")
-    host_server = Responder(Settings(), "", cookies, lambda: 1_700_000_000)
-    host_server.install(Registry().zone())
-    sock = listen(opened, host, batched, host_server)
-    near = "::1" if ":" in host else "127.0.0.1"
-    one = client(opened, sock, near)
-    one.ask(COOKIE_QUESTION, COOKIE_QUESTION)
+    dns_server = Responder(Settings(), "", cookies, lambda: 1_700_000_000)
+    dns_server.install(Registry().zone())
+    sock = listen(opened, host, batched, dns_server)
+    loopback = "::1" if ":" in host else "127.0.0.1"
+    peer = client(opened, sock, loopback)
+    peer.send(COOKIE_QUESTION, COOKIE_QUESTION)
     sock._run_batch()
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     for _ in range(2):
-        whole = one.take()[0][-24:]
-        assert cookies.is_valid(whole, socket.inet_pton(family, near), 1_700_000_000)
+        cookie = peer.receive()[0][-24:]
+        assert cookies.is_valid(cookie, socket.inet_pton(family, loopback), 1_700_000_000)

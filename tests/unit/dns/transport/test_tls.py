@@ -1,4 +1,4 @@
-"""The certificate of encrypted DNS follows its files; work that is costly leaves others their turn."""
+"""Certificate reloading for encrypted DNS, and the time slices of the nested loop."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from discovery.dns.transport.tls import Certificate
 from harness.cluster.certificates import Authority
 
 
-def test_a_certificate_that_has_stayed_the_same_for_a_look_is_taken_and_one_that_does_not_fit_never(
+def test_certificate_is_reloaded_only_when_stable_and_valid(
     tmp_path: Path,
 ) -> None:
     authority = Authority(tmp_path)
@@ -26,12 +26,12 @@ def test_a_certificate_that_has_stayed_the_same_for_a_look_is_taken_and_one_that
     assert certificate.context is first
     authority.install(files, authority.issue("n1"))
     certificate.poll()
-    assert certificate.context is first, "more of them may be about to change"
+    assert certificate.context is first, "the files must be stable for one poll"
     certificate.poll()
     assert certificate.context is not first
 
 
-def test_files_that_do_not_fit_at_first_are_taken_once_they_do(tmp_path: Path) -> None:
+def test_initially_missing_certificate_is_loaded_later(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     certificate = Certificate(str(tmp_path / "n1.pem"), str(tmp_path / "n1-key.pem"))
     before = certificate.context
@@ -41,11 +41,11 @@ def test_files_that_do_not_fit_at_first_are_taken_once_they_do(tmp_path: Path) -
     assert certificate.context is not before
 
 
-def test_a_loop_aside_has_its_slice_of_each_round_and_everybody_in_it_his_turn() -> None:
+def test_nested_loop_limits_its_time_slice_and_is_fair() -> None:
     now = 0.0
     called: list[int] = []
     outer = Loop()
-    aside = NestedLoop(outer, lambda: now)
+    nested = NestedLoop(outer, lambda: now)
     pipes = [os.pipe() for _ in range(5)]
 
     def work(number: int) -> None:
@@ -55,13 +55,13 @@ def test_a_loop_aside_has_its_slice_of_each_round_and_everybody_in_it_his_turn()
 
     for number, (reader, writer) in enumerate(pipes):
         os.write(writer, b"x")
-        aside.add(reader, READ, lambda events, number=number: work(number))  # type: ignore[misc]
-    for turn in range(1, 6):
+        nested.add(reader, READ, lambda events, number=number: work(number))  # type: ignore[misc]
+    for iteration in range(1, 6):
         outer.poll(0)
-        assert len(called) == 2 * turn
+        assert len(called) == 2 * iteration
     assert sorted(called) == sorted([*range(5), *range(5)])
     for reader, writer in pipes:
-        aside.remove(reader)
+        nested.remove(reader)
         os.close(reader)
         os.close(writer)
     outer.poll(0)

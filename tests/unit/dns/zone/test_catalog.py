@@ -1,4 +1,4 @@
-"""The view kept up change by change, held against one built anew and against a naive reading of the catalogue."""
+"""The incrementally updated zone, compared with a rebuilt one and with a naive model."""
 
 from __future__ import annotations
 
@@ -63,10 +63,10 @@ PREFIXES = [
     "x.",
 ]
 REVERSE_TREE = {
-    ".".join(labels[at:])
+    ".".join(labels[index:])
     for address in ("10.0.0.1", "10.0.0.2", "10.0.1.1", "10.9.9.9", "198.51.100.1", "fd00::1", "fd00::2", "2001:db8::1")
     for labels in [ipaddress.ip_address(address).reverse_pointer.split(".")]
-    for at in range(len(labels) - 1)
+    for index in range(len(labels) - 1)
 }
 QUESTIONS = [
     *(f"{prefix}{service}" for prefix in PREFIXES for service in SERVICE_NAMES),
@@ -99,16 +99,16 @@ def apply(zone: Zone, registry: Registry, step: Instance | Service | tuple[str, 
         registry.settings.pop(step[:2], None)
 
 
-def told(catalogue: Catalog, question: str, rtype: int) -> tuple[object, ...]:
-    """An answer, without the order of its records."""
-    answer = resolve(catalogue, name.from_text(question), rtype)
-    sections = [[_plain(rrset) for rrset in part if rrset.data] for part in (answer.answer, answer.authority)]
-    extra = sorted(_plain(rrset) for rrset in answer.additional)
-    return answer.rcode, answer.authoritative, answer.ede, sections, extra
+def summary(sample_registry: Catalog, question: str, rtype: int) -> tuple[object, ...]:
+    """Return a response in a form that ignores record order."""
+    response = resolve(sample_registry, name.from_text(question), rtype)
+    sections = [[_plain(rrset) for rrset in part if rrset.data] for part in (response.answer, response.authority)]
+    extra = sorted(_plain(rrset) for rrset in response.additional)
+    return response.rcode, response.authoritative, response.ede, sections, extra
 
 
 def _plain(rrset: RRSet) -> tuple[bytes, int, int, list[str]]:
-    assert len(set(rrset.data)) == len(rrset.data), "a record twice"
+    assert len(set(rrset.data)) == len(rrset.data), "duplicate record"
     return (
         rrset.owner or b"",
         rrset.rtype,
@@ -119,23 +119,23 @@ def _plain(rrset: RRSet) -> tuple[bytes, int, int, list[str]]:
 
 @settings(max_examples=60, deadline=None)
 @given(STEPS)
-def test_a_view_kept_up_answers_as_one_built_anew_and_as_the_store(
+def test_incremental_zone_matches_rebuilt_zone_and_store(
     steps: list[Instance | Service | tuple[str, str, str]],
 ) -> None:
     zone, registry = Zone(ORIGIN), Registry(serial=0)
     for step in steps:
         apply(zone, registry, step)
-    anew, store = registry.zone(), StoreCatalog(ORIGIN, registry)
+    rebuilt, store = registry.zone(), StoreCatalog(ORIGIN, registry)
     for question in QUESTIONS:
         for rtype in TYPES:
-            kept = told(zone, question, rtype)
-            assert kept == told(anew, question, rtype), question
-            assert kept == told(store, question, rtype), question
+            incremental = summary(zone, question, rtype)
+            assert incremental == summary(rebuilt, question, rtype), question
+            assert incremental == summary(store, question, rtype), question
 
 
 @settings(max_examples=60, deadline=None)
 @given(STEPS)
-def test_addresses_of_a_service_are_those_of_its_ready_instances(
+def test_service_addresses_are_those_of_published_instances(
     steps: list[Instance | Service | tuple[str, str, str]],
 ) -> None:
     zone, registry = Zone(ORIGIN), Registry()
@@ -143,24 +143,24 @@ def test_addresses_of_a_service_are_those_of_its_ready_instances(
         apply(zone, registry, step)
     for service in SERVICE_NAMES:
         short, namespace = service.split(".")[:2]
-        known = registry.settings.get((namespace, short))
-        if known is not None and known.type == "external":
+        config = registry.settings.get((namespace, short))
+        if config is not None and config.type == "external":
             continue
-        shown = {"ready", "not_ready"} if known is not None and known.publish_not_ready else {"ready"}
-        own = [spec for spec in registry.specs.values() if (spec.namespace, spec.service) == (namespace, short)]
-        published = [spec for spec in own if spec.status in shown]
-        virtual = known is not None and known.type == "virtual"
+        statuses = {"ready", "not_ready"} if config is not None and config.publish_not_ready else {"ready"}
+        specs = [spec for spec in registry.specs.values() if (spec.namespace, spec.service) == (namespace, short)]
+        published = [spec for spec in specs if spec.status in statuses]
+        virtual = config is not None and config.type == "virtual"
         expected = (
-            set(known.virtual_ips) if known is not None and virtual else {a for s in published for a in s.addresses}
+            set(config.virtual_ips) if config is not None and virtual else {a for s in published for a in s.addresses}
         )
-        found = {data for rtype in (1, 28) for rrset in told(zone, service, rtype)[3][0] for data in rrset[3]}  # type: ignore[index]
-        assert found == expected
-        assert (told(zone, service, 1)[0] == 3) == (not published and not virtual)
+        actual = {data for rtype in (1, 28) for rrset in summary(zone, service, rtype)[3][0] for data in rrset[3]}  # type: ignore[index]
+        assert actual == expected
+        assert (summary(zone, service, 1)[0] == 3) == (not published and not virtual)
 
 
 @settings(max_examples=60, deadline=None)
 @given(STEPS)
-def test_a_view_is_empty_again_when_everything_went(steps: list[Instance | Service | tuple[str, str, str]]) -> None:
+def test_zone_is_empty_after_removing_everything(steps: list[Instance | Service | tuple[str, str, str]]) -> None:
     zone, registry = Zone(ORIGIN), Registry()
     for step in steps:
         apply(zone, registry, step)
@@ -169,7 +169,7 @@ def test_a_view_is_empty_again_when_everything_went(steps: list[Instance | Servi
     for namespace, service in list(registry.settings):
         apply(zone, registry, (namespace, service, ""))
     empty = Zone(ORIGIN)
-    for attribute in ("_services", "_names", "_pointers", "_types"):
+    for attribute in ("_services", "_names", "_ptr_names", "_types"):
         assert getattr(zone, attribute) == getattr(empty, attribute) == {}
     assert not any(addresses.any_between(0, 1 << 128) for addresses in zone._addresses.values())
 
@@ -183,19 +183,19 @@ def test_every_srv_target_resolves_to_its_instance_alone(
     for step in steps:
         apply(zone, registry, step)
     for service in SERVICE_NAMES:
-        answer = resolve(zone, name.from_text(service), dnslib.QTYPE.SRV)
-        for rrset in answer.answer:
+        response = resolve(zone, name.from_text(service), dnslib.QTYPE.SRV)
+        for rrset in response.answer:
             if rrset.rtype != dnslib.QTYPE.SRV:
                 continue
             for data in rrset.data:
                 target = name.from_wire(data[8:])
                 direct = [resolve(zone, target, rtype) for rtype in (1, 28)]
-                given = {(r.rtype, d) for r in answer.additional if r.owner == data[8:] for d in r.data}
-                assert given
-                assert given == {(r.rtype, d) for reply in direct for r in reply.answer for d in r.data}
+                additional = {(r.rtype, d) for r in response.additional if r.owner == data[8:] for d in r.data}
+                assert additional
+                assert additional == {(r.rtype, d) for reply in direct for r in reply.answer for d in r.data}
 
 
-def test_a_target_falls_back_to_the_unique_label_when_a_hostname_is_shared_and_returns() -> None:
+def test_target_uses_unique_label_while_hostname_is_shared() -> None:
     zone = Zone(ORIGIN)
     service = name.from_text("web.default.svc.cluster.local")
 
@@ -210,28 +210,28 @@ def test_a_target_falls_back_to_the_unique_label_when_a_hostname_is_shared_and_r
     assert targets() == {b"blue"}
 
 
-def test_a_unique_label_is_its_owners_alone_also_when_another_chose_it_as_hostname() -> None:
-    """In whichever order they come and go: nobody can be made to answer for another."""
-    own = "i-ca978112"  # of the instance "a"
-    question = f"{own}.web.default.svc.cluster.local"
+def test_unique_label_cannot_be_taken_over_by_hostname() -> None:
+    """In any order of changes, no instance can take over another's unique label."""
+    label = "i-ca978112"  # the unique label of instance "a"
+    question = f"{label}.web.default.svc.cluster.local"
 
-    def found(zone: Zone) -> set[bytes]:
-        answer = resolve(zone, name.from_text(question), 1)
-        return {data[2:] for rrset in answer.answer for data in rrset.data}
+    def addresses(zone: Zone) -> set[bytes]:
+        response = resolve(zone, name.from_text(question), 1)
+        return {data[2:] for rrset in response.answer for data in rrset.data}
 
-    owner = instance("web", "a", "10.0.0.1", hostname=own, ports={"http": 80})
-    guests = [
-        instance("web", "b", "10.0.0.2", hostname=own),
-        instance("web", "c", "10.0.0.3", "10.0.0.4", hostname=own),
+    owner = instance("web", "a", "10.0.0.1", hostname=label, ports={"http": 80})
+    others = [
+        instance("web", "b", "10.0.0.2", hostname=label),
+        instance("web", "c", "10.0.0.3", "10.0.0.4", hostname=label),
     ]
-    all_guests = {b"\x0a\0\0\2", b"\x0a\0\0\3", b"\x0a\0\0\4"}
-    for order in ([owner, *guests], [*guests, owner], [guests[0], owner, guests[1]]):
+    other_addresses = {b"\x0a\0\0\2", b"\x0a\0\0\3", b"\x0a\0\0\4"}
+    for order in ([owner, *others], [*others, owner], [others[0], owner, others[1]]):
         zone = Zone(ORIGIN)
         for spec in order:
             zone.put_instance(spec)
-        assert found(zone) == {b"\x0a\0\0\1"}
+        assert addresses(zone) == {b"\x0a\0\0\1"}
         zone.drop_instance("default", "web", "a")
-        assert found(zone) == all_guests
+        assert addresses(zone) == other_addresses
         zone.put_instance(owner)
         zone.drop_instance("default", "web", "c")
-        assert found(zone) == {b"\x0a\0\0\1"}
+        assert addresses(zone) == {b"\x0a\0\0\1"}

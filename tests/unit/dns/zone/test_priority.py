@@ -1,4 +1,4 @@
-"""An answer that cannot hold every instance holds those with the best priority."""
+"""A response that cannot hold every instance holds those with the best priority."""
 
 from __future__ import annotations
 
@@ -101,4 +101,4 @@ def test_highest_answer_limit_fills_a_tcp_message_without_truncation() -> None:
         assert primary in records(server, name, rtype, "udp")[0]
         query = parse_query(packet)
         assert query is not None
-        assert 65_000 < len(server.respond_locally(query, 10.0, spare=200)) <= TCP_BYTES_MAX - 200, "room for TSIG"
+        assert 65_000 < len(server.respond_locally(query, 10.0, spare=200)) <= TCP_BYTES_MAX - 200, "space for TSIG"

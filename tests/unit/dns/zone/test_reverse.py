@@ -1,3 +1,5 @@
+"""Reverse names, reverse zones and the index of addresses."""
+
 from __future__ import annotations
 
 import ipaddress
@@ -13,7 +15,7 @@ from discovery.dns.zone.reverse import AddressSet, Prefix, PtrNames
 
 
 @given(st.ip_addresses())
-def test_the_reverse_name_of_an_address_leads_back(address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> None:
+def test_reverse_name_round_trips(address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> None:
     prefix = reverse.parse(from_text(address.reverse_pointer))
     assert prefix is not None
     assert prefix.address() == address.packed
@@ -66,14 +68,14 @@ def test_addresses_below_a_prefix_are_found(steps: list[tuple[bool, int]], data:
             addresses.add(packed(value))
             naive.add(value)
         elif not put and naive:
-            gone = min(naive, key=lambda known: (abs(known - value), known))
-            addresses.remove(packed(gone))
-            naive.remove(gone)
+            removed = min(naive, key=lambda other: (abs(other - value), other))
+            addresses.remove(packed(removed))
+            naive.remove(removed)
     for _ in range(20):
         first = data.draw(st.integers(0, 3005))
         last = first + data.draw(st.integers(0, 64))
-        found = addresses.any_between(packed(first), packed(last))
-        assert found == any(first <= value <= last for value in naive)
+        actual = addresses.any_between(packed(first), packed(last))
+        assert actual == any(first <= value <= last for value in naive)
 
 
 def test_many_addresses_split_into_buckets_and_go_again() -> None:
@@ -87,32 +89,32 @@ def test_many_addresses_split_into_buckets_and_go_again() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_addresses_that_come_and_go_in_no_order_are_all_found_again(seed: int) -> None:
-    """More than a bucket of them below all that came before: so a rack of services registers."""
-    order = random.Random(seed)
-    addresses, known = AddressSet(), set(range(3000, 3100))
-    for value in known:
+def test_addresses_added_in_random_order_are_all_found(seed: int) -> None:
+    """More than a bucket of addresses below all earlier ones must not break the order of the bucket bounds."""
+    rng = random.Random(seed)
+    addresses, present = AddressSet(), set(range(3000, 3100))
+    for value in present:
         addresses.add(packed(value))
-    for value in order.sample(range(3000), 3000):
+    for value in rng.sample(range(3000), 3000):
         addresses.add(packed(value))
-        known.add(value)
-        if order.random() < 0.3:
-            gone = order.choice(sorted(known))
-            addresses.remove(packed(gone))
-            known.remove(gone)
+        present.add(value)
+        if rng.random() < 0.3:
+            removed = rng.choice(sorted(present))
+            addresses.remove(packed(removed))
+            present.remove(removed)
     for value in range(3100):
-        assert addresses.any_between(packed(value), packed(value)) == (value in known)
-    for value in order.sample(sorted(known), len(known)):
+        assert addresses.any_between(packed(value), packed(value)) == (value in present)
+    for value in rng.sample(sorted(present), len(present)):
         addresses.remove(packed(value))
     assert not addresses.any_between(packed(0), packed(4000))
 
 
-def test_names_of_an_address_in_order_and_once() -> None:
-    pointers = PtrNames()
+def test_ptr_names_are_sorted_and_distinct() -> None:
+    ptr_names = PtrNames()
     for text in (b"c", b"a", b"b", b"a"):
-        pointers.add(text, None)
-    assert pointers.first(2) == [b"a", b"b"]
-    pointers.remove(b"a", None)
-    assert pointers.first(8) == [b"a", b"b", b"c"]
-    pointers.remove(b"a", None)
-    assert pointers.first(8) == [b"b", b"c"]
+        ptr_names.add(text, None)
+    assert ptr_names.first(2) == [b"a", b"b"]
+    ptr_names.remove(b"a", None)
+    assert ptr_names.first(8) == [b"a", b"b", b"c"]
+    ptr_names.remove(b"a", None)
+    assert ptr_names.first(8) == [b"b", b"c"]
